@@ -110,42 +110,38 @@ class RecordedEdit:
 class Rebuild:
     """The newest rebuild of a pipeline, view or stored table, or of the copies in a declared rekeyed topic.
 
-        Attributes:
-            digest: of the declaration that it computes.
-            raised_by: what is added to ``worker.generation``.
-            status: how far it has come.
-            topic: the topic that is read again. Pipelines behind another rebuilt one only read new copies, and have none.
-            first_offsets: where reading starts, by partition.
-            end_offsets: the ends of the partitions when the rebuild began.
-            horizon: None if the events of all windows are there.
-            archive: where the records before the log are read; the workers continue with the resulting state, the seed.
-            deletes_from: in the end, rows of older generations that start at this time (epoch ms) or later are deleted.
-            keeps_below: rows of lower generations are never deleted, because their events were in a log that is lost.
-                A stored table has such rows unless it is 0.
-            lost_log: the horizon that such a log has left. Later rebuilds do not reach further back.
-            earlier_digests: of the declarations and rules that it replaces.
-            rules: the digests of its alert rules, by name.
-            combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
-                A stored table has moved their rows.
-            is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
-            right: of a join, what is read of its right topic; ``topic`` is the left one.
-            tables: of a view or stored table, what is read of each table, and of the shuffle topic if it has seeds there.
-                ``topic`` is empty.
-            losses: of a view or stored table, why it is incomplete.
-            seed: the number of the checkpoints with its state at ``first_offsets``, which `fluvial apply` has made from a stored
-                table. 0: there are none.
-            frozen_rows: of a view, those that it neither computes nor deletes, because their events have expired.
-            edits: of a stored table, those without which its log would give other rows, the oldest first.
-            undone_deletions: of a stored table, the statements whose deletion marks no longer count.
-            has_restored_rows: of a view, whether its frozen rows are published from a snapshot. None of its table's stay then.
-    <<<<<<< HEAD
-            snapshot: until a view is done, the id of the one whose state it continues, or `PRESENT_STATE`. Its rows are published
-                before "log".
-    =======
-            snapshot: until a view is done, the id of the one whose state it continues. Its rows are published before "log".
-            dropped_before_ms: of a view, the time before which an earlier retention has dropped its rows; 0 if it had none.
-    >>>>>>> 907ffa7d (wip)
-            moved_seed: of a stored table, the ``seed`` of its last resize, if only resizes have ever given it seeds.
+    Attributes:
+        digest: of the declaration that it computes.
+        raised_by: what is added to ``worker.generation``.
+        status: how far it has come.
+        topic: the topic that is read again. Pipelines behind another rebuilt one only read new copies, and have none.
+        first_offsets: where reading starts, by partition.
+        end_offsets: the ends of the partitions when the rebuild began.
+        horizon: None if the events of all windows are there.
+        archive: where the records before the log are read; the workers continue with the resulting state, the seed.
+        deletes_from: in the end, rows of older generations that start at this time (epoch ms) or later are deleted.
+        keeps_below: rows of lower generations are never deleted, because their events were in a log that is lost.
+            A stored table has such rows unless it is 0.
+        lost_log: the horizon that such a log has left. Later rebuilds do not reach further back.
+        earlier_digests: of the declarations and rules that it replaces.
+        rules: the digests of its alert rules, by name.
+        combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
+            A stored table has moved their rows.
+        is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
+        right: of a join, what is read of its right topic; ``topic`` is the left one.
+        tables: of a view or stored table, what is read of each table, and of the shuffle topic if it has seeds there.
+            ``topic`` is empty.
+        losses: of a view or stored table, why it is incomplete.
+        seed: the number of the checkpoints with its state at ``first_offsets``, which `fluvial apply` has made from a stored
+            table. 0: there are none.
+        frozen_rows: of a view, those that it neither computes nor deletes, because their events have expired.
+        edits: of a stored table, those without which its log would give other rows, the oldest first.
+        undone_deletions: of a stored table, the statements whose deletion marks no longer count.
+        has_restored_rows: of a view, whether its frozen rows are published from a snapshot. None of its table's stay then.
+        snapshot: until a view is done, the id of the one whose state it continues, or `PRESENT_STATE`. Its rows are published
+            before "log".
+        dropped_before_ms: of a view, the time before which an earlier retention has dropped its rows; 0 if it had none.
+        moved_seed: of a stored table, the ``seed`` of its last resize, if only resizes have ever given it seeds.
     """
 
     digest: str
