@@ -1,5 +1,6 @@
 """Upgrade a running deployment of a released version as docs/upgrading.md describes, while events keep arriving."""
 
+import json
 import random
 import re
 import subprocess
@@ -107,6 +108,7 @@ class UpgradeTrial(ConvergenceTrial):
             self._require_shared_tables()
             self._require_refusal_of_unstored_column()
             self._require_refusal_by_old_worker()
+        self._wait_for_empty_plan()
         self._add_views()
 
         self._rides.stop()
@@ -205,6 +207,17 @@ class UpgradeTrial(ConvergenceTrial):
         self._write_declaration("rides.sql", TABLES + VIEWS + tolls.VIEWS)
         if "cannot add plates" not in refusal.err:
             self.add_violation(f"a view over a column without its history was not refused: {refusal}")
+
+    def _wait_for_empty_plan(self) -> None:
+        """Until the added pipelines have checkpoints, `fluvial apply` would rebuild them, which takes minutes."""
+
+        def list_changes() -> list[str]:
+            plan = json.loads(self.commands.run("plan", "--format", "json").out)
+            return [change["name"] for change in plan["changes"]]
+
+        if not self.wait_until(lambda: not list_changes(), self.size.converge_seconds):
+            self.add_violation(f"`fluvial plan` still has changes after the upgrade: {list_changes()}")
+        self._end_phase("nothing to apply")
 
     def _add_views(self) -> None:
         """One of them reads a topic with the events of the old version's time."""
