@@ -113,7 +113,9 @@ def test_nothing_is_compiled(deployment: Deployment) -> None:
 def test_services_are_not_root_and_cannot_change_the_image(deployment: Deployment) -> None:
     worker = deployment.containers["worker"]
     assert worker.execute("stat", "--format=%u", "/proc/1").strip() == "10001"
-    assert worker.execute("find", "/opt", "/home/fluvial", "-xdev", "-writable").split() == ["/home/fluvial/keys"]
+    # `-xdev` would not stop at the volume with a storage driver that puts it on the file system of the root.
+    writable_paths = worker.execute("find", "/opt", "/home/fluvial", "-writable", "-prune").split()
+    assert writable_paths == ["/home/fluvial/keys"]
 
 
 def test_sql_over_the_mysql_protocol(deployment: Deployment) -> None:
