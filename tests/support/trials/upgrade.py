@@ -124,6 +124,7 @@ class UpgradeTrial(ConvergenceTrial):
     def _follow_guide(self) -> None:
         """Upgrade with the declarations of the old version. Further pipelines are only added afterwards."""
         self.commands = Commands(environment(self._old_settings), self.folder)
+        self._wait_for_empty_plan()
         first_check, *_, last_check = follow_upgrade_steps(self.commands, self._replace_all_services)
         for finding in ("No changes", "workers of an earlier release", "sinks of an earlier release"):
             if finding not in first_check:
@@ -209,15 +210,14 @@ class UpgradeTrial(ConvergenceTrial):
             self.add_violation(f"a view over a column without its history was not refused: {refusal}")
 
     def _wait_for_empty_plan(self) -> None:
-        """Until the added pipelines have checkpoints, `fluvial apply` would rebuild them, which takes minutes."""
+        """Until new pipelines have their first checkpoints, the plan rebuilds those that already have rows."""
 
         def list_changes() -> list[str]:
             plan = json.loads(self.commands.run("plan", "--format", "json").out)
             return [change["name"] for change in plan["changes"]]
 
         if not self.wait_until(lambda: not list_changes(), self.size.converge_seconds):
-            self.add_violation(f"`fluvial plan` still has changes after the upgrade: {list_changes()}")
-        self._end_phase("nothing to apply")
+            self.add_violation(f"`fluvial plan` still has changes: {list_changes()}")
 
     def _add_views(self) -> None:
         """One of them reads a topic with the events of the old version's time."""
