@@ -14,6 +14,7 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 
 from fluvial import Fluvial
 from fluvial.declare.durations import DAY_MS
+from fluvial.errors import TransportError
 from fluvial.formats.columnar.records import EARLIEST_MS
 from fluvial.operations.monitoring.servers import kafka_status
 from fluvial.producers.ticks import event_clock
@@ -164,11 +165,17 @@ def test_timer_trims_up_to_a_group_with_foreign_metadata_but_not_while_groups_ar
     admin = KafkaAdmin.connect(kafka)
     problems = ["a broker does not answer"]
     list_all_groups = KafkaAdmin.list_groups
+    list_all_protocols = KafkaAdmin.list_group_protocols
 
     def list_groups(admin):
         """Leave out those of other tests, which take long to read."""
         listing = list_all_groups(admin)
-        return replace(listing, states={group: listing.states[group]}, problems=[*listing.problems, *problems])
+        return replace(listing, states={group: listing.states[group]})
+
+    def list_group_protocols(admin):
+        if problems:
+            raise TransportError(problems[0])
+        return {group: list_all_protocols(admin)[group]}
 
     async def commit():
         """Like Java's client, aiokafka ends the metadata without a zero byte."""
@@ -183,6 +190,7 @@ def test_timer_trims_up_to_a_group_with_foreign_metadata_but_not_while_groups_ar
     wait_for_count(views, "total", 20)
     asyncio.run(commit())
     monkeypatch.setattr(KafkaAdmin, "list_groups", list_groups)
+    monkeypatch.setattr(KafkaAdmin, "list_group_protocols", list_group_protocols)
     monkeypatch.setattr(
         trimming, "trim_topics", lambda settings, topics, ms: trim_topics(settings, topics, ms + 8 * DAY_MS)
     )

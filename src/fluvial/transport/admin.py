@@ -36,6 +36,7 @@ from fluvial.errors import ProvisioningError, TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.client_pool import CLIENT_POOL
 from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.group_kinds import request_protocols, request_share_offsets
 from fluvial.transport.group_members import GroupDescription, request_description
 from fluvial.transport.offsets import PartitionId, list_offsets
 
@@ -257,6 +258,27 @@ class KafkaAdmin:
         problems = [error.str() for error in reply.errors or ()]
         problems += [f"{_OFFSETS_TOPIC}[{partition}] has no leader" for partition in sorted(leaderless_partitions)]
         return GroupListing({group.group_id: group.state.name.lower() for group in reply.valid or ()}, problems)
+
+    def list_group_protocols(self) -> dict[str, str]:
+        """Return the protocols of the groups of all kinds that the user may see, by name. It fails if any could be missing."""
+        assert self.kafka is not None
+        leaderless_partitions = self._list_leaderless(_OFFSETS_TOPIC)
+        brokers = [(broker.host, broker.port) for broker in self.metadata().brokers.values()]
+        with kafka_errors("list all groups"):
+            protocols = request_protocols(self.kafka, brokers, self.timeout_seconds)
+        # A broker that is known to be down is not asked.
+        if leaderless_partitions := leaderless_partitions | self._list_leaderless(_OFFSETS_TOPIC):
+            raise TransportError(
+                f"cannot list all groups: {_OFFSETS_TOPIC}[{min(leaderless_partitions)}] has no leader",
+                hint="check Kafka with `fluvial status`",
+            )
+        return protocols
+
+    def read_share_offsets(self, group: str, places: Collection[PartitionId]) -> dict[PartitionId, int]:
+        """Return where a share group continues, in those of some partitions that it reads."""
+        assert self.kafka is not None
+        with kafka_errors(f"read the offsets of share group {group}"):
+            return request_share_offsets(self.kafka, group, places, self.timeout_seconds)
 
     def delete_groups(self, groups: Collection[str]) -> None:
         """Delete those of some consumer groups that exist. They must have no members."""

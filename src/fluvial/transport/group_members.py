@@ -4,24 +4,15 @@
 also if that has moved or is down. A request that expires meanwhile can crash the process, or hang it at its end.
 """
 
-import asyncio
-from collections.abc import AsyncIterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
-from aiokafka import errors
-from aiokafka.client import CoordinationType
-from aiokafka.conn import collect_hosts, create_conn
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment
 from aiokafka.protocol.admin import DescribeGroupsRequest
-from aiokafka.protocol.coordination import FindCoordinatorRequest
-from confluent_kafka import KafkaError, KafkaException
 
 from fluvial.formats.versions import MARK
 from fluvial.settings import KafkaSettings
-from fluvial.transport.connection import aiokafka_config
+from fluvial.transport.broker_requests import ask_coordinator, require_success
 from fluvial.transport.offsets import PartitionId
 
 _TRAILER_PREFIX = b"fluvial-mark:"
@@ -51,24 +42,9 @@ def request_description(kafka: KafkaSettings, group: str, timeout_seconds: float
     Raises:
         KafkaException: a broker refuses, or does not answer a request in time.
     """
-    with ThreadPoolExecutor(1) as pool:  # the calling thread may have an event loop
-        return pool.submit(asyncio.run, _describe(kafka, group, timeout_seconds)).result()
-
-
-async def _describe(kafka: KafkaSettings, group: str, timeout_seconds: float) -> GroupDescription:
-    options = aiokafka_config(kafka) | {"request_timeout_ms": int(1000 * timeout_seconds)}
-    del options["connections_max_idle_ms"]
-    host, port, _ = collect_hosts(options.pop("bootstrap_servers"), randomize=True)[0]
-    async with AsyncExitStack() as connections:
-        connection = await connections.enter_async_context(_connected(host, port, options))
-        coordinator = await connection.send(FindCoordinatorRequest(group, CoordinationType.GROUP))
-        _require_success(coordinator.error_code)
-        if (coordinator.host, coordinator.port) != (host, port):
-            await connections.aclose()
-            connection = await connections.enter_async_context(_connected(coordinator.host, coordinator.port, options))
-        response = await connection.send(DescribeGroupsRequest([group]))
+    response = ask_coordinator(kafka, group, DescribeGroupsRequest([group]), timeout_seconds)
     [description] = response.to_object()["groups"]
-    _require_success(description["error_code"])
+    require_success(description["error_code"])
     if (state := description["state"]) == "Dead":
         return MISSING_GROUP
     members = description["members"]
@@ -78,25 +54,6 @@ async def _describe(kafka: KafkaSettings, group: str, timeout_seconds: float) ->
         {member["member_id"]: _decode_assignment(member["member_assignment"]) for member in members},
         {member["member_id"]: _read_mark_format(member["member_metadata"]) for member in members},
     )
-
-
-@asynccontextmanager
-async def _connected(host: str, port: int, options: Mapping[str, Any]) -> AsyncIterator[Any]:
-    try:
-        connection = await create_conn(host, port, **options)
-        try:
-            yield connection
-        finally:
-            await asyncio.wait([connection.close()], timeout=options["request_timeout_ms"] / 1000)
-    except TimeoutError:
-        raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"{host}:{port} does not answer")) from None
-    except (OSError, errors.KafkaError) as error:
-        raise KafkaException(KafkaError(KafkaError._TRANSPORT, f"{host}:{port}: {error}")) from None
-
-
-def _require_success(error_code: int) -> None:
-    if error_code:
-        raise KafkaException(KafkaError(error_code))
 
 
 def _read_mark_format(metadata: bytes | None) -> int | None:

@@ -12,7 +12,6 @@ from typing import Any
 
 from fluvial.declare.durations import HOUR_MS
 from fluvial.diagnostics.housekeeping import Housekeeping
-from fluvial.errors import TransportError
 from fluvial.formats.division import ROUTER_INFIX, is_task_topic
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -22,6 +21,7 @@ from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, partitions_of
 from fluvial.transport.deployment import read_deployment
+from fluvial.transport.group_kinds import SHARE_PROTOCOL
 from fluvial.transport.groups import CommittedOffsets
 from fluvial.transport.offsets import PartitionId
 
@@ -81,14 +81,13 @@ def _list_needed_offsets(
     settings: Settings, admin: KafkaAdmin, places: Sequence[PartitionId]
 ) -> Iterator[tuple[PartitionId, int]]:
     """Yield where each group would continue. Workers continue at their checkpoints, which may be before their commits."""
-    groups = admin.list_groups()
-    if groups.problems:
-        raise TransportError(
-            f"cannot list all consumer groups: {groups.problems[0]}", hint="check Kafka with `fluvial status`"
-        )
+    protocols = admin.list_group_protocols()
     topic_ids = admin.topic_ids({topic for topic, _ in places})
     yield from _list_stored_offsets(settings, places, topic_ids)
-    for group in groups.states:
+    for group, protocol in protocols.items():
+        if protocol == SHARE_PROTOCOL:
+            yield from admin.read_share_offsets(group, places).items()
+            continue
         # A router's commit does not mean that the records are stored. Those of former divisions never advance.
         workers = group.partition(ROUTER_INFIX)[0] if is_task_topic(group) else group
         if workers == settings.worker.group:

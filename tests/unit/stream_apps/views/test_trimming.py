@@ -11,6 +11,7 @@ from fluvial.formats.division import Division
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.views.scheduling import trimming
+from fluvial.transport import group_kinds
 from fluvial.transport.admin import KafkaAdmin
 
 PLACE = ("meters", 0)
@@ -34,7 +35,9 @@ class Brokers:
         self.checkpoints = {WORKERS: [checkpoints_at({"table:meters": 90})]}
         self.rebuilding = set()
         self.division = Division()
-        self.listing_errors = []
+        self.protocols = {}
+        self.share_offsets = {}
+        self.listing_error = 0
         self.offsets_partition = SimpleNamespace(id=7, leader=1)
         self.requests = {
             "partition_counts": Mock(side_effect=self._count_partitions),
@@ -43,10 +46,12 @@ class Brokers:
             "end_offsets": Mock(return_value={PLACE: 100}),
             "first_since": Mock(return_value={PLACE: (80, 0)}),
             "topic_ids": Mock(return_value={"meters": "id"}),
-            "list_groups": Mock(side_effect=self._list_groups),
+            "list_group_protocols": Mock(side_effect=self._list_group_protocols),
+            "read_share_offsets": Mock(side_effect=lambda group, places: self.share_offsets[group]),
         }
         self.admin = Mock(**self.requests)
         monkeypatch.setattr(KafkaAdmin, "connect", lambda kafka: self.admin)
+        monkeypatch.setattr(group_kinds, "ask_broker", self._list_own_groups)
         readers = {
             "CommittedOffsets": lambda kafka, group: Mock(read=lambda *_: self.commits[group]),
             "read_all_checkpoints": lambda settings: self.checkpoints[settings.worker.group],
@@ -59,12 +64,17 @@ class Brokers:
     def _count_partitions(self, topics):
         return dict.fromkeys({"meters", *map(checkpoint_topic, self.checkpoints)}.intersection(topics), 1)
 
-    def _list_groups(self):
+    def _list_own_groups(self, kafka, address, request, timeout_seconds):
+        """The second broker coordinates all groups but the first."""
+        groups = [(group, self.protocols.get(group, "consumer")) for group in self.commits]
+        groups += [(group, "share") for group in self.share_offsets]
+        return Mock(error_code=self.listing_error, groups=groups[:1] if address == ("broker", 1) else groups[1:])
+
+    def _list_group_protocols(self):
         client = Mock()
         client.list_topics().topics = {"__consumer_offsets": Mock(partitions={7: self.offsets_partition})}
-        groups = [Mock(group_id=group) for group in self.commits]
-        client.list_consumer_groups().result.return_value = Mock(valid=groups, errors=self.listing_errors)
-        return KafkaAdmin(client, "").list_groups()
+        client.list_topics().brokers = {number: Mock(host="broker", port=number) for number in (1, 2)}
+        return KafkaAdmin(client, "", kafka=Settings().kafka).list_group_protocols()
 
     def _read_deployment(self, settings):
         return Mock(
@@ -138,6 +148,18 @@ def test_slowest_group_decides(brokers):
     assert brokers.trim() == 10
 
 
+@pytest.mark.parametrize("protocol", ["streams", "connect", ""])
+def test_groups_of_any_protocol_keep_their_records(brokers, protocol):
+    brokers.commits["billing"] = {PLACE: 10}
+    brokers.protocols["billing"] = protocol
+    assert brokers.trim() == 10
+
+
+def test_share_groups_keep_their_records(brokers):
+    brokers.share_offsets = {"billing": {PLACE: 10}, "of-other-topics": {}}
+    assert brokers.trim() == 10
+
+
 def test_workers_of_other_topics_keep_nothing(brokers):
     brokers.checkpoints["unrelated"] = []
     assert brokers.trim() == 80
@@ -145,6 +167,7 @@ def test_workers_of_other_topics_keep_nothing(brokers):
 
 def test_nothing_is_deleted_if_any_request_fails(brokers, monkeypatch):
     brokers.commits["reader"] = {PLACE: 100}
+    brokers.share_offsets["queue"] = {PLACE: 100}
     for name, request in brokers.requests.items():
         with monkeypatch.context() as patch:
             patch.setattr(request, "side_effect", TransportError(name))
@@ -152,8 +175,8 @@ def test_nothing_is_deleted_if_any_request_fails(brokers, monkeypatch):
 
 
 def test_nothing_is_deleted_if_a_broker_does_not_list_its_groups(brokers):
-    brokers.listing_errors.append(KafkaError(KafkaError.COORDINATOR_LOAD_IN_PROGRESS))
-    brokers.assert_refusal("cannot list all consumer groups")
+    brokers.listing_error = KafkaError.COORDINATOR_LOAD_IN_PROGRESS
+    brokers.assert_refusal("cannot list all groups")
 
 
 def test_nothing_is_deleted_while_groups_have_no_coordinator(brokers):
