@@ -2,8 +2,8 @@
 
 Nodes publish births and data at QoS 0 (Sparkplug 3.0, 6.4), which no broker keeps for a bridge that is away. So an
 alias is valid only while no birth can have been missed; after a reconnect or a gap, data that use aliases wait for the
-next birth, within limits. Births are also stored in a file, for data at QoS 1 that the broker keeps while the gateway
-restarts.
+next birth, within limits. So do integers that may be negative: only the birth has to state their type. Births are also
+stored in a file, for data at QoS 1 that the broker keeps while the gateway restarts.
 """
 
 import json
@@ -23,6 +23,8 @@ from fluvial.schemas import sparkplug_pb2 as pb
 
 # Sparkplug 3.0, 6.4.16: signed integers travel as unsigned ones of 32 or 64 bits.
 SIGNED = {1: 8, 2: 16, 3: 32, 4: 64}
+INTEGER_FIELD_BITS = {"int_value": 32, "long_value": 64}
+UNKNOWN_TYPE = 0
 BIRTHS, DATA, DEATHS = {"NBIRTH", "DBIRTH"}, {"NDATA", "DDATA"}, {"NDEATH", "DDEATH"}
 SEQUENCE = 256
 # The minimum time between two rebirth requests to a node: births are large messages.
@@ -34,6 +36,7 @@ Events = list[tuple[MqttMessage, Any]]
 
 log = logging.getLogger(__name__)
 
+# The name and type of each metric of a birth, by alias. Metrics without an alias have negative numbers instead.
 Names = dict[int, tuple[str, int]]
 Device = tuple[str, str, str]
 
@@ -49,11 +52,30 @@ class SparkplugEvents:
     rebirth: str | None = None
 
 
+class _Definitions:
+    """The metrics that a birth defines."""
+
+    def __init__(self, names: Names) -> None:
+        self._by_alias = names
+        self._by_name = {name: (name, datatype) for name, datatype in names.values()}
+
+    def find(self, metric: pb.Payload.Metric) -> tuple[str, int] | None:
+        """Return the name and type that a metric has in the birth."""
+        return self._by_alias.get(metric.alias) if _is_alias(metric) else self._by_name.get(metric.name)
+
+    def lacks(self, metric: pb.Payload.Metric) -> bool:
+        """Return whether a metric cannot be read without another birth."""
+        return (_is_alias(metric) or _needs_type(metric)) and self.find(metric) is None
+
+
+_NO_DEFINITIONS = _Definitions({})
+
+
 @dataclass(frozen=True, slots=True)
 class _Birth:
-    """A birth: its metrics by alias, the connection and QoS of its message, and its ``bdSeq``."""
+    """A birth: its metrics, the connection and QoS of its message, and its ``bdSeq``."""
 
-    names: Names
+    definitions: _Definitions
     connection: int
     qos: int
     bd_seq: int | None = None
@@ -81,7 +103,7 @@ class _Node:
 class BirthFile:
     """An NDJSON file with one birth per line; the last one of a device counts.
 
-    ``known`` has the metrics (name, type) by alias. A device is its group, node and name ("" is the node itself).
+    ``known`` has the metrics of each device. A device is its group, node and name ("" is the node itself).
     """
 
     def __init__(self, path: Path) -> None:
@@ -125,7 +147,7 @@ class SparkplugDecoder:
         self._nodes: dict[tuple[str, str], _Node] = {}
         self._births = births
         for (group, name, device), names in births.known.items() if births else ():
-            self._nodes.setdefault((group, name), _Node()).births[device] = _Birth(names, 0, 1)
+            self._nodes.setdefault((group, name), _Node()).births[device] = _Birth(_Definitions(names), 0, 1)
         self.waiting = PendingData()
         self.gaps = 0
 
@@ -159,14 +181,14 @@ class SparkplugDecoder:
         elif kind in BIRTHS:
             events += self._handle_birth(node, kind, device, m, message)
         birth = node.births.get(device[2])
-        names = birth.names if birth and birth.covers(m, session) else {}
-        unknown = [x for x in message.metrics if _is_alias(x) and x.alias not in names] if kind in DATA else []
+        definitions = birth.definitions if birth and birth.covers(m, session) else _NO_DEFINITIONS
+        unknown = [x for x in message.metrics if definitions.lacks(x)] if kind in DATA else []
         if unknown and m.qos == 0:  # others would have to be acknowledged while they are only in memory
-            known = [x for x in message.metrics if not _is_alias(x) or x.alias in names]
+            known = [x for x in message.metrics if not definitions.lacks(x)]
             events += _unnamed_events(self.waiting.hold(device, _with_metrics(m, message, unknown) if known else m))
         else:
             known = message.metrics
-        events += [(m, e) for e in _readings(m, message, known, names)]
+        events += [(m, e) for e in _readings(m, message, known, definitions)]
         if not (missed or unknown) or not _may_request_rebirth(node, m):
             return SparkplugEvents(events)
         node.last_rebirth_request = m.connection, m.received_ms
@@ -193,14 +215,18 @@ class SparkplugDecoder:
     def _handle_birth(self, node: _Node, kind: str, device: Device, m: MqttMessage, message: pb.Payload) -> Events:
         if kind == "NBIRTH":
             node.births.clear()
-        names = {x.alias: (x.name, x.datatype) for x in message.metrics if x.HasField("alias")}
-        node.births[device[2]] = _Birth(names, m.connection, m.qos, _bd_seq(message))
+        names = {
+            metric.alias if metric.HasField("alias") else -number: (metric.name, metric.datatype)
+            for number, metric in enumerate(message.metrics, 1)
+        }
+        definitions = _Definitions(names)
+        node.births[device[2]] = _Birth(definitions, m.connection, m.qos, _bd_seq(message))
         if self._births is not None:
             self._births.save(
                 device, names if m.qos else {}
             )  # after a restart, a later birth at QoS 0 may have been missed
         held = [(h, pb.Payload.FromString(h.payload)) for h in self.waiting.take(device)]
-        return [(h, e) for h, data in held for e in _readings(h, data, data.metrics, names)]
+        return [(h, e) for h, data in held for e in _readings(h, data, data.metrics, definitions)]
 
     def _has_gap(self, node: _Node, kind: str, message: pb.Payload) -> bool:
         """Return whether messages of a node were missed. One may have been a birth, so all aliases become unknown."""
@@ -250,6 +276,18 @@ def _is_alias(metric: pb.Payload.Metric) -> bool:
     return metric.HasField("alias") and not metric.name
 
 
+def _is_control(name: str | bytes) -> bool:
+    return isinstance(name, str) and name.startswith(("Node Control/", "bdSeq"))
+
+
+def _needs_type(metric: pb.Payload.Metric) -> bool:
+    """Return whether a metric has no type, and an integer whose highest bit is the sign of some signed type."""
+    kind = metric.WhichOneof("value")
+    if metric.datatype != UNKNOWN_TYPE or kind not in INTEGER_FIELD_BITS or metric.is_null or _is_control(metric.name):
+        return False
+    return getattr(metric, kind).bit_length() in SIGNED.values()
+
+
 def _bd_seq(message: pb.Payload) -> int | None:
     for m in message.metrics:
         if m.name == "bdSeq" and (kind := m.WhichOneof("value")) in ("int_value", "long_value"):
@@ -266,31 +304,35 @@ def _with_metrics(m: MqttMessage, message: pb.Payload, metrics: Sequence[pb.Payl
 
 
 def _unnamed_events(messages: Iterable[MqttMessage]) -> Events:
-    """Return the events of messages whose aliases remain unknown."""
+    """Return the events of messages whose aliases or types remain unknown."""
     each = ((m, pb.Payload.FromString(m.payload)) for m in messages)
-    return [(m, e) for m, data in each for e in _readings(m, data, data.metrics, {})]
+    return [(m, e) for m, data in each for e in _readings(m, data, data.metrics, _NO_DEFINITIONS)]
 
 
-def _readings(m: MqttMessage, message: pb.Payload, metrics: Iterable[pb.Payload.Metric], names: Names) -> Iterable[Any]:
+def _readings(
+    m: MqttMessage, message: pb.Payload, metrics: Iterable[pb.Payload.Metric], definitions: _Definitions
+) -> Iterable[Any]:
     _, group, _, *device = m.topic.split("/")
     sensor = "/".join((group, *device))
     for x in metrics:
-        name, datatype = x.name, x.datatype
-        if _is_alias(x):
-            if x.alias not in names:
-                yield UnparsedEvent(f"unknown alias {x.alias}: no birth has named it")
-                continue
-            name, announced = names[x.alias]
-            datatype = datatype or announced
+        definition = definitions.find(x)
+        if definition is None and _is_alias(x):
+            yield UnparsedEvent(f"unknown alias {x.alias}: no birth has named it")
+            continue
+        name, announced_type = definition or (x.name, UNKNOWN_TYPE)
+        datatype = x.datatype or announced_type
         if not isinstance(name, str):  # proto2 does not check that strings are UTF-8
             yield UnparsedEvent("a metric whose name is not UTF-8")
             continue
         kind = x.WhichOneof("value")
-        if x.is_null or kind in (None, "string_value", "bytes_value") or name.startswith(("Node Control/", "bdSeq")):
+        if x.is_null or kind in (None, "string_value", "bytes_value") or _is_control(name):
+            continue
+        if datatype == UNKNOWN_TYPE and _needs_type(x):
+            yield UnparsedEvent("an integer that may be negative: no birth has stated its datatype")
             continue
         value = getattr(x, kind)
-        if kind in ("int_value", "long_value") and datatype in SIGNED:
-            bits = SIGNED[datatype]
+        if kind in INTEGER_FIELD_BITS and datatype in SIGNED:
+            bits = min(SIGNED[datatype], INTEGER_FIELD_BITS[kind])
             value &= (1 << bits) - 1
             value -= (1 << bits) if value >> (bits - 1) else 0
         at = (

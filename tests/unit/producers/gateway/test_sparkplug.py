@@ -131,6 +131,49 @@ def test_metrics_with_names_do_not_wait() -> None:
     ]
 
 
+UNTYPED = "an integer that may be negative: no birth has stated its datatype"
+# The datatype, a value as clients encode it, and its meaning.
+INTEGERS = [
+    (1, {"int_value": 2**8 - 12}, -12), (1, {"int_value": 2**32 - 12}, -12), (2, {"int_value": 2**16 - 12}, -12),
+    (2, {"int_value": 2**32 - 12}, -12), (2, {"int_value": 200}, 200), (3, {"int_value": 2**32 - 12}, -12),
+    (3, {"long_value": 2**64 - 12}, -12), (4, {"long_value": 2**64 - 12}, -12), (4, {"int_value": 2**32 - 12}, -12),
+    (4, {"long_value": 2**32 - 12}, 2**32 - 12), (5, {"int_value": 244}, 244), (6, {"int_value": 2**16 - 12}, 2**16 - 12),
+    (7, {"int_value": 2**32 - 12}, 2**32 - 12), (8, {"long_value": 2**63}, 2**63),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("birth_kind", "data_kind"), [("NBIRTH", "NDATA"), ("DBIRTH/d", "DDATA/d")])
+@pytest.mark.parametrize(("name", "alias"), [("t", None), ("t", 1), ("", 1)])
+def test_integers_have_the_type_of_their_birth(birth_kind, data_kind, name, alias, tmp_path) -> None:
+    for datatype, encoded, expected in INTEGERS:
+        birth = payload(0, metric("t", alias, datatype=datatype))
+        data = payload(1, metric(name, alias, **encoded))
+        host = Host(BirthFile(tmp_path / "births"))
+        before_birth = host.receive(data_kind, data)
+        assert (before_birth.events, before_birth.rebirth) == ([], ASK)
+        readings = host.read(birth_kind, birth, qos=1) + host.read(data_kind, data)
+        restarted = Host(BirthFile(tmp_path / "births"))
+        restarted.session = 0
+        readings += restarted.read(data_kind, data, qos=1)
+        assert [value for _, _, value in readings] == [expected] * 3, (datatype, encoded)
+
+
+def test_rebirth_replaces_the_types() -> None:
+    host = Host()
+    for datatype, expected in ((3, -1), (7, 2**32 - 1)):
+        host.read("NBIRTH", payload(0, metric("t", datatype=datatype)))
+        assert host.read("NDATA", payload(1, metric("t", int_value=2**32 - 1))) == [("g/n", "t", expected)]
+
+
+def test_without_a_birth_only_integers_that_may_be_negative_are_rejected() -> None:
+    host = Host()
+    metrics = [metric("t", int_value=value) for value in (5, 1_000, 2**32 - 1)]
+    typed = metric("t", datatype=3, int_value=2**32 - 1)
+    assert [value for _, _, value in host.read("NDATA", payload(1, *metrics, typed))] == [5, 1_000, -1]
+    assert shown(host.nodes.expired(NOW_MS + 60_000)) == [UNTYPED]
+    assert host.read("DDATA/d", payload(2, metrics[2]), qos=1) == [UNTYPED]
+
+
 def test_data_of_a_device_waits_for_its_own_birth() -> None:
     host = Host()
     host.read("NBIRTH", payload(0, metric("a", 1, double_value=1.0)))
