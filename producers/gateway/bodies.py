@@ -6,7 +6,7 @@ import io
 import json
 import logging
 import zlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -19,6 +19,8 @@ from starlette.responses import Response
 from fluvial.errors import FluvialError
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.producers.convert.written_values import parse_float
+from fluvial.producers.event_topics import EventField
+from fluvial.producers.gateway.envelopes import AmbiguousEnvelopeError, unwrap_events
 from fluvial.producers.gateway.ingest import (
     MEDIUM_BATCH_BYTES,
     SMALL_BATCH_EVENTS,
@@ -141,8 +143,8 @@ def _gunzip(body: bytes, limit: int) -> bytes:
     return b"".join(out)
 
 
-def parse_body(body: bytes, content_type: str) -> ParsedBody:
-    """Return the number of events in a body, and the function that checks them.
+def parse_body(body: bytes, content_type: str, fields: Sequence[EventField] = ()) -> ParsedBody:
+    """Return the number of events in a body, and the function that checks them. ``fields`` are those of its topic.
 
     Raises:
         BatchRejectedError: the body does not match its type, or the type is unknown.
@@ -152,7 +154,7 @@ def parse_body(body: bytes, content_type: str) -> ParsedBody:
     if parser is None:
         problem = f"unknown Content-Type {kind}" if kind else "Content-Type is missing"
         raise UnknownFormatError("invalid", problem, hint=f"use one of {', '.join(PARSERS)}")
-    return parser(body)
+    return _parse_json(body, fields) if parser is _parse_json else parser(body)
 
 
 def parsed_objects(objects: list[Any]) -> ParsedBody:
@@ -175,13 +177,14 @@ def _built_when_admitted(events: int, make: Callable[[], list[Any]]) -> ParsedBo
     return events, check
 
 
-def _parse_json(body: bytes) -> ParsedBody:
+def _parse_json(body: bytes, fields: Sequence[EventField] = ()) -> ParsedBody:
     value = _load_json(body)
     if isinstance(value, UnparsedEvent):
         raise BatchRejectedError("invalid", value.reason, hint="send an object, or a list of objects")
-    if isinstance(value, dict) and isinstance(value.get("events"), list):
-        value = value["events"]
-    return parsed_objects(value if isinstance(value, list) else [value])
+    try:
+        return parsed_objects(unwrap_events(value, fields))
+    except AmbiguousEnvelopeError as e:
+        raise BatchRejectedError("invalid", str(e), hint="send a list of events, each with all its columns") from None
 
 
 def _parse_ndjson(body: bytes) -> ParsedBody:

@@ -239,7 +239,7 @@ class MqttMessageParser:
     def _parse(self, route: MqttRoute, levels: dict[str, str], m: MqttMessage) -> list[Any]:
         numbers = self._find_numbers(route.topic)
         if route.mapping is None:
-            events = parse_events(levels, m.payload, m.received_ms, numbers)
+            events = parse_events(levels, m.payload, m.received_ms, numbers, self._ingest.topics[route.topic].fields)
         else:
             warn = self._ingest.warnings.warn
             events = route.mapping.readings(m.topic, levels, m.payload, m.received_ms, numbers, warn)

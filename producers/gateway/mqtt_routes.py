@@ -24,8 +24,9 @@ from fluvial.formats.avro.sql_types import MICROS, SQL_TABLE
 from fluvial.formats.parsing.timestamps import iso
 from fluvial.producers.convert.mapping import PayloadMapping, metric_names
 from fluvial.producers.convert.written_values import parse_float
-from fluvial.producers.event_topics import EventTopic
+from fluvial.producers.event_topics import EventField, EventTopic, event_fields
 from fluvial.producers.gateway.device_times import replace_implausible_times, time_of_receipt
+from fluvial.producers.gateway.envelopes import EVENTS, is_plain_envelope
 from fluvial.producers.gateway.senml import parse_senml
 from fluvial.producers.gateway.validation import EventValidator, RejectedEvent, UnparsedEvent
 
@@ -129,9 +130,8 @@ def _check_route(route: MqttRoute, topics: Mapping[str, Sequence[str]], hint: st
     unknown = [f for f in fields if f not in topics[topic]]
     if unknown:
         raise SettingsError(f"gateway.mqtt_routes: {topic} has no field {', '.join(unknown)}", hint=hint)
-    if any(
-        set(level) & set("{+#") and level not in "+#" and not FIELD.fullmatch(level) for level in pattern.split("/")
-    ):
+    literal_levels = (level for level in pattern.split("/") if level not in ("+", "#") and not FIELD.fullmatch(level))
+    if any(set(level) & set("{+#") for level in literal_levels):
         raise SettingsError(f"gateway.mqtt_routes: {pattern}: a field, + or # must be a whole level", hint=hint)
 
 
@@ -154,14 +154,18 @@ def _overlap(a: Sequence[str], b: Sequence[str]) -> bool:
 
 
 def parse_events(
-    levels: dict[str, str], payload: bytes, received_ms: int, numbers: Iterator[int] | None = None
+    levels: dict[str, str],
+    payload: bytes,
+    received_ms: int,
+    numbers: Iterator[int] | None = None,
+    fields: Sequence[EventField] = (),
 ) -> list[Any]:
     """Return the events of a payload that is not Sparkplug, as objects (`UnparsedEvent` for invalid ones).
 
-    A number is the ``value``, at the time it was received. An object has the other fields. A list is SenML if its items
-    have ``n``, ``bn`` or ``v``, otherwise a list of objects. A payload must not contradict the fields from topic
-    levels. A value without a time gets the time of receipt. Since several may arrive at the same time, they get a
-    ``sequence`` from ``numbers``.
+    A number is the ``value``, at the time it was received. An object has the other ``fields`` of the event topic, or is the
+    envelope of a batch. A list is SenML or a list of objects. A payload must not contradict the fields from topic levels.
+    A value without a time gets the time of receipt. Since several may arrive at the same time, they get a ``sequence`` from
+    ``numbers``.
     """
     try:
         value = json.loads(payload, parse_float=parse_float)
@@ -169,9 +173,19 @@ def parse_events(
         return [UnparsedEvent("not JSON")]
     if isinstance(value, int | float) and not isinstance(value, bool):
         return [{**time_of_receipt(received_ms, numbers), **levels, "value": value}]
-    if isinstance(value, list) and value and isinstance(value[0], dict) and value[0].keys() & {"n", "bn", "v"}:
+    if _is_senml(value, fields):
         return _senml_events(value, levels, received_ms, numbers)
+    if is_plain_envelope(value, fields):
+        value = value[EVENTS]
     return [_with_levels(v, levels) for v in (value if isinstance(value, list) else [value])]
+
+
+def _is_senml(value: Any, fields: Sequence[EventField]) -> bool:
+    """Return whether a list begins with an object that has a label of SenML, but no column: a column may be called ``v``."""
+    first = value[0] if isinstance(value, list) and value else None
+    if not isinstance(first, dict) or first.keys().isdisjoint(("n", "bn", "v")):
+        return False
+    return not any(column.name in first for column in fields)
 
 
 def _senml_events(
@@ -214,11 +228,11 @@ def events_of_message(
             f"{mqtt_topic}: Sparkplug messages depend on earlier ones", hint="test messages of other routes"
         )
     now_ms = time.time_ns() // 1_000_000
+    into = next(t for t in topics if t.topic == route.topic)
     if route.mapping is None:
-        events = parse_events(levels, payload, now_ms)
+        events = parse_events(levels, payload, now_ms, fields=event_fields(into.schema))
     else:
         events = route.mapping.readings(mqtt_topic, levels, payload, now_ms, warn=log.warning)
-    into = next(t for t in topics if t.topic == route.topic)
     validator = EventValidator(
         into.topic, into.schema, key=into.key, event_time=into.event_time, not_empty=into.not_empty,
         encoder=Encoder(into.schema, 1), decoder=Decoder(into.schema, StaticSchemas({1: into.schema})),

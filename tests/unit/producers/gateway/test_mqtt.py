@@ -26,7 +26,7 @@ def test_topic_levels_become_fields() -> None:
 @pytest.mark.parametrize(
     "setting",
     ["", "plants/{site}", "a/{nothing}=iot.readings", "a=none", "/a=iot.readings", "$SYS/#=iot.readings",
-     "a/#/b=iot.readings", "a/x{site}=iot.readings", "plants#=iot.readings", "a/x+=iot.readings",
+     "a/#/b=iot.readings", "a/x{site}=iot.readings", "plants#=iot.readings", "a/x+=iot.readings", "a/+#=iot.readings",
      "a/{site}=iot.readings, a/b=iot.readings", "a/#=iot.readings, a=iot.readings", "+/x=iot.readings, a/{site}=social.posts"],
 )  # fmt: skip
 def test_invalid_routes_are_rejected(setting: str) -> None:
