@@ -20,7 +20,16 @@ from fluvial.errors import FluvialError
 from fluvial.formats.columnar.columns import spans_from_strings, string_lists
 from fluvial.formats.columnar.records import Column, Doubles, Longs
 from fluvial.producers.files.rejections import InvalidRows
-from fluvial.producers.gateway.ingest import BatchCheck, BatchRejectedError, IngestService, RejectionKind, log_error
+from fluvial.producers.gateway.idempotency import IDEMPOTENCY_KEY, RequestId
+from fluvial.producers.gateway.ingest import (
+    BatchCheck,
+    BatchRejectedError,
+    IngestResult,
+    IngestService,
+    RejectionKind,
+    build_request_id,
+    log_error,
+)
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch, frame_events
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
@@ -69,7 +78,11 @@ class IngestServicer(ingest_pb2_grpc.IngestServicer):
         try:
             size = request.ByteSize()  # only once: it serializes the request
             with self._ingest.memory.reserve(size):
-                return await self._submit(request, size, self._grant(context), context.time_remaining())
+                request_id = _identify_request(request, context)
+                result = await self._submit(request, size, self._grant(context), context.time_remaining(), request_id)
+            if result.is_replayed:
+                context.set_trailing_metadata((("idempotent-replayed", "true"),))
+            return _build_response(request, result)
         except BatchRejectedError as e:
             if e.retry_after_seconds is not None:
                 wait_ms = str(int(e.retry_after_seconds * 1000))
@@ -132,11 +145,13 @@ class IngestServicer(ingest_pb2_grpc.IngestServicer):
         """Return the response to a batch. ``taken`` is set when the next batch may be read."""
         try:
             size = request.ByteSize()
+            request_id = _identify_stream_batch(request, context)
             await self._ingest.wait_for_capacity(self._grant(context), _event_count(request), size)
             taken.set()
             with self._ingest.memory.reserve(size):
                 # Checked for every batch: a key may be revoked while a stream is open.
-                return await self._submit(request, size, self._grant(context), None)
+                result = await self._submit(request, size, self._grant(context), None, request_id)
+            return _build_response(request, result)
         except BatchRejectedError as e:
             return pb.PublishResponse(
                 batch_id=request.batch_id,
@@ -154,13 +169,13 @@ class IngestServicer(ingest_pb2_grpc.IngestServicer):
         finally:
             taken.set()
 
-    async def _submit(self, request: Any, size: int, grant: Grant, within_seconds: float | None) -> Any:
+    async def _submit(
+        self, request: Any, size: int, grant: Grant, within_seconds: float | None, request_id: RequestId | None
+    ) -> IngestResult:
         events, check = _batch_check(request)
-        answer = await self._ingest.submit(
-            request.topic, grant, events, check, size=size, within_seconds=within_seconds
+        return await self._ingest.submit(
+            request.topic, grant, events, check, size=size, within_seconds=within_seconds, request_id=request_id
         )
-        rejected = [pb.Rejection(index=r.index, kind=r.kind, reason=r.reason) for r in answer.rejected]
-        return pb.PublishResponse(batch_id=request.batch_id, accepted=answer.accepted, rejected=rejected)
 
     def _is_known(self, context: Any) -> bool:
         try:
@@ -195,6 +210,30 @@ class _FlowControl:
     def release(self, size: int) -> None:
         self._used -= size
         self._released.set()
+
+
+def _identify_request(request: Any, context: Any) -> RequestId | None:
+    """Return the id of a batch if its call has an idempotency key."""
+    key = dict(context.invocation_metadata() or ()).get(IDEMPOTENCY_KEY)
+    kind = request.WhichOneof("events")
+    if key is None or kind is None:
+        return None
+    return build_request_id(key, getattr(request, kind).SerializeToString(deterministic=True))
+
+
+def _identify_stream_batch(request: Any, context: Any) -> RequestId | None:
+    """Like `_identify_request`. All batches of a stream have the same key, so their own ids tell them apart."""
+    request_id = _identify_request(request, context)
+    if request_id is not None and not request.batch_id:
+        raise BatchRejectedError(
+            "invalid", f"the stream has an {IDEMPOTENCY_KEY}, but the batch has no batch_id", hint="give each its own"
+        )
+    return request_id and request_id.for_part(request.batch_id)
+
+
+def _build_response(request: Any, result: IngestResult) -> Any:
+    rejected = [pb.Rejection(index=r.index, kind=r.kind, reason=r.reason) for r in result.rejected]
+    return pb.PublishResponse(batch_id=request.batch_id, accepted=result.accepted, rejected=rejected)
 
 
 def _event_count(request: Any) -> int:

@@ -9,13 +9,10 @@ import json
 import logging
 import math
 import re
-import time
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from hashlib import blake2b
 from importlib.resources import files
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from prometheus_client import CONTENT_TYPE_LATEST
 from starlette.applications import Starlette
@@ -26,6 +23,7 @@ from starlette.routing import Route
 from fluvial.diagnostics.metrics import READY, ServiceCollector, gauge, new_registry, render
 from fluvial.diagnostics.traces import CALLER, TRACEPARENT
 from fluvial.producers.convert.mapping import PayloadMapping
+from fluvial.producers.event_topics import EventField
 from fluvial.producers.gateway.bodies import (
     CBOR_OBJECTS,
     JSON_OBJECTS,
@@ -37,15 +35,18 @@ from fluvial.producers.gateway.bodies import (
     reserve_parsed,
     respond,
 )
+from fluvial.producers.gateway.idempotency import IDEMPOTENCY_KEY
 from fluvial.producers.gateway.influx import influx_routes
 from fluvial.producers.gateway.ingest import (
     MEDIUM_BATCH_BYTES,
     BatchRejectedError,
+    IdempotencyConflictError,
     IngestResult,
     IngestService,
     RejectionKind,
     ReserveMore,
     UnknownFormatError,
+    build_request_id,
 )
 from fluvial.producers.gateway.metrics import BridgeCounts, ingest_metrics
 from fluvial.serving.web.keys import Grant
@@ -122,7 +123,6 @@ async def _confirmation(request: Request, grow: ReserveMore) -> Any:
 
 Authenticate = Callable[[str | None], Grant | None]
 ReadinessCheck = Callable[[], Awaitable[str | None]]
-MAX_IDEMPOTENCY_KEY_LENGTH = 255
 
 STATUS: dict[RejectionKind, int] = {
     "busy": 429, "unavailable": 503, "closing": 503, "denied": 403, "invalid": 400, "too-large": 413, "unknown-topic": 404,
@@ -133,8 +133,6 @@ TITLES: dict[int, str] = {
     422: "No event accepted",
     429: "Too many requests", 431: "Request headers too large", 500: "Internal server error", 503: "Service unavailable",
 }  # fmt: skip
-
-T = TypeVar("T")
 
 
 def http_app(
@@ -152,7 +150,6 @@ def http_app(
     not ready, or None. ``bridge`` has the counters of the MQTT bridge. ``max_body_bytes`` limits a body before and
     after decompression. ``mappings`` are the payload mappings that a request can name.
     """
-    repeats: IdempotencyCache[IngestResult] = IdempotencyCache(weigh=lambda a: 1 + len(a.rejected))
     registry = new_registry("gateway")
     is_ready = gauge(READY, registry).labels("gateway")
     registry.register(ServiceCollector(ingest_metrics(ingest, bridge or BridgeCounts())))
@@ -187,23 +184,17 @@ def http_app(
             return await _taken(request, grant, body)
 
     async def _taken(request: Request, grant: Grant, body: bytes) -> Response:
-        topic = request.path_params["topic"]
-
-        async def take() -> IngestResult:
-            name = request.query_params.get("mapping")
-            if name is None:
-                events, check = await _parse_body(body, request)
-            else:
-                events, check = await asyncio.to_thread(mapped_body, name, request, body)
-            return await ingest.submit(topic, grant, events, check, size=len(body))
-
-        key = request.headers.get("idempotency-key")
-        if key is None:
-            return _result_response(await take(), repeated=False)
-        if not 0 < len(key) <= MAX_IDEMPOTENCY_KEY_LENGTH:
-            raise BatchRejectedError("invalid", "an Idempotency-Key must have 1 to 255 characters", hint="use a UUID")
-        answer, repeated = await repeats.run_once(f"{grant.name}\n{topic}\n{key}", body, take)
-        return _result_response(answer, repeated=repeated)
+        topic, name = request.path_params["topic"], request.query_params.get("mapping")
+        key = request.headers.get(IDEMPOTENCY_KEY)
+        # With a mapping, the parameters are a part of the events.
+        parameters = b"" if name is None else request.scope["query_string"]
+        request_id = None if key is None else build_request_id(key, parameters, body)
+        if name is None:
+            validator = ingest.topics.get(topic)
+            events, check = await _parse_body(body, request, validator.fields if validator else ())
+        else:
+            events, check = await asyncio.to_thread(mapped_body, name, request, body)
+        return _result_response(await ingest.submit(topic, grant, events, check, size=len(body), request_id=request_id))
 
     def mapped_body(name: str, request: Request, body: bytes) -> ParsedBody:
         """Map a JSON body. The other query parameters have the role of the levels of an MQTT topic."""
@@ -270,17 +261,17 @@ def api_description(name: str) -> dict[str, object]:
     return found
 
 
-async def _parse_body(body: bytes, request: Request) -> ParsedBody:
+async def _parse_body(body: bytes, request: Request, fields: Sequence[EventField]) -> ParsedBody:
     """Parse a body, in a thread if it is large."""
     content_type = request.headers.get("content-type", "")
     is_event_grid = EVENT_GRID in request.headers and content_type.startswith("application/json")
-    parse = parse_event_grid if is_event_grid else partial(parse_body, content_type=content_type)
+    parse = parse_event_grid if is_event_grid else partial(parse_body, content_type=content_type, fields=fields)
     return await asyncio.to_thread(parse, body) if len(body) > MEDIUM_BATCH_BYTES else parse(body)
 
 
-def _result_response(answer: IngestResult, *, repeated: bool) -> Response:
+def _result_response(answer: IngestResult) -> Response:
     rejected = [{"index": r.index, "kind": r.kind, "reason": r.reason} for r in answer.rejected]
-    headers = {"Idempotent-Replayed": "true"} if repeated else {}
+    headers = {"Idempotent-Replayed": "true"} if answer.is_replayed else {}
     if rejected and not answer.accepted:
         response = problem_response(422, "rejected", rejected[0]["reason"], accepted=0, rejected=rejected)  # type: ignore[arg-type]
         response.headers.update(headers)
@@ -311,67 +302,3 @@ def rejection_response(e: BatchRejectedError) -> JSONResponse:
     if isinstance(e, IdempotencyConflictError):
         return problem_response(422, e.kind, str(e), accepted=0, rejected=[])
     return problem_response(STATUS[e.kind], e.kind, str(e), retry_after_seconds=e.retry_after_seconds)
-
-
-class IdempotencyConflictError(BatchRejectedError):
-    """The key was used for another request."""
-
-
-class IdempotencyCache(Generic[T]):
-    """Keeps responses for ``seconds``, up to a total weight of ``max_weight`` (by default, each weighs 1). Per process.
-
-    For other processes and later requests, workers recognise duplicates by the identity of their events.
-    """
-
-    def __init__(
-        self,
-        max_weight: int = 10_000,
-        seconds: float = 600.0,
-        clock: Callable[[], float] = time.monotonic,
-        weigh: Callable[[T], int] = lambda answer: 1,
-    ) -> None:
-        self._max_weight = max_weight
-        self._seconds = seconds
-        self._clock = clock
-        self._weigh = weigh
-        self._weight = 0
-        self._known: OrderedDict[str, tuple[float, bytes, asyncio.Future[T]]] = OrderedDict()
-
-    async def run_once(self, key: str, body: bytes, do: Callable[[], Awaitable[T]]) -> tuple[T, bool]:
-        """Return the response, and whether it is that of an earlier request. Only successful responses are kept.
-
-        Raises:
-            IdempotencyConflictError: the key was used with another body.
-        """
-        self._forget()
-        digest = blake2b(body, digest_size=16).digest()
-        known = self._known.get(key)
-        if known is not None:
-            if known[1] != digest:
-                raise IdempotencyConflictError(
-                    "invalid", "this Idempotency-Key was used with another body", hint="use a new key"
-                )
-            return await asyncio.shield(known[2]), True
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._known[key] = (self._clock(), digest, future)
-        try:
-            answer = await do()
-        except BaseException as e:
-            del self._known[key]
-            future.set_exception(
-                e if isinstance(e, Exception) else BatchRejectedError("unavailable", "the request was interrupted")
-            )
-            future.exception()  # mark it as retrieved: there may be no other request that waits for it
-            raise
-        future.set_result(answer)
-        self._weight += self._weigh(answer)
-        return answer, False
-
-    def _forget(self) -> None:
-        now = self._clock()
-        while self._known:
-            key, (then, _, future) = next(iter(self._known.items()))
-            if not future.done() or (self._weight <= self._max_weight and now - then < self._seconds):
-                return
-            del self._known[key]
-            self._weight -= self._weigh(future.result())

@@ -11,7 +11,7 @@ import logging
 import math
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -21,7 +21,8 @@ from starlette.routing import Route
 
 from fluvial.diagnostics.traces import CALLER, TRACEPARENT
 from fluvial.producers.gateway.bodies import LINE_PROTOCOL_OBJECTS, read_body, reserve_parsed, respond
-from fluvial.producers.gateway.ingest import BatchRejectedError, IngestService, RejectionKind
+from fluvial.producers.gateway.idempotency import IDEMPOTENCY_KEY
+from fluvial.producers.gateway.ingest import BatchRejectedError, IngestService, RejectionKind, build_request_id
 from fluvial.producers.gateway.validation import EpochMs, EventValidator, UnparsedEvent, ValidatedBatch
 from fluvial.serving.web.keys import Grant
 
@@ -277,15 +278,20 @@ async def _store(
     def check(part: Sequence[ParsedLine], validator: EventValidator, now_ms: int, prefix: str) -> ValidatedBatch:
         nonlocal readings
         readings = to_readings(part, unit_ns, received_ms)
-        return validator.from_objects(readings.events, now_ms, prefix=prefix)
+        checked = validator.from_objects(readings.events, now_ms, prefix=prefix)
+        by_line = tuple(replace(event, index=readings.lines[event.index]) for event in checked.rejected)
+        return replace(checked, rejected=by_line)
 
+    key = request.headers.get(IDEMPOTENCY_KEY)
+    request_id = None if key is None else build_request_id(key, precision.encode(), body)
     rejections: list[tuple[int, str]] = []
     for number, (part, events) in enumerate(_parts(points, ingest.max_in_flight)):
         if number:  # if it were rejected as busy, each retry would stop at the same part
             await ingest.wait_for_capacity(grant, events)
-        result = await ingest.submit(topic, grant, events, partial(check, part))
+        part_id = request_id and request_id.for_part(str(number))
+        result = await ingest.submit(topic, grant, events, partial(check, part), request_id=part_id)
         text_fields.add(readings.text_fields)
-        rejections += [(readings.lines[event.index], event.reason) for event in result.rejected]
+        rejections += [(event.index, event.reason) for event in result.rejected]
     return rejections
 
 

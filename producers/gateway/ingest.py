@@ -1,15 +1,24 @@
-"""The ingest service: a batch is answered when Kafka has acknowledged it with acks=all, or with a reason for its rejection."""
+"""The ingest service: a batch is answered when Kafka has acknowledged it with acks=all, or with a reason for its rejection.
+
+A batch with an idempotency key is published once. Its attempt runs in a task of its own, because Kafka may still acknowledge it
+after the sender has given up. A retry waits for that attempt, gets its stored response, or publishes the failed records.
+"""
 
 import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping
+import zlib
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from traceback import extract_tb
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
+
+import numpy as np
 
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import ArrayHistogram
@@ -17,8 +26,17 @@ from fluvial.diagnostics.traces import NO_TRACING, Tracer
 from fluvial.errors import FluvialError, PublishError
 from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.producers.gateway.device_times import replace_implausible_times
+from fluvial.producers.gateway.idempotency import (
+    EncodedRecords,
+    RequestId,
+    ResponseStore,
+    StoredResponse,
+    compress_rejections,
+    decompress_rejections,
+)
 from fluvial.producers.gateway.validation import EventValidator, RejectedEvent, SchemaNotCachedError, ValidatedBatch
 from fluvial.serving.web.keys import Grant, RateLimiter
+from fluvial.transport.deliveries import DeliveryError, hash_record
 from fluvial.transport.publisher import Publisher, publish_traced
 
 RejectionKind = Literal["busy", "unavailable", "denied", "invalid", "too-large", "unknown-topic", "closing"]
@@ -32,7 +50,11 @@ MEDIUM_BATCH_EVENTS, MEDIUM_BATCH_BYTES = 1_000, 256 << 10
 # While a batch waits for the rate limit of a key, it checks this often whether the gateway is closing.
 MAX_SLEEP_SECONDS = 1.0
 WARN_SECONDS = 3600.0
+MAX_IDEMPOTENCY_KEY_LENGTH = 255
+# The approximate size of an attempt's task and delivery, without its records.
+ATTEMPT_BYTES = 8 << 10
 
+T = TypeVar("T")
 ReserveMore = Callable[[int], None]
 
 log = logging.getLogger(__name__)
@@ -53,12 +75,65 @@ class UnknownFormatError(BatchRejectedError):
     """The body has an unknown content type or encoding."""
 
 
+class IdempotencyConflictError(BatchRejectedError):
+    """The idempotency key was used for another request."""
+
+
+class UnacknowledgedError(BatchRejectedError):
+    """Kafka has not acknowledged a batch. ``remainder`` has the records that have failed, if it has acknowledged others."""
+
+    def __init__(self, message: str, remainder: EncodedRecords | None = None) -> None:
+        super().__init__("unavailable", message, hint="send the same request again", retry_after_seconds=5)
+        self.remainder = remainder
+
+
 @dataclass(frozen=True, slots=True)
 class IngestResult:
-    """The result of a batch: the number of ``accepted`` (stored) events, and the ``rejected`` ones with reasons."""
+    """The result of a batch: the number of ``accepted`` (stored) events, and the ``rejected`` ones with reasons.
+
+    It ``is_replayed`` if an earlier request with the same idempotency key has stored the events.
+    """
 
     accepted: int
     rejected: tuple[RejectedEvent, ...]
+    is_replayed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _Batch:
+    """The arguments of `IngestService.submit`. Times are those of `time.monotonic`."""
+
+    topic: str
+    grant: Grant
+    events: int
+    check: BatchCheck
+    size: int | None
+    begin: float
+    deadline: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class _Attempt:
+    """The task that publishes a batch with an idempotency key, and the checksum of its request."""
+
+    checksum: int
+    task: "asyncio.Task[IngestResult]"
+
+
+def build_request_id(key: str, *contents: bytes) -> RequestId:
+    """Return the id of a request with an idempotency key. ``contents`` are all that decides its events.
+
+    Raises:
+        BatchRejectedError: the key is empty or too long.
+    """
+    if not 0 < len(key) <= MAX_IDEMPOTENCY_KEY_LENGTH:
+        raise BatchRejectedError(
+            "invalid", f"an Idempotency-Key must have 1 to {MAX_IDEMPOTENCY_KEY_LENGTH} characters", hint="use a UUID"
+        )
+    checksum = 0
+    for content in contents:
+        checksum = zlib.crc32(content, checksum)
+    return RequestId(key, checksum)
 
 
 class HourlyWarnings:
@@ -81,7 +156,7 @@ class IngestService:
 
     ``max_in_flight`` limits the events that wait for Kafka: further batches are rejected immediately, not queued, and a
     single batch with more events is too large. ``max_in_flight_bytes`` limits the size of all current batches
-    (`memory`).
+    (`memory`). ``responses`` keeps the responses to batches with an idempotency key.
     """
 
     def __init__(
@@ -95,7 +170,10 @@ class IngestService:
         events_per_second: float,
         clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
         traces: Tracer = NO_TRACING,
+        responses: ResponseStore | None = None,
     ) -> None:
+        self.responses = responses or ResponseStore(max_in_flight_bytes)
+        self._attempts: dict[bytes, _Attempt] = {}
         self._publisher = publisher
         self._traces = traces
         self.topics = topics
@@ -164,36 +242,126 @@ class IngestService:
         *,
         size: int | None = None,
         within_seconds: float | None = None,
+        request_id: RequestId | None = None,
     ) -> IngestResult:
         """Check and publish a batch, and wait for Kafka's acknowledgement. ``check`` of a large batch runs in a thread.
 
         ``size`` is the bytes of the batch, if they are known. ``within_seconds`` is how long the sender waits for the
-        response. After that, the batch is not published.
+        response. After that, the batch is not published. Of all batches with one ``request_id``, only one is published.
 
         Raises:
             BatchRejectedError: the batch was rejected, or its state is unknown (kind "unavailable"): it may be sent again.
         """
         begin = time.monotonic()
         deadline = None if within_seconds is None else begin + within_seconds
+        batch = _Batch(topic, grant, events, check, size, begin, deadline)
         try:
-            validator = self._admit(topic, grant, events)
-            self._waiting += events
-            try:
-                checked = await self._run_check(check, validator, grant, events, size)
-                if checked.accepted:
-                    _check_deadline(deadline)
-                    await self._publish(checked)
-            finally:
-                self._waiting -= events
-                self._capacity_freed.set()
+            if request_id is None:
+                return await self._start(batch, partial(self._ingest, batch))
+            return await self._submit_once(batch, request_id)
         except BatchRejectedError as e:
             self._count(topic, e.kind, events)
             raise
-        self.batch_events.observe(checked.accepted)
-        self.ack_seconds.observe(time.monotonic() - begin)
-        self._count(topic, "accepted", checked.accepted)
-        self._count(topic, "rejected", len(checked.rejected))
+
+    async def _submit_once(self, batch: _Batch, request_id: RequestId) -> IngestResult:
+        digest = self.responses.compute_digest(batch.grant.name, batch.topic, request_id.key)
+        if attempt := self._attempts.get(digest):
+            _require_same_content(request_id, attempt.checksum)
+            return replace(await self._wait_for_kafka(asyncio.shield(attempt.task)), is_replayed=True)
+        response = self.responses.find(digest)
+        if response is None:
+            ingest = partial(self._ingest_once, batch, digest, request_id.checksum)
+        else:
+            _require_same_content(request_id, response.checksum)
+            if response.unacknowledged is None:
+                return _replay(response)
+            ingest = partial(self._complete, batch, digest, response)
+        task = asyncio.create_task(self._start(batch, ingest))
+        self._attempts[digest] = _Attempt(request_id.checksum, task)
+        task.add_done_callback(partial(self._end_attempt, digest))
+        return await self._wait_for_kafka(asyncio.shield(task))
+
+    def _end_attempt(self, digest: bytes, task: "asyncio.Task[IngestResult]") -> None:
+        del self._attempts[digest]
+        if not task.cancelled():
+            task.exception()  # mark it as retrieved: no request may wait for it any more
+
+    def _start(
+        self, batch: _Batch, ingest: Callable[[EventValidator], Awaitable[IngestResult]]
+    ) -> Coroutine[Any, Any, IngestResult]:
+        """Admit a batch at once, before another can use the capacity. Return the coroutine that ingests it."""
+        validator = self._admit(batch.topic, batch.grant, batch.events)
+        self._waiting += batch.events
+        return self._finish(batch, partial(ingest, validator))
+
+    async def _finish(self, batch: _Batch, ingest: Callable[[], Awaitable[IngestResult]]) -> IngestResult:
+        try:
+            result = await ingest()
+        finally:
+            self._waiting -= batch.events
+            self._capacity_freed.set()
+        self.batch_events.observe(result.accepted)
+        self.ack_seconds.observe(time.monotonic() - batch.begin)
+        self._count(batch.topic, "accepted", result.accepted)
+        self._count(batch.topic, "rejected", len(result.rejected))
+        return result
+
+    async def _ingest(self, batch: _Batch, validator: EventValidator) -> IngestResult:
+        checked = await self._run_check(batch, validator)
+        if checked.accepted:
+            _check_deadline(batch.deadline)
+            await self._wait_for_kafka(self._publish(EncodedRecords(checked.topic, checked.keys, checked.values)))
         return IngestResult(checked.accepted, checked.rejected)
+
+    async def _ingest_once(
+        self, batch: _Batch, digest: bytes, checksum: int, validator: EventValidator
+    ) -> IngestResult:
+        checked = await self._run_check(batch, validator)
+        records = EncodedRecords(checked.topic, checked.keys, checked.values) if checked.accepted else None
+        response = StoredResponse(checksum, checked.accepted, compress_rejections(checked.rejected), records)
+        await self._publish_and_store(batch, digest, response)
+        return IngestResult(checked.accepted, checked.rejected)
+
+    async def _complete(
+        self, batch: _Batch, digest: bytes, response: StoredResponse, _: EventValidator
+    ) -> IngestResult:
+        await self._publish_and_store(batch, digest, response)
+        return IngestResult(response.accepted, decompress_rejections(response.rejections))
+
+    async def _publish_and_store(self, batch: _Batch, digest: bytes, response: StoredResponse) -> None:
+        """Publish the unacknowledged records of a response, and store it with those that remain."""
+        sender, size = batch.grant.name, ATTEMPT_BYTES + response.size
+        self._reserve_response(sender, size)
+        try:
+            if response.unacknowledged is not None:
+                _check_deadline(batch.deadline)
+                await self._publish(response.unacknowledged)
+            self.responses.add(
+                sender, digest, StoredResponse(response.checksum, response.accepted, response.rejections)
+            )
+        except UnacknowledgedError as e:
+            if e.remainder is not None:
+                self.responses.add(sender, digest, replace(response, unacknowledged=e.remainder))
+            raise
+        finally:
+            self.responses.release(sender, size)
+
+    def _reserve_response(self, sender: str, size: int) -> None:
+        if self.responses.reserve(sender, size):
+            return
+        if size > self.responses.largest_share:
+            raise BatchRejectedError(
+                "too-large", "the batch exceeds the gateway's memory for idempotency keys", hint="send smaller batches"
+            )
+        self.warnings.warn(
+            "requests with an Idempotency-Key are refused for lack of memory; raise gateway.idempotency_bytes"
+        )
+        raise BatchRejectedError(
+            "busy",
+            f"key {sender} has used its share of the gateway's memory for idempotency keys",
+            hint="retry later, or raise gateway.idempotency_bytes",
+            retry_after_seconds=5,
+        )
 
     def _admit(self, topic: str, grant: Grant, events: int) -> EventValidator:
         if self.closing:
@@ -227,39 +395,73 @@ class IngestService:
             )
         return validator
 
-    async def _run_check(
-        self, check: BatchCheck, validator: EventValidator, grant: Grant, events: int, size: int | None
-    ) -> ValidatedBatch:
-        is_medium = size is not None and size <= MEDIUM_BATCH_BYTES and events <= MEDIUM_BATCH_EVENTS
+    async def _run_check(self, batch: _Batch, validator: EventValidator) -> ValidatedBatch:
+        is_medium = batch.size is not None and batch.size <= MEDIUM_BATCH_BYTES and batch.events <= MEDIUM_BATCH_EVENTS
         try:
-            if events < SMALL_BATCH_EVENTS or is_medium:
+            if batch.events < SMALL_BATCH_EVENTS or is_medium:
                 with contextlib.suppress(SchemaNotCachedError):
-                    return check(validator, self.clock_ms(), grant.prefix)
-            return await asyncio.to_thread(check, validator, self.clock_ms(), grant.prefix)
+                    return batch.check(validator, self.clock_ms(), batch.grant.prefix)
+            return await asyncio.to_thread(batch.check, validator, self.clock_ms(), batch.grant.prefix)
         except RegistryUnavailableError as e:
             raise BatchRejectedError("unavailable", e.message, hint="retry later", retry_after_seconds=5) from e
 
-    async def _publish(self, checked: ValidatedBatch) -> None:
-        span = self._traces.sending(checked.topic, checked.accepted)
+    async def _wait_for_kafka(self, acknowledgement: Awaitable[T]) -> T:
         try:
             async with asyncio.timeout(self._ack_timeout_seconds):
-                if span is None:
-                    await (await self._publisher.publish(checked.topic, checked.keys, checked.values))
-                else:
-                    with span:
-                        deliveries = await publish_traced(
-                            self._publisher, checked.topic, checked.keys, checked.values, span
-                        )
-                        await asyncio.gather(*deliveries)
-        except (PublishError, TimeoutError) as e:
-            why = "Kafka did not acknowledge in time" if isinstance(e, TimeoutError) else e.message
-            raise BatchRejectedError(
-                "unavailable", why, hint="retry: duplicates are recognised", retry_after_seconds=5
-            ) from e
+                return await acknowledgement
+        except TimeoutError as e:
+            raise UnacknowledgedError("Kafka did not acknowledge in time") from e
+
+    async def _publish(self, records: EncodedRecords) -> None:
+        """Return when Kafka has acknowledged all records. Otherwise raise `UnacknowledgedError`, when all have an outcome."""
+        span = self._traces.sending(records.topic, len(records.values))
+        errors: list[BaseException] = []
+        try:
+            if span is None:
+                await (await self._publisher.publish(records.topic, records.keys, records.values))
+                return
+            with span:
+                deliveries = await publish_traced(self._publisher, records.topic, records.keys, records.values, span)
+                outcomes = await asyncio.gather(*deliveries, return_exceptions=True)
+                if errors := [outcome for outcome in outcomes if outcome is not None]:
+                    raise errors[0]
+        except PublishError as e:
+            raise UnacknowledgedError(e.message, _find_remainder(records, errors or [e])) from e
 
     def _count(self, topic: str, outcome: str, events: int) -> None:
         known = topic if topic in self.topics else "other"
         self.counts[known, outcome] = self.counts.get((known, outcome), 0) + events
+
+
+def _require_same_content(request_id: RequestId, checksum: int) -> None:
+    if request_id.checksum != checksum:
+        raise IdempotencyConflictError(
+            "invalid", "this Idempotency-Key was used with another body", hint="use a new key"
+        )
+
+
+def _replay(response: StoredResponse) -> IngestResult:
+    return IngestResult(response.accepted, decompress_rejections(response.rejections), is_replayed=True)
+
+
+def _find_remainder(records: EncodedRecords, errors: Sequence[BaseException]) -> EncodedRecords | None:
+    """Return the records that have failed with these errors, or None unless it is known that Kafka has others."""
+    failed_hashes: Counter[int] = Counter()
+    for error in errors:
+        if not isinstance(error, DeliveryError) or error.failed_hashes is None:
+            return None
+        failed_hashes.update(error.failed_hashes)
+    if failed_hashes.total() == len(records.values):
+        return None
+    hashes = list(map(hash_record, records.keys.as_iterable(), records.values.as_iterable()))
+    has_failed = np.zeros(len(hashes), np.bool_)
+    for row in reversed(range(len(hashes))):  # of equal records, the last ones fail
+        if failed_hashes[hashes[row]]:
+            failed_hashes[hashes[row]] -= 1
+            has_failed[row] = True
+    if failed_hashes.total():
+        return None
+    return EncodedRecords(records.topic, records.keys.take(has_failed), records.values.take(has_failed))
 
 
 def _check_deadline(deadline: float | None) -> None:

@@ -32,6 +32,7 @@ def ingest_metrics(ingest: IngestService, bridge: BridgeCounts) -> Callable[[], 
         yield MetricFamily(metrics.FAILED_LOGINS, {(): ingest.failed_logins})
         yield MetricFamily(metrics.GATEWAY_WAITING, {(): ingest.waiting})
         yield MetricFamily(metrics.GATEWAY_HELD_BYTES, {(): ingest.memory.used})
+        yield MetricFamily(metrics.GATEWAY_IDEMPOTENCY_BYTES, {(): ingest.responses.used_bytes})
         yield MetricFamily(metrics.GATEWAY_BATCH_EVENTS, {(): ingest.batch_events})
         yield MetricFamily(metrics.GATEWAY_ACK_SECONDS, {(): ingest.ack_seconds})
         yield MetricFamily(metrics.GATEWAY_TIMES_REPLACED, {(): ingest.times_replaced})

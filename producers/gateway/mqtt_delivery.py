@@ -9,6 +9,7 @@ import json
 import logging
 import os
 import random
+import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -18,7 +19,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from fluvial.producers.convert.unknown_fields import UNKNOWN_FIELD
-from fluvial.producers.gateway.ingest import BatchRejectedError, IngestResult, IngestService, log_error
+from fluvial.producers.gateway.idempotency import RequestId
+from fluvial.producers.gateway.ingest import BatchRejectedError, IngestService, log_error
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
 from fluvial.producers.gateway.validation import EventValidator, UnparsedEvent, ValidatedBatch
@@ -81,7 +83,9 @@ class MqttDelivery:
         bad: dict[int, list[str]] = {}
         for a in range(0, len(events), PART_EVENTS):
             part = events[a : a + PART_EVENTS]
-            reasons = await self._retry(partial(self._submit, topic, part), stop)
+            # Without an id, each retry would add a copy to those that still wait for Kafka.
+            request_id = RequestId(secrets.token_hex(16), checksum=0)
+            reasons = await self._retry(partial(self._submit, topic, part, request_id), stop)
             if reasons is None:
                 return False
             for i, reason in reasons:
@@ -94,7 +98,7 @@ class MqttDelivery:
         self._counts.messages.add(len(rejected), "rejected")
         return True
 
-    async def _submit(self, topic: str, events: list[Any]) -> list[tuple[int, str]]:
+    async def _submit(self, topic: str, events: list[Any], request_id: RequestId) -> list[tuple[int, str]]:
         """Return the invalid events with the reasons. The others are in Kafka."""
 
         def check(validator: EventValidator, now_ms: int, prefix: str) -> ValidatedBatch:
@@ -102,22 +106,23 @@ class MqttDelivery:
 
         try:
             await self._ingest.wait_for_capacity(BROKER_GRANT, len(events))
-            answer: IngestResult = await self._ingest.submit(topic, BROKER_GRANT, len(events), check)
+            answer = await self._ingest.submit(topic, BROKER_GRANT, len(events), check, request_id=request_id)
         except BatchRejectedError as e:
             if e.kind in RETRIED_KINDS:
                 raise
             if e.kind == "too-large" and len(events) > 1:
-                return await self._submit_halves(topic, events)
+                return await self._submit_halves(topic, events, request_id)
             return [(i, e.message) for i in range(len(events))]  # a retry cannot help
         except Exception as e:  # noqa: BLE001 – likewise: only the affected event is rejected
             log_error("mqtt", e)
-            return [(0, INTERNAL_ERROR)] if len(events) == 1 else await self._submit_halves(topic, events)
+            return [(0, INTERNAL_ERROR)] if len(events) == 1 else await self._submit_halves(topic, events, request_id)
         return [(r.index, r.reason) for r in answer.rejected]
 
-    async def _submit_halves(self, topic: str, events: list[Any]) -> list[tuple[int, str]]:
+    async def _submit_halves(self, topic: str, events: list[Any], request_id: RequestId) -> list[tuple[int, str]]:
         half = len(events) // 2
-        first = await self._submit(topic, events[:half])
-        return first + [(half + i, reason) for i, reason in await self._submit(topic, events[half:])]
+        first = await self._submit(topic, events[:half], request_id.for_part("first"))
+        second = await self._submit(topic, events[half:], request_id.for_part("second"))
+        return first + [(half + i, reason) for i, reason in second]
 
     async def _retry(self, do: Callable[[], Awaitable[T]], stop: asyncio.Event, nothing: Any = None) -> Any:
         """Call ``do`` until it succeeds. Return its result (``nothing`` for None), or None if the bridge is to stop."""

@@ -19,6 +19,7 @@ from fluvial.producers.convert.mapping import load_mappings
 from fluvial.producers.gateway.auth import authenticator
 from fluvial.producers.gateway.grpc_service import LoopbackInterceptor, grpc_server, set_serving
 from fluvial.producers.gateway.http_app import http_app
+from fluvial.producers.gateway.idempotency import ResponseStore
 from fluvial.producers.gateway.ingest import IngestService
 from fluvial.producers.gateway.lookups import version_validators
 from fluvial.producers.gateway.metrics import BridgeCounts
@@ -83,6 +84,7 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
                 events_per_second=gateway.events_per_second,
                 clock_ms=clock_ms,
                 traces=tracing,
+                responses=ResponseStore(gateway.idempotency_bytes),
             )
 
             async def kafka() -> str | None:

@@ -185,6 +185,12 @@ class GatewaySettings(Section):
     max_in_flight_bytes: int = Field(
         256 << 20, ge=1024, description="the same limit in bytes, including requests that are still arriving"
     )
+    idempotency_bytes: int = Field(
+        256 << 20,
+        ge=4 << 20,
+        description="maximum memory for the responses to requests with an idempotency key; each takes 20 bytes for up to "
+        "11 minutes, and one API key gets at most three quarters",
+    )
     max_connections: int = Field(
         10_000, ge=1, description="maximum number of HTTP connections, and also of gRPC connections"
     )

@@ -3,11 +3,22 @@
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Generator
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from fluvial.errors import PublishError
+
+
+def hash_record(key: bytes | None, value: bytes | None) -> int:
+    """Return what identifies a failed record among those of its delivery. It differs between processes."""
+    return hash((key, value))
+
+
+class DeliveryError(PublishError):
+    """Records of a delivery were not acknowledged. ``failed_hashes`` has the `hash_record` of each, if all are known."""
+
+    failed_hashes: Sequence[int] | None = None
 
 
 class Delivery:
@@ -26,6 +37,7 @@ class Delivery:
         self.future: asyncio.Future[None] = loop.create_future()
         self.awaited = False
         self.failed = 0
+        self.failed_hashes: list[int] = []
         self.broker_ms: int | None = None
         self.first_error: str | None = None
         self._open = records
@@ -53,15 +65,18 @@ class Delivery:
         self.first_error = self.first_error or error
         if self._open <= 0 and not self.future.done():
             if self.failed:
-                self.future.set_exception(
-                    PublishError(
-                        f"{self.failed} of {self.records} records for {self.topic} were not acknowledged: "
-                        f"{self.first_error}",
-                        hint="they may or may not be in the log; publish them again if duplicates are recognised",
-                    )
-                )
+                self.future.set_exception(self._build_error())
             else:
                 self.future.set_result(None)
+
+    def _build_error(self) -> DeliveryError:
+        error = DeliveryError(
+            f"{self.failed} of {self.records} records for {self.topic} were not acknowledged: {self.first_error}",
+            hint="they may or may not be in the log; publish them again if duplicates are recognised",
+        )
+        if len(self.failed_hashes) == self.failed:
+            error.failed_hashes = self.failed_hashes
+        return error
 
 
 @dataclass(slots=True, eq=False)
@@ -71,6 +86,7 @@ class DeliveryChunk:
     Attributes:
         open: the number of records without an outcome.
         error: the reason for the first of the ``failed`` records.
+        failed_hashes: the `hash_record` of the failed records that the producer has reported one by one.
     """
 
     delivery: Delivery
@@ -79,6 +95,7 @@ class DeliveryChunk:
     open: int
     failed: int = 0
     error: str | None = None
+    failed_hashes: list[int] = field(default_factory=list)
 
 
 class UnacknowledgedChunks:

@@ -36,6 +36,10 @@ class ByteStrings:
     def __len__(self) -> int:
         return len(self._strings)
 
+    def bytes_at(self, row: int) -> bytes | None:
+        """Return one string."""
+        return self._strings[row]
+
     def take(self, rows: I64) -> "ByteStrings":
         """Return the strings with these row numbers."""
         return ByteStrings([self._strings[row] for row in rows.tolist()])

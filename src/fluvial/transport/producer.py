@@ -21,7 +21,7 @@ from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, KafkaError, KafkaExceptio
 
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_producer_config
-from fluvial.transport.deliveries import DeliveryChunk
+from fluvial.transport.deliveries import DeliveryChunk, hash_record
 from fluvial.transport.outgoing import BY_KEY, NOW, OutgoingRecords
 
 log = logging.getLogger(__name__)
@@ -232,6 +232,7 @@ class ProducerThread:
 
         def count_report(error: KafkaError | None, message: Message) -> None:
             if error is not None:
+                chunk.failed_hashes.append(hash_record(message.key(), message.value()))
                 self._fail(chunk, error, message.key(), message.partition())
                 return
             chunk.open -= records
@@ -265,7 +266,9 @@ class ProducerThread:
                 deque(islice(calls, RECORDS_PER_TURN), maxlen=0)
             except KafkaException as e:  # `calls` continues with the next record
                 row = len(records) - length_hint(remaining_topics) - 1
-                self._fail(chunk, KafkaError(e.args[0].code()), records.keys.bytes_at(row), partitions[row])
+                key = records.keys.bytes_at(row)
+                chunk.failed_hashes.append(hash_record(key, records.values.bytes_at(row)))
+                self._fail(chunk, KafkaError(e.args[0].code()), key, partitions[row])
 
     def _produce_with_headers(self, *arguments: Any) -> None:
         *leading_arguments, timestamp, headers = arguments

@@ -230,6 +230,7 @@ class Publisher:
             self._chunks.remove(chunk)
             self._records -= chunk.records
             self._bytes -= chunk.bytes
+            chunk.delivery.failed_hashes += chunk.failed_hashes
             chunk.delivery.settle(chunk.records, failed, error)
             self._room.set()
 

@@ -13,7 +13,7 @@ from jsonschema import Draft7Validator
 from openapi_spec_validator import validate
 
 from fluvial.formats.avro.schema import load_schema
-from fluvial.producers.gateway.http_app import IdempotencyCache, api_description, http_app
+from fluvial.producers.gateway.http_app import api_description, http_app
 from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import HeldPublisher, http_client, ingest_service, reading
 from support.transport import eventually
@@ -211,28 +211,6 @@ async def test_failure_is_not_stored_under_an_idempotency_key(
     assert (await request).status_code == 503
     publisher.release()
     assert (await http.post(EVENTS, json=reading(), headers=headers)).status_code == 200
-
-
-async def test_responses_are_kept_up_to_a_weight_and_for_a_time() -> None:
-    now = [0.0]
-    repeats: IdempotencyCache[int] = IdempotencyCache(
-        max_weight=100, seconds=10.0, clock=lambda: now[0], weigh=lambda answer: answer
-    )
-    done: list[str] = []
-
-    async def once(key: str, answer: int) -> bool:
-        async def do() -> int:
-            done.append(key)
-            return answer
-
-        return (await repeats.run_once(key, b"", do))[1]
-
-    assert [await once("a", 60), await once("a", 60), await once("b", 60)] == [False, True, False]
-    assert not await once("a", 1)  # a and b exceeded the weight limit
-    assert await once("b", 60)
-    now[0] = 10.0
-    assert not await once("b", 60)
-    assert done == ["a", "b", "a", "b"]
 
 
 async def test_metrics_count_events_by_topic_and_outcome(http: httpx.AsyncClient) -> None:

@@ -81,7 +81,7 @@ async def test_part_that_is_too_large_is_split() -> None:
 async def test_permanently_rejected_message_is_stored_and_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     b = Bridged()
 
-    async def denied(*_: Any) -> None:
+    async def denied(*_: Any, request_id: Any) -> None:
         raise BatchRejectedError("denied", "not you")
 
     monkeypatch.setattr(b.ingest_service, "submit", denied)
