@@ -38,6 +38,8 @@ SIZE_ERRORS = frozenset({408, 413})
 CALLER_ERRORS = frozenset({401, 403, 404, 405})
 # … with these, nothing to this topic.
 TOPIC_ERRORS = frozenset({403, 404})
+# After these problems, the gateway may have stored the batch.
+UNKNOWN_OUTCOMES = frozenset({PROBLEMS + "unavailable", PROBLEMS + "fault"})
 
 
 class Response(NamedTuple):
@@ -76,6 +78,8 @@ class GatewayConnection:
         proxy_headers = {"Proxy-Authorization": f"Basic {b64encode(login).decode()}"} if proxy.username else {}
         connect_seconds = min(timeout_seconds, CONNECT_SECONDS)
         self._path = parts.path
+        # Whether the last request got a connection.
+        self.was_reached = False
         self._http: HTTPConnection
         if parts.scheme == "https":
             self._http = HTTPSConnection(*to, timeout=connect_seconds, context=tls or create_default_context())
@@ -107,10 +111,11 @@ class GatewayConnection:
 
     def _post(self, path: str, body: bytes, headers: Mapping[str, str]) -> Response:
         try:
-            is_open = self._http.sock is not None
-            if not is_open:
+            self.was_reached = self._http.sock is not None
+            if not self.was_reached:
                 self._http.connect()
                 self._http.sock.settimeout(self._timeout_seconds)
+                self.was_reached = True
             # A gateway may respond, and close the connection, before it has read a body that is too large.
             with suppress(ConnectionError):
                 self._http.request("POST", self._path + path, body, {**self._headers, **headers})
@@ -122,7 +127,10 @@ class GatewayConnection:
 
 
 class Sender:
-    """Runs in its own thread. If a gateway fails, it continues with the next one."""
+    """Runs in its own thread. If a gateway fails, it continues with the next one.
+
+    Only the gateway that has stored a batch knows its idempotency key. So one that may have it is asked again first.
+    """
 
     def __init__(
         self,
@@ -143,6 +151,9 @@ class Sender:
         self._batch_seconds = batch_seconds
         self._closing = threading.Event()
         self._at = random.randrange(len(self._gateways))  # noqa: S311 – spreads clients over gateways
+        self._patience_seconds = 2 * timeout_seconds
+        # When the current batch was first sent to the current gateway.
+        self._first_sent_at: float | None = None
         self._most = batch_events
         self._fits = 0
         self._held: dict[str, float] = {}
@@ -194,6 +205,8 @@ class Sender:
         numbering = self._numberings[batch[0].topic]
         if not self._unsettled:
             numbering.start_batch()
+        if not self._unsettled or self._first_sent_at is None:
+            self._first_sent_at = time.monotonic()
         body = "\n".join(numbering.format_event(w.number, w.event) for w in batch).encode()
         # A retried batch has the same name, so that a gateway can repeat its response. Other batches, even with the same
         # content or from another buffer, have other names.
@@ -204,7 +217,8 @@ class Sender:
         try:
             answer = gateway.post(f"/v1/topics/{quote(batch[0].topic)}/events", body, headers)
         except (OSError, HTTPException) as e:
-            return self._failed(f"{gateway.url}: {type(e).__name__}: {e}", failures)
+            fail = self._ask_again if gateway.was_reached else self._failed
+            return fail(f"{gateway.url}: {type(e).__name__}: {e}", failures)
         found = answer.json()
         # A proxy or another server cannot validate events: what it rejects is kept.
         wrong = answer.status in BATCH_ERRORS and str(found.get("type")).startswith(PROBLEMS)
@@ -218,6 +232,8 @@ class Sender:
             self._unsettled = []
             return None
         why = f"{gateway.url}: {answer.status} {answer.detail()}"
+        if str(found.get("type")) in UNKNOWN_OUTCOMES:
+            return self._ask_again(why, failures, answer.retry_after)
         if answer.status in CALLER_ERRORS:
             log.error("%s; the events stay in the buffer", why)
             failures = max(failures, 5)
@@ -253,11 +269,22 @@ class Sender:
             log.warning("event %d was rejected: %s; the buffer keeps it with the rejected events", w.number, reason)
         return 0.0 if retried else None
 
+    def _ask_again(self, why: str, failures: int, retry_after: str | None = None) -> float:
+        """Like `_failed`, but stay for a while with a gateway that may have stored the batch."""
+        if self._first_sent_at is None or time.monotonic() - self._first_sent_at >= self._patience_seconds:
+            return self._failed(why, failures, retry_after)
+        return self._choose_delay(why, failures, retry_after)
+
     def _failed(self, why: str, failures: int, retry_after: str | None = None) -> float:
+        """Continue with the next gateway. Return the delay before the next attempt."""
+        self._at += 1
+        self._first_sent_at = None
+        return self._choose_delay(why, failures, retry_after)
+
+    def _choose_delay(self, why: str, failures: int, retry_after: str | None) -> float:
         if why != self.last_problem and not self._closing.is_set():
             log.warning("%s; %s events wait for a retry", why, f"{self._outbox.waiting:,}")
         self.last_problem = why
-        self._at += 1
         jitter = random.uniform(0.5, 1.0)  # noqa: S311
         delay: float = jitter * min(MAX_DELAY_SECONDS, FIRST_DELAY_SECONDS * 2 ** min(failures, 20))
         requested_delay = float(retry_after) if retry_after and retry_after.isdigit() else 0.0

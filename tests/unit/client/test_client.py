@@ -54,6 +54,25 @@ def test_events_arrive_in_order_with_sequence_numbers(gateway: FakeGateway, tmp_
     assert [e["sequence"] for e in gateway.accepted] == list(range(1, 21))
 
 
+@pytest.mark.parametrize("failure", ["after", (503, {"type": "urn:fluvial:problem:unavailable"}, {})])
+def test_gateway_that_may_have_stored_a_batch_is_asked_again(gateway: FakeGateway, tmp_path: Path, failure) -> None:
+    with fake_gateway() as other:
+        gateway.respond = other.respond = lambda number, _: failure if number < 2 else None
+        with client([gateway.url, other.url], tmp_path) as c:
+            c.send(*events(1))
+            assert c.flush(60)
+        assert sorted([gateway.requests, other.requests]) == [0, 3]
+
+
+def test_gateway_that_stays_unavailable_is_left(gateway: FakeGateway, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(sender.random, "randrange", lambda _: 0)
+    gateway.respond = lambda *_: (503, {"type": "urn:fluvial:problem:unavailable"}, {})
+    with fake_gateway() as other, client([gateway.url, other.url], tmp_path, timeout_seconds=0.5) as c:
+        c.send(*events(1))
+        assert c.flush(60)
+        assert other.accepted
+
+
 def test_batch_without_response_is_retried_with_same_idempotency_key(gateway: FakeGateway, tmp_path: Path) -> None:
     cuts = {
         0: "before",
