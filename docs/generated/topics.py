@@ -44,6 +44,7 @@ MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `
 | `<worker.group>.checkpoints` | state of the workers; compacted | none: binary |
 | `<worker.group>.checkpoints.segments` | the files of tables and views, unless `storage.url` is set; compacted | none: binary |
 | `<worker.group>.deployment` | the generation and the state of each rebuilt pipeline; compacted, one partition | none: JSON |
+| `<worker.group>.lease` | which command is changing the deployment; one partition, kept for a day | none: JSON |
 | `fluvial.dead-letters.handled` | redriven and discarded dead letters; compacted, one partition | none: JSON |
 | `fluvial.erased-records` | offsets of [erased records](../recovery.md#erase-a-person-or-sensor); compacted | none: JSON |
 

@@ -40,6 +40,14 @@ class CorruptRecordBatchError(TransportError):
     """A record batch has a wrong checksum or cannot be parsed."""
 
 
+class LeaseHeldError(FluvialError):
+    """Another command is changing the deployment. This one has changed nothing."""
+
+
+class LeaseLostError(FluvialError):
+    """Another command has taken over the deployment, because this one was silent. It changes nothing more."""
+
+
 class DeletionError(FluvialError):
     """A ``DELETE`` of events is not possible now. It has removed nothing."""
 

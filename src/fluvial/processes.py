@@ -31,6 +31,15 @@ def identify(pid: int) -> ProcessId | None:
     return None if started is None else ProcessId(pid, started)
 
 
+def name_pid_namespace() -> str:
+    """Return a text that is equal for processes which can `identify` each other; empty if the system does not tell."""
+    with suppress(OSError):
+        if (_PROC / "self").readlink().name == str(os.getpid()):  # or /proc is that of another namespace
+            boot_id = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
+            return f"{socket.gethostname()} {boot_id} {(_PROC / 'self/ns/pid').readlink()}"
+    return ""
+
+
 def _start_mark(pid: int) -> str | None:
     """Return a text that distinguishes this process from later ones with its pid; None if it has ended."""
     if Path("/proc/self/stat").exists():

@@ -5,12 +5,8 @@ import subprocess
 
 import pytest
 
-from fluvial.diagnostics import failpoints
-from fluvial.errors import DeletionError
-from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.transport.admin import KafkaAdmin
 from support.commands import stop
-from support.deletions import select_events
 from support.deployment import configured
 from support.old_releases import IMPORT_MAIN, RELEASE_0_4, build_command, extract_release, started_release
 from support.view_deployments import ViewDeployment, deployed_views
@@ -36,7 +32,7 @@ def import_day(views: ViewDeployment, day: int, power: int) -> None:
     views.commands.run("import", "readings", str(path))
 
 
-def test_bad_import_is_replaced_and_stays_away(cluster_settings, tmp_path, monkeypatch):
+def test_bad_import_is_replaced_and_stays_away(cluster_settings, tmp_path):
     def check(rows: int, peak: int) -> None:
         assert views.read("total").to_pylist() == [{"n": rows, "peak": peak}]
         assert sum(views.read("days")["n"].to_pylist()) == rows
@@ -73,14 +69,7 @@ def test_bad_import_is_replaced_and_stays_away(cluster_settings, tmp_path, monke
         run("apply", "--yes", "--rebuild", "readings", "--archive", archive)
         check(300, peak=7)
 
-        def delete_during_apply(name: str) -> None:
-            if name == "apply.after-seed":
-                deletion = EventDeletion(views.settings, views.catalog, "readings")
-                assert deletion.run(lambda tables, _: select_events(tables, "power = 7")).rows == 100
-
-        with monkeypatch.context() as patch:
-            patch.setattr(failpoints, "hit", delete_during_apply)
-            assert "were deleted meanwhile" in run("apply", "--yes", "--rebuild", "readings", code=1).err
+        assert run("sql", "DELETE FROM readings WHERE power = 7").out == "100 rows deleted from readings\n"
         (tmp_path / "views.sql").write_text(TABLE.replace("INTEGER", "INTEGER CHECK (power > 0)") + VIEWS)
         run("apply", "--yes", "--rebuild", "readings", "--archive", archive)
         check(200, peak=5)
@@ -92,10 +81,6 @@ def test_terminal_is_asked_and_saved_events_can_be_imported_again(cluster_settin
         terminal = io.StringIO(text)
         terminal.isatty = lambda: True
         monkeypatch.setattr("sys.stdin", terminal)
-
-    def select_before_a_rebuild(tables, _):
-        run("apply", "--yes", "--rebuild", "readings")
-        return select_events(tables, "true")
 
     with deployed_views(cluster_settings, tmp_path, TABLE) as views:
         run = views.commands.run
@@ -111,22 +96,7 @@ def test_terminal_is_asked_and_saved_events_can_be_imported_again(cluster_settin
         assert run("sql", "--yes", "DELETE FROM readings").out == "180 rows deleted from readings\n"
 
         run("import", "readings", "deleted.parquet")
-        with pytest.raises(DeletionError, match="nothing was deleted"):
-            EventDeletion(views.settings, views.catalog, "readings").run(select_before_a_rebuild)
         assert "n=200" in run("sql", "SELECT 'n=' || count(*) FROM readings").out
-
-
-def test_overtaken_statement_reports_only_its_own_rows(cluster_settings, tmp_path):
-    def select_before_another_statement(tables, _):
-        assert deletions[1].run(lambda tables, _: select_events(tables, "meter = 'm1'")).rows == 20
-        return select_events(tables, "true")
-
-    with deployed_views(cluster_settings, tmp_path, TABLE) as views:
-        import_day(views, 1, power=5)
-        deletions = [EventDeletion(views.settings, views.catalog, "readings") for _ in range(2)]
-        result = deletions[0].run(select_before_another_statement)
-        assert result.rows == 180
-        assert "20 of the selected events" in result.warnings[0]
 
 
 def test_no_worker_of_0_4_passes_over_a_deletion(cluster_settings, tmp_path, tmp_path_factory):

@@ -5,10 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from fluvial.errors import DeletionError
-from fluvial.operations.erase import Erasure
-from fluvial.operations.erase.deletion import EventDeletion
-from fluvial.operations.erase.id_fields import ErasureError
+from fluvial.diagnostics import failpoints
 from fluvial.operations.monitoring.doctor import examine
 from fluvial.operations.monitoring.pipeline import PipelineObserver
 from fluvial.operations.monitoring.servers import kafka_status
@@ -21,7 +18,7 @@ from fluvial.stream_apps.views.moving.mover import StateMover
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.messages import write_records
-from support.deletions import select_events
+from support.commands import Commands
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 
@@ -107,11 +104,6 @@ def test_readers_follow_resizes(cluster_settings, tmp_path):
         until(lambda: freshness.observe() and not freshness.find_stale(["total"], asked_ms), 300)
         assert views.read("total")["n"].to_pylist() == [rows]
 
-    def select_before_a_resize(tables, _):
-        selected = select_events(tables, "true")
-        resize(views, 3)
-        return selected
-
     with (
         deployed_views(cluster_settings, tmp_path, SQL) as views,
         TableReader(views.settings, views.catalog, "orders") as reader,
@@ -133,12 +125,11 @@ def test_readers_follow_resizes(cluster_settings, tmp_path):
         assert run("sql", "DELETE FROM orders WHERE id IN (0, 50)").out == "2 rows deleted from orders\n"
         check(58)
 
-        erasure = Erasure(settings, views.catalog, "customer", "c1")
-        erasure.find()
-        with pytest.raises(DeletionError, match="resize meanwhile, so nothing was deleted"):
-            EventDeletion(settings, views.catalog, "orders").run(select_before_a_resize)
-        with pytest.raises(ErasureError, match="has begun a resize"):
-            erasure.erase()
+        interruption = {"FLUVIAL_WORKER__PARALLELISM": "3", failpoints.VARIABLE: "resize.after-commit=raise"}
+        Commands({**views.commands.environment, **interruption}, tmp_path).run("apply", "--yes", code=1)
+        assert "a resize is not finished" in run("sql", "--yes", "DELETE FROM orders", code=1).err
+        assert "a resize is not finished" in run("erase", "--key", "customer=c1", "--yes", code=1).err
+        resize(views, 3)
         check(58)
         assert count_orders(views, "customer = 'c1'") == 6
         assert "files of table" not in run("erase", "--key", "customer=c1", "--yes").out

@@ -152,7 +152,7 @@ class EditedShop(ExpiringShop):
             application.start()
             application.finish()
 
-        await self.run_command("apply", apply)
+        await self.run_with_lease("apply", apply)
 
     def _find_differences(self):
         views = "".join(f", {name} AS ({select})" for name, select in self._selects.items())

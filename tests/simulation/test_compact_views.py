@@ -63,7 +63,7 @@ class CompactShop(ExpiringShop):
             application.finish()
 
         self._install(declare(sql))
-        await self.run_command("apply", apply)
+        await self.run_with_lease("apply", apply)
         await self._send_traffic()
         await self._wait_until_none(self._find_differences)
 

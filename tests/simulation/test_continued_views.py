@@ -70,7 +70,7 @@ class RestoredShop(ExpiringShop):
             await self._delete_processed_records()
             await asyncio.gather(self._send_traffic(), self.run_command("backup", self._back_up))
             await getattr(self, f"_{self._loss}")()
-            await asyncio.gather(self._send_traffic(), self.run_command("restore", self._restore))
+            await asyncio.gather(self._send_traffic(), self.run_with_lease("restore", self._restore))
             await self._wait_until_none(self._find_differences)
             await self._send_traffic()
             await self._wait_until_none(self._find_differences)

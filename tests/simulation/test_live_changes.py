@@ -26,7 +26,7 @@ class LiveChanges(OperatedViews):
         self._install(declare(write_sql(file).replace("cents BIGINT)", "note VARCHAR, cents BIGINT)")))
         self.registry.register("orders-value", self.catalog.schema_of("orders"))  # producers use it at once
         self._begin_rebuild()
-        await self.run_command(
+        await self.run_with_lease(
             "apply", lambda: Application(self.settings, self.catalog, plan_changes(self.settings, self.catalog)).start()
         )
         await self._wait_for_checkpoints([name for name in file if file[name] == self._file[name]])

@@ -11,7 +11,6 @@ from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import settle_division
 from fluvial.operations.rebuild import early_tasks
-from fluvial.operations.rebuild.changes import PlanOptions
 from fluvial.operations.snapshots import capture
 from fluvial.operations.snapshots.keeper import open_keeper
 from fluvial.stream_apps.views.routing.positions import set_router_start
@@ -101,8 +100,9 @@ class InitializedServers(NewServers):
     async def _start_services(self):
         def initialize():
             settings = self.settings
-            catalog = settle_division(settings, self.catalog)
-            provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
+            with self.hold_lease():
+                catalog = settle_division(settings, self.catalog)
+                provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
 
         await self._run(initialize)
         await super()._start_services()
@@ -205,7 +205,7 @@ class ConcurrentDeletion(RoutedRecovery):
         """A router from before the rebuild has committed orders that the seeds lack."""
         async with self._traffic:
             await self._stop_services()
-            await self._run(partial(change.apply_changes, None, PlanOptions(rebuild=("orders",), waits=False), None))
+            await self._run(partial(change.apply, rebuild=["orders"], wait=False, yes=True))
             await self._send_orders(3)
             table = self.catalog.with_division(self.division).tables["orders"]
             ends = [log.end for log in self.kafka.topics["orders"]]

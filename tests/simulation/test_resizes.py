@@ -7,7 +7,6 @@ import pytest
 
 from fluvial.cli import change
 from fluvial.errors import MoveError
-from fluvial.operations.resize.decision import propose_division
 from fluvial.operations.resize.former_tasks import FormerTasks
 from fluvial.run import resizing
 from fluvial.stream_apps.views.moving.mover import StateMover
@@ -66,11 +65,7 @@ def test_a_failed_resize_leaves_nothing(failure, monkeypatch):
     def refuse(*_):
         raise MoveError("the state cannot move")
 
-    def propose_after_other_run(settings, seal, division):
-        propose_division(settings, seal, None)
-        return propose_division(settings, seal, division)
-
-    monkeypatch.setattr(resizing, "propose_division", propose_after_other_run)
+    monkeypatch.setattr(resizing, "commit_division", refuse)
     if failure == "first pass":
         monkeypatch.setattr(StateMover, "prepare", refuse)
     deployment = CalmResizes(["try and give up"])

@@ -139,7 +139,7 @@ class UnchangedShop(ExpiringShop):
             application.start()
             application.finish()
 
-        await self.run_command("apply", apply)
+        await self.run_with_lease("apply", apply)
 
     def _kill_amid_rows(self, step):
         if self._kills_next_run and "publishing the rows" in str(step):

@@ -44,12 +44,12 @@ class MistakenViews(OperatedViews):
     async def _make_mistake(self):
         self._highest_cents = None
         self._install(declare(write_sql({"spent": 0}).replace(*self._mistake)))
-        await self.run_command("apply", self._apply_mistake)
+        await self.run_with_lease("apply", self._apply_mistake)
         await self._wait_until_none(self._find_intact_partitions)
         await self.run_command("sweep", lambda: asyncio.run(remove_unused_files(self.settings)))
         await self._send_orders()
         self._install(declare(write_sql(self._file)))
-        await self.run_command("restore", self._undo)
+        await self.run_with_lease("restore", self._undo)
 
     def _find_intact_partitions(self):
         for table in list_orders(self.settings):
@@ -105,7 +105,9 @@ class SetBackKafka(OperatedViews):
                 group.committed = committed
             await self._send_order()
             await self._wait_until_none(lambda: [one.name for one in self.services if one.process in processes])
-            await (self._apply(self._file) if self._command == "apply" else self.run_command("restore", self._restore))
+            await (
+                self._apply(self._file) if self._command == "apply" else self.run_with_lease("restore", self._restore)
+            )
             await self._wait_until_none(self._find_unlisted_orders)
 
     async def _send_traffic(self):

@@ -7,7 +7,7 @@ import pyarrow as pa
 from cassandra.metadata import protect_name
 
 from fluvial.formats.quoting import quote_name
-from fluvial.operations.provision.tables import create, create_statement
+from fluvial.operations.provision.tables import change_schema, create_statement
 from fluvial.plan.results import TableSpec
 from fluvial.serving.query.cells import to_driver
 from fluvial.serving.sql.store import CassandraStore
@@ -40,7 +40,7 @@ def store_view(session, reference, layout, hints=""):
     """Create the table of a view, with the rows of the table of that name in DuckDB."""
     name = layout.name
     spec = TableSpec(name, layout.cql_types, layout.partition_key, layout.clustering_order, layout.comment, True, hints)
-    create(session, create_statement(spec))
+    change_schema(session, create_statement(spec))
     carried = [f"{quote_name(column)}: {quote_name(column)}::{carrier_type(kind)}" for column, kind in layout.columns]
     if layout.placed_columns:
         carried.append(f"{PLACE}: row_number() OVER (ORDER BY {', '.join(map(' '.join, layout.order))})")

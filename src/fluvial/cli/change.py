@@ -78,10 +78,16 @@ def plan(
     """
 
     from fluvial.operations.rebuild.changes import PlanOptions
+    from fluvial.transport.command_lease import find_running_command
 
     options = PlanOptions(
         incomplete, names(",".join(rebuild or ())), drop_removed, keep_copies=keep_copies, forgets_gaps=True
     )
+    # First, because its changes can also make the planning fail.
+    if running_command := find_running_command(settings_for({})):
+        typer.secho(
+            f"{running_command} is changing the deployment, so this plan may be outdated.", fg="yellow", err=True
+        )
     settings, catalog, changes = _plan(archive, options)
     warn_of_changed(settings, catalog, changes)
     if output == "json":
@@ -90,6 +96,7 @@ def plan(
             "unchanged": changes.unchanged,
             "notes": [*changes.notes, *_describe_left_out_tables(changes)],
             "incomplete_tables": changes.incomplete_tables,
+            "running_command": running_command.as_json() if running_command else None,
         }
         typer.echo(json.dumps(shown, indent=2))
         return
@@ -125,8 +132,8 @@ def apply(
 
     With storage.url, it first takes a snapshot of tables and views, and prints how to return to it.
 
-    If it is interrupted, run it again. Exit code 3 means that the change has begun, but that it waits for something that the
-    message names.
+    If another command is changing the deployment, it waits for up to a minute. If it is interrupted, run it again.
+    Exit code 3 means that the change has begun, but that it waits for something that the message names.
 
     Example: fluvial apply
 
@@ -134,12 +141,14 @@ def apply(
     """
     if ".sql" in settings_for({}).worker.declarations:
         preload_parser()
+    from fluvial.operations.provision.lease import hold_command_lease
     from fluvial.operations.rebuild.changes import PlanOptions
 
     options = PlanOptions(
         incomplete, names(",".join(rebuild or ())), drop_removed, waits=wait, keep_copies=keep_copies, forgets_gaps=True
     )
-    apply_changes(archive, options, None if yes else confirm_losses)
+    with hold_command_lease(settings_for({}), "fluvial apply"):
+        apply_changes(archive, options, None if yes else confirm_losses)
 
 
 def confirm_losses(changes: "ChangePlan") -> None:
@@ -156,7 +165,7 @@ def apply_changes(
 ) -> "Catalog":
     """Print the plan, carry it out unless ``ask`` ends the command, and return the applied declarations.
 
-    ``review`` also sees a plan that is refused.
+    ``review`` also sees a plan that is refused. The caller holds the command lease.
     """
     from fluvial.operations.provision.divisions import settle_division
     from fluvial.operations.rebuild import UnfinishedError

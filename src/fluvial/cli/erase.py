@@ -1,12 +1,18 @@
 """``fluvial erase``: delete everything that is stored under one id."""
 
-from typing import Annotated
+from collections.abc import Sequence
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from fluvial.cli.console import columns, confirm, progress
 from fluvial.cli.options import YesOption, existing_archive
 from fluvial.cli.settings import settings_and_catalog
+
+if TYPE_CHECKING:
+    from fluvial.plan.graph import Catalog
+    from fluvial.settings import Settings
 
 
 def register(app: typer.Typer) -> None:
@@ -39,14 +45,31 @@ def erase(
 
     Example: fluvial erase --key meter=m1 --yes
     """
-    from fluvial.operations.erase import Erasure
-    from fluvial.operations.erase.snapshots import SnapshotErasure
+    from fluvial.operations.provision.lease import hold_command_lease
 
     name, value = _chosen(author, sensor, key)
     settings, catalog = settings_and_catalog()
+    # Others see the command's name, and must not see the id.
+    with nullcontext() if dry_run else hold_command_lease(settings, "fluvial erase"):
+        _find_and_erase(settings, catalog, name, value, archive or (), dry_run=dry_run, yes=yes)
+
+
+def _find_and_erase(
+    settings: "Settings",
+    catalog: "Catalog",
+    name: str,
+    value: str,
+    archives: Sequence[str],
+    *,
+    dry_run: bool,
+    yes: bool,
+) -> None:
+    from fluvial.operations.erase import Erasure
+    from fluvial.operations.erase.snapshots import SnapshotErasure
+
     with progress() as report:
         snapshots = SnapshotErasure(settings, catalog, name)
-        erasure = Erasure(settings, catalog, name, value, archive or (), snapshots.types.values())
+        erasure = Erasure(settings, catalog, name, value, archives, snapshots.types.values())
         found = erasure.find(report)
         found += snapshots.find(erasure.marked_tables)
     if found:

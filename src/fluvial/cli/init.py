@@ -12,6 +12,7 @@ from fluvial.cli.options import TextOrJsonOption
 if TYPE_CHECKING:
     from fluvial.operations.provision import ProvisioningReport
     from fluvial.operations.provision.rights import ServiceRights
+    from fluvial.plan.graph import Catalog
     from fluvial.settings import Settings
 
 
@@ -71,11 +72,7 @@ def init(
 
     Example: fluvial init
     """
-    from fluvial.operations.provision.deployment import provision
-    from fluvial.operations.provision.divisions import settle_division
-    from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
-    from fluvial.operations.snapshots.records import record_first_declarations
-    from fluvial.operations.snapshots.schema_ids import record_schemas, require_recorded_schemas
+    from fluvial.operations.provision.lease import hold_command_lease
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
@@ -90,6 +87,19 @@ def init(
         _print_rights(settings, needed, output)
         return
     try_user_code(catalog)
+    with hold_command_lease(settings, "fluvial init"):
+        _provision(settings, catalog, needed, output, quiet)
+
+
+def _provision(
+    settings: "Settings", catalog: "Catalog", needed: "list[tuple[str, ServiceRights]]", output: str, quiet: bool
+) -> None:
+    from fluvial.operations.provision.deployment import provision
+    from fluvial.operations.provision.divisions import settle_division
+    from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
+    from fluvial.operations.snapshots.records import record_first_declarations
+    from fluvial.operations.snapshots.schema_ids import record_schemas, require_recorded_schemas
+
     if catalog.tables:
         require_recorded_schemas(settings)
     kept_settings = with_kept_partitions(settings, catalog)

@@ -15,6 +15,7 @@ from fluvial.cli.settings import settings_for
 from fluvial.errors import SettingsError
 from fluvial.operations.cluster import LocalCluster
 from fluvial.operations.monitoring.servers import require
+from fluvial.operations.provision.lease import hold_command_lease
 from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
 from fluvial.settings import DECLARATIONS_FILE, load_settings
 from fluvial.stream_apps.loading import load_undeployed_catalog
@@ -73,9 +74,9 @@ def _trying_declarations(cluster: LocalCluster, declarations: str) -> Iterator[N
 
 def deploy(cluster: LocalCluster, declarations: str, ask: Callable[[ChangePlan], None] | None) -> str:
     """Apply declarations, copy their external topics, and return the command that the user most likely needs next."""
-    with _trying_declarations(cluster, declarations):
-        settings = settings_for({})
-        require(settings, ALL, SLOW_SECONDS)  # some of them may not be local
+    settings = settings_for({"worker.declarations": declarations})
+    require(settings, ALL, SLOW_SECONDS)  # some of them may not be local
+    with hold_command_lease(settings, "fluvial up"), _trying_declarations(cluster, declarations):
         catalog = apply_changes(None, PlanOptions(), ask)
     if not catalog.external_topics(settings.worker.pipelines):
         return "fluvial import TABLE FILE --wait"

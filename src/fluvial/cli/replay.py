@@ -13,6 +13,7 @@ from fluvial.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, pa
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.pipelines.replay.plan import ReplayPlan
+    from fluvial.stream_apps.pipelines.replay.promotion import Promotion
     from fluvial.stream_apps.pipelines.replay.ranges import Lateness
     from fluvial.stream_apps.pipelines.replay.run import ReplaySummary
     from fluvial.stream_apps.pipelines.replay.side_comparison import SideTableComparison
@@ -243,33 +244,41 @@ def promote(
     """
     import asyncio
 
+    from fluvial.operations.provision.lease import hold_command_lease
     from fluvial.stream_apps.pipelines.replay.promotion import promote_rows, wait_for_table
     from fluvial.stream_apps.pipelines.replay.side_tables import drop_side_table
 
     settings, catalog = settings_and_catalog()
-    settled = dry_run
-    if not dry_run:
+    if dry_run:
+        _show_comparison(_compared(table, suffix, start, end), 0)
+        return
+    with hold_command_lease(settings, "fluvial promote"):
         with progress() as report:
             settled = asyncio.run(wait_for_table(settings, catalog, table, report=report))
-    found = _compared(table, suffix, start, end)
-    _show_comparison(found, 0)
-    rows = found.to_promote(settled=settled)
-    if not dry_run and len(rows):
-        if not yes:
-            confirm(f"Publish {len(rows):,} rows of {found.side}?")
-        with progress() as report:
-            done = asyncio.run(promote_rows(settings, catalog, found, rows, report=report))
-        typer.echo(f"{done.rows:,} rows published under generation {done.generation}.")
-        for name in done.unreached:
-            typer.echo(f"{name} merges states that a side table lacks: `fluvial replay {table}` corrects it.", err=True)
-        if not done.in_table:
-            typer.echo("No sink has written them to Cassandra: start `fluvial sink`.")
-            raise typer.Exit(EXIT_NOT_IN_TABLE)
-    elif not dry_run:
-        typer.echo("Nothing to promote.")
-    if drop and not dry_run:
-        drop_side_table(settings, table, suffix)
-        typer.echo(f"Dropped table {found.side}.", err=True)
+        comparison = _compared(table, suffix, start, end)
+        _show_comparison(comparison, 0)
+        rows = comparison.to_promote(settled=settled)
+        if len(rows):
+            if not yes:
+                confirm(f"Publish {len(rows):,} rows of {comparison.side}?")
+            with progress() as report:
+                promotion = asyncio.run(promote_rows(settings, catalog, comparison, rows, report=report))
+            _show_promotion(table, promotion)
+        else:
+            typer.echo("Nothing to promote.")
+        if drop:
+            drop_side_table(settings, table, suffix)
+            typer.echo(f"Dropped table {comparison.side}.", err=True)
+
+
+def _show_promotion(table: str, promotion: "Promotion") -> None:
+    """End the command unless the rows are in the table."""
+    typer.echo(f"{promotion.rows:,} rows published under generation {promotion.generation}.")
+    for name in promotion.unreached:
+        typer.echo(f"{name} merges states that a side table lacks: `fluvial replay {table}` corrects it.", err=True)
+    if not promotion.in_table:
+        typer.echo("No sink has written them to Cassandra: start `fluvial sink`.")
+        raise typer.Exit(EXIT_NOT_IN_TABLE)
 
 
 def _compared(table: str, suffix: str, start: str | None, end: str | None) -> "SideTableComparison":

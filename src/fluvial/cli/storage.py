@@ -183,6 +183,7 @@ def restore(
     from fluvial.diagnostics.progress import no_report
     from fluvial.operations.files.backup import open_backup
     from fluvial.operations.files.restore import open_own_storage
+    from fluvial.operations.provision.lease import hold_command_lease
     from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
     from fluvial.operations.rebuild.restoring import Restore, load_catalog_of
     from fluvial.operations.snapshots.folder import SnapshotFolder
@@ -207,8 +208,8 @@ def restore(
 
     settings = settings_for({})
     folder = open_backup(source) if source else None
-    _restore_registry(settings, None if yes else _confirm)
-    with lease_files(settings):
+    with hold_command_lease(settings, "fluvial storage restore"), lease_files(settings):
+        _restore_registry(settings, None if yes else _confirm)
         saved = None if snapshot is None else SnapshotFolder(folder or open_own_storage(settings)).read(snapshot)
         catalog = load_catalog_of(settings, saved) if saved else load_catalog(settings)
         restoring = Restore(settings, catalog, folder, saved)

@@ -43,6 +43,8 @@ NAMES = frozenset(
         "apply.after-seed",  # the state after a part of the archive is stored, services leave the pipelines out
         "apply.after-start",  # the workers may rebuild, the old rows are still there
         "apply.after-corrected-rows",  # the tables have the corrected rows of a rebuild, sinks leave the others out
+        "apply.amid-replaced-table",  # a table is dropped; the second time, it is created again but lacks its grants
+        "lease.before-commit",  # a command has sent a record of the deployment, the transaction is open
         "resize.after-seals",  # the views wait, and the resize can still be undone
         "resize.after-commit",  # the views wait, and the new tasks have their seeds
         "publisher.before-delivery-report",  # Kafka may have the records, the caller has no result yet

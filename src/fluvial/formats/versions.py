@@ -67,6 +67,7 @@ class StoredFormat:
 CHECKPOINT = StoredFormat("checkpoint", 6, error_class=UnknownCheckpointFormatError)
 STORAGE_REGISTRATION = StoredFormat("storage registration", 1)
 DEPLOYMENT_RECORD = StoredFormat("deployment record", 4, error_class=UnknownDeploymentFormatError)
+COMMAND_LEASE = StoredFormat("command lease", 1)
 ERASURE_ENTRY = StoredFormat("erasure entry", 2)
 DEAD_LETTER_MARK = StoredFormat("dead letter mark", 1)
 FEED_CURSOR = StoredFormat("feed cursor", 1)

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import Topic
-from fluvial.errors import FluvialError, PipelineError, ProvisioningError
+from fluvial.errors import FluvialError, LeaseHeldError, PipelineError, ProvisioningError
 from fluvial.formats.parsing.timestamps import EARLIEST, parse_time
 from fluvial.formats.quoting import part_text
 from fluvial.library.events import EventData
@@ -24,6 +24,7 @@ from fluvial.library.threads import run_in_own_loop
 from fluvial.operations.provision import ProvisioningReport
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import settle_division
+from fluvial.operations.provision.lease import hold_command_lease
 from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
 from fluvial.operations.snapshots.schema_ids import record_schemas, require_recorded_schemas
 from fluvial.serving.freshness import wait_for_views
@@ -42,6 +43,7 @@ Key = str | int | Sequence[str | int | None] | None
 
 # Cassandra does not order concurrent changes of its schema, not even those of different keyspaces.
 _provisioning = threading.Lock()
+LEASE_WAIT_SECONDS = 10.0
 
 log = logging.getLogger(__name__)
 
@@ -101,12 +103,18 @@ class Fluvial:
     async def provision(self) -> ProvisioningReport:
         """Create the missing topics, schemas and tables, like ``fluvial init``. It can be called at every start.
 
+        While a command or another copy of the program changes the deployment, it waits for that.
+
         Raises:
             ProvisioningError: something exists, but differs from its declaration. It was not altered.
             ChangeError: a new view needs records that Kafka has deleted, and so ``fluvial apply``.
             FluvialError: a server is unavailable, or a function of the declaration fails.
         """
-        report = await asyncio.to_thread(self._provision)
+        await asyncio.to_thread(try_user_code, self.catalog)
+        report = None
+        while report is None:
+            with suppress(LeaseHeldError):  # a thread cannot be cancelled, so it only waits for a while
+                report = await asyncio.to_thread(self._provision)
         for finding in report.findings:
             for difference in finding.differences:
                 raise ProvisioningError(
@@ -281,20 +289,21 @@ class Fluvial:
             self._services = None
 
     def _provision(self) -> ProvisioningReport:
-        try_user_code(self.catalog)
-        settings = with_kept_partitions(self.settings, self.catalog)
-        if self.catalog.tables:
-            require_recorded_schemas(settings)
-        with _provisioning:
-            catalog = settle_division(settings, self.catalog)
-            report = provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
-        with self._connecting:
-            if self._session is not None:  # it would learn of the new tables only seconds later
-                self._session.cluster.refresh_schema_metadata()
-        check_new_views(settings, catalog)
-        if catalog.tables:
-            record_schemas(settings, catalog)
-        return report
+        with hold_command_lease(self.settings, "Fluvial.provision()", LEASE_WAIT_SECONDS):
+            settings = with_kept_partitions(self.settings, self.catalog)
+            if self.catalog.tables:
+                require_recorded_schemas(settings)
+            with _provisioning:
+                catalog = settle_division(settings, self.catalog)
+                group = settings.worker.group
+                report = provision(settings.kafka, settings.registry, settings.cassandra, group, catalog)
+            with self._connecting:
+                if self._session is not None:  # it would learn of the new tables only seconds later
+                    self._session.cluster.refresh_schema_metadata()
+            check_new_views(settings, catalog)
+            if catalog.tables:
+                record_schemas(settings, catalog)
+            return report
 
     def _ensure_session(self) -> Any:
         with self._connecting:

@@ -18,18 +18,13 @@ from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.files.undo import is_shorter
 from fluvial.operations.provision.alterations import alter_table, replace_schema
 from fluvial.operations.provision.deployment import provision
+from fluvial.operations.provision.table_grants import read_pending_grants, restore_grants
 from fluvial.operations.provision.table_subjects import register_as_latest, withdraw_incompatible_versions
-from fluvial.operations.provision.tables import DDL_SECONDS
+from fluvial.operations.provision.tables import change_schema
 from fluvial.operations.provision.topics import create_missing_topics, delete_topics, topic_specs
 from fluvial.operations.rebuild import UnfinishedError
 from fluvial.operations.rebuild.changes import ChangePlan, Refill
-from fluvial.operations.rebuild.deployed import (
-    Deployed,
-    delete_checkpoints,
-    delete_unused_seeds,
-    read_deployed,
-    require_unchanged_record,
-)
+from fluvial.operations.rebuild.deployed import Deployed, delete_checkpoints, delete_unused_seeds, read_deployed
 from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
 from fluvial.operations.rebuild.progress import RebuildProgress
 from fluvial.operations.rebuild.reach import now_ms
@@ -76,7 +71,10 @@ class Applied:
 
 
 class Application:
-    """One run of `fluvial apply`. Running workers and sinks do the work; if there are none, this process does. Blocking."""
+    """One run of `fluvial apply`. Running workers and sinks do the work; if there are none, this process does. Blocking.
+
+    The caller holds the command lease from before the plan is made.
+    """
 
     def __init__(
         self, settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress = no_report
@@ -113,7 +111,7 @@ class Application:
 
         Raises:
             UnfinishedError: a service does not stop, or a new row breaks a new NOT NULL.
-            FluvialError: a server or the archive fails, or another run has changed the deployment.
+            FluvialError: a server or the archive fails, or the lease is lost.
         """
         self._plan.require_applicable()
         if self._plan.is_first_step:
@@ -164,7 +162,7 @@ class Application:
 
         Raises:
             UnfinishedError: the workers have other declarations, or make no progress.
-            FluvialError: a server fails, or another run has changed the deployment.
+            FluvialError: a server fails, or the lease is lost.
         """
         if not self._plan.is_first_step:
             self._finish_rebuilds()
@@ -181,7 +179,7 @@ class Application:
         if self._deployment.is_sealed:
             resize.recover(self._deployment.seal)
         else:
-            resize.run(self._catalog, self._plan.tasks, self._deployment)
+            resize.run(self._catalog, self._plan.tasks)
         self._deployment = resize.deployment
         self._clean_up()
 
@@ -359,7 +357,6 @@ class Application:
         self._deployment = replace(self._deployment, rebuilds=rebuilds)
 
     def _record(self, revisions: int = 0) -> None:
-        require_unchanged_record(self._settings, self._deployment)
         reloads = self._deployment.reloads + revisions if self._can_reload else 0
         self._deployment = replace(self._deployment, revision=self._deployment.revision + revisions, reloads=reloads)
         store_deployment(self._settings, self._deployment)
@@ -425,11 +422,10 @@ class Application:
         cassandra = self._settings.cassandra
         with cassandra_errors(), connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
             for name in names:
-                alter_table(
-                    session, cassandra.keyspace, self._catalog.results[name].spec, self._deployment.generation(name)
-                )
+                spec = self._catalog.results[name].spec
+                alter_table(self._settings, session, spec, self._deployment.generation(name))
             for name in dropped_names:
-                session.execute(f"DROP TABLE IF EXISTS {protect_name(name)}", timeout=DDL_SECONDS)
+                change_schema(session, f"DROP TABLE IF EXISTS {protect_name(name)}")
 
     @contextmanager
     def _open_results(self, view: PlannedView) -> Iterator[tuple[StoredRows, Encoder]]:
@@ -498,6 +494,9 @@ class Application:
         if altered and self._plan.unchanged and s.storage.url:
             settled_topics = list_settled_topics(self._catalog, self._plan.unchanged, read_recorded_schemas(s))
         report = provision(s.kafka, s.registry, s.cassandra, s.worker.group, self._catalog, settled_topics)
+        if pending_grants := read_pending_grants(s):  # an earlier run was interrupted while it replaced a table
+            with cassandra_errors(), connected(s.cassandra, "write") as session:
+                restore_grants(s, session, pending_grants)
         for finding in report.findings:
             if finding.kind != "table" or finding.name not in (*altered, *self._list_held_views()):
                 self._applied.notes += [

@@ -6,24 +6,13 @@ from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics.progress import ReportProgress
 from fluvial.errors import FluvialError
 from fluvial.operations.rebuild import UnfinishedError
-from fluvial.operations.rebuild.progress import Backlog, RebuildProgress
+from fluvial.operations.rebuild.progress import RebuildProgress
 from fluvial.plan.graph import Catalog
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.deployment.marking import is_resized
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.transport.deployment import read_deployment
-
-
-class _ErasureProgress(RebuildProgress):
-    """Ends the wait at a resize, after which the awaited tasks never advance."""
-
-    def poll(self) -> Backlog | None:
-        backlog = super().poll()
-        if backlog is not None and is_resized(read_deployment(self._settings), self._deployment.division):
-            raise UnfinishedError("`fluvial apply` has begun a resize", hint="wait until it has finished")
-        return backlog
 
 
 def wait_for_views(
@@ -37,7 +26,7 @@ def wait_for_views(
     views = [step for step in steps if isinstance(step, PlannedView)]
     try:
         services = Services(settings, catalog, report)
-        services.wait_for_workers(_ErasureProgress(settings, read_deployment(settings), steps), "erasure")
+        services.wait_for_workers(RebuildProgress(settings, read_deployment(settings), steps), "erasure")
         alert_topics = [settings.kafka.topic(ALERTS_TOPIC)] if any(view.declared.alert for view in views) else []
         if views:
             services.wait_for_sinks([*(view.result_topic for view in views), *alert_topics])

@@ -10,12 +10,13 @@ import asyncio
 import logging
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
 
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
-from fluvial.errors import FluvialError
+from fluvial.errors import FluvialError, LeaseLostError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.division import Division
@@ -23,10 +24,10 @@ from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import find_free_number
 from fluvial.operations.provision.service_acls import read_acls, require_worker_permissions
 from fluvial.operations.rebuild import ChangeError
-from fluvial.operations.rebuild.deployed import read_deployed, require_unchanged_record
-from fluvial.operations.rebuild.progress import AwaitedStep, Backlog, RebuildProgress
+from fluvial.operations.rebuild.deployed import read_deployed
+from fluvial.operations.rebuild.progress import AwaitedStep, RebuildProgress
 from fluvial.operations.rebuild.reach import now_ms
-from fluvial.operations.resize.decision import propose_division
+from fluvial.operations.resize.decision import commit_division, read_committed_division
 from fluvial.operations.resize.former_tasks import AGAIN_HINT, FormerTasks, Settled
 from fluvial.operations.resize.growth import count_former_partitions, find_growth_time
 from fluvial.operations.resize.last_output import LAST_OUTPUT, pack_output
@@ -86,23 +87,20 @@ class Resize:
             async with Publisher(self._settings.kafka) as publisher:
                 await self._switch(publisher, division)
 
-        if seal <= self.deployment.lifted_seal or seal < self.deployment.seal:
-            return  # another run has done it since the plan
-        if (division := propose_division(self._settings, seal, None)) is None:
+        if (division := read_committed_division(self._settings, seal)) is None:
             self._lift_seals(seal)
         else:
             asyncio.run(switch(division))
         self._wait_for_services()
 
-    def run(self, catalog: Catalog, tasks: int, planned: DeploymentRecord) -> None:
-        """Divide the tables and views among some tasks. In the record ``planned``, they are deployed as declared."""
-        require_unchanged_record(self._settings, planned)
+    def run(self, catalog: Catalog, tasks: int) -> None:
+        """Divide the tables and views among some tasks. They must be deployed as declared."""
         settings = self._settings
         catalog = settle_versions(settings, catalog, self.deployment)
         with Registry(settings.registry) as registry:
             move = _Move(settings, catalog, self.deployment, registry)
             if not move.grown_topics:  # or no worker can run
-                progress = _Progress(settings, self.deployment, catalog)
+                progress = self._follow_all_steps(catalog)
                 # Each round takes a checkpoint. They are only needed so that no file with an erased id is copied.
                 if not asyncio.run(move.former.has_recent_erasure()):
                     progress.merge_rounds()
@@ -113,9 +111,15 @@ class Resize:
         self._wait_for_services()
         # The views may have waited for long. But no worker runs until the next plan has rebuilt the pipelines of these topics.
         if move.grown_topics and move.grown_topics.isdisjoint(plan_topics(catalog.select(settings.worker.pipelines))):
-            self._services.wait_for_workers(_Progress(settings, self.deployment, catalog), "resize")
+            self._services.wait_for_workers(self._follow_all_steps(catalog), "resize")
             views = catalog.select_views(settings.worker.pipelines)
             self._services.wait_for_sinks([view.result_topic for view in views])
+
+    def _follow_all_steps(self, catalog: Catalog) -> RebuildProgress:
+        names = self._settings.worker.pipelines
+        catalog = catalog.with_division(self.deployment.division)
+        steps: list[AwaitedStep] = [*map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
+        return RebuildProgress(self._settings, self.deployment, steps)
 
     async def _move_and_switch(self, move: "_Move") -> None:
         async with Publisher(self._settings.kafka) as publisher, move.former.reader:
@@ -133,13 +137,11 @@ class Resize:
             except (Exception, asyncio.CancelledError, KeyboardInterrupt):
                 self._undo(move.seal)
                 raise
-            if propose_division(self._settings, move.seal, division) is None:
-                raise ChangeError("another `fluvial apply` has undone the resize", hint=AGAIN_HINT)
+            commit_division(self._settings, move.seal, division)
             failpoints.hit("resize.after-commit")
             await self._switch(publisher, division)
 
     async def _switch(self, publisher: Publisher, division: Division) -> None:
-        require_unchanged_record(self._settings, self.deployment)
         try:
             self._announce(await install_seeds(self._settings, self.deployment, division, publisher))
         except LostSeedError:  # the former checkpoints are lost too, so the next plan is that for such a loss
@@ -148,7 +150,8 @@ class Resize:
 
     def _undo(self, seal: int) -> None:
         try:
-            self._lift_seals(seal)
+            with suppress(LeaseLostError):  # the successor decides
+                self._lift_seals(seal)
         except FluvialError as error:
             log.warning("the views may wait until `fluvial apply` is run again: %s", error.message)
 
@@ -159,27 +162,12 @@ class Resize:
         self._record(replace(deployment, revision=deployment.revision + 1, reloads=deployment.reloads + 1))
 
     def _record(self, deployment: DeploymentRecord) -> None:
-        require_unchanged_record(self._settings, self.deployment)
         self.deployment = replace(deployment, recorded_generation=self._settings.worker.generation)
         store_deployment(self._settings, self.deployment)
 
     def _wait_for_services(self) -> None:
         self._services.wait_until_reloaded(self._services.members(), self.deployment.revision)
         self._report(ProgressStep("resize", "ready: the workers continue"))
-
-
-class _Progress(RebuildProgress):
-    """The progress of all tables and views. It fails if another run resizes them, since their topics then stand still."""
-
-    def __init__(self, settings: Settings, deployment: DeploymentRecord, catalog: Catalog) -> None:
-        names = settings.worker.pipelines
-        catalog = catalog.with_division(deployment.division)
-        steps: list[AwaitedStep] = [*map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
-        super().__init__(settings, deployment, steps)
-
-    def poll(self) -> Backlog | None:
-        require_unchanged_record(self._settings, self._deployment)
-        return super().poll()
 
 
 class _Move:
@@ -219,7 +207,7 @@ class _Move:
         self._mover = StateMover(_build_new_factory(settings, divided, deployment, registry))
         self._topic_ids = self._admin.topic_ids(self._mover.factory.plans)
         if set(self._admin.partition_counts(self._topic_ids).values()) != {tasks}:
-            raise ChangeError("another `fluvial apply` has begun a resize at the same time", hint=AGAIN_HINT)
+            raise ChangeError("another worker group has begun a resize at the same time", hint=AGAIN_HINT)
 
     async def claim_topics(self, publisher: Publisher) -> None:
         """Store empty seeds. They tell the next run to delete the topics, if this one ends in its first pass."""
@@ -252,8 +240,6 @@ class _Move:
         ends = self._admin.end_offsets(list(settled.stages))
         last_offset = max(*ends.values(), *(stage.live_offset for stage in settled.stages.values()))
         await self._write_seeds(publisher, settled)
-        if self._admin.topic_ids(self._topic_ids) != self._topic_ids:
-            raise ChangeError("another `fluvial apply` has deleted the new topics", hint=AGAIN_HINT)
         return replace(self._division, version_base=self._catalog.division.version_base + last_offset)
 
     async def _write_seeds(self, publisher: Publisher, settled: Settled) -> None:

@@ -39,7 +39,6 @@ from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild import rewriting
-from fluvial.stream_apps.views.rebuild.deletions import require_no_new_deletions
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
 from fluvial.stream_apps.views.rebuild.expired_input import ExpiredInput
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
@@ -125,7 +124,6 @@ class _PlanSeeding:
         rebuilds = dict(plan.deployment.rebuilds)
         scanned = ScannedRows(self.settings, catalog, self.recorded, plan, running, self.report)
         expired: dict[str, ExpiredEvents] = {}
-        seeded_inputs = []
         continued = ContinuedViews(self.settings, catalog, plan, self.report) if plan.continuations else None
         for recipe in plan.recipes:
             step = recipe.step
@@ -153,7 +151,6 @@ class _PlanSeeding:
             if seeding.has_skipped_expiry:  # no later rebuild may read these marks
                 rebuilds[step.name] = replace(rebuilds[step.name], keeps_below=plan.deployment.generation(step.name))
             expired[step.table.name] = seeding.expired
-            seeded_inputs.append(inputs)
             if continued is not None:
                 continued.add_table(inputs, seeding.partitions)
             failpoints.hit("apply.after-seed")
@@ -162,8 +159,6 @@ class _PlanSeeding:
         if continued is not None:
             for name, topics in self._store_continued(continued, number + 1).items():
                 rebuilds[name] = replace(rebuilds[name], tables=tuple(topics))
-        for inputs in seeded_inputs:
-            require_no_new_deletions(inputs)
         # Horizons may have moved since the plan was made.
         for view in {view for recipe in plan.recipes for view in recipe.views}:
             remaining = scanned.describe_input(view, list(expired.values()))

@@ -18,6 +18,7 @@ from fluvial.run.lifecycle import run_apps
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
+from fluvial.transport.fencing import require_lease
 from fluvial.transport.gaps import MissingOffsetsError
 from fluvial.transport.groups import GroupProgress, Patience
 from fluvial.transport.polling import growing_pauses
@@ -92,6 +93,7 @@ class Services:
         deadline = time.monotonic() + STOP_SECONDS
         pauses = growing_pauses(POLL_SECONDS)
         while running := sorted(members[member] for member in members.keys() & list_outdated()):
+            require_lease()  # they may follow the revision of a successor
             if time.monotonic() > deadline:
                 raise UnfinishedError(
                     f"services do not notice the change: {', '.join(running)}",
@@ -192,6 +194,7 @@ class Services:
 
     def _poll(self, progress: RebuildProgress, stall: _Stall) -> Backlog | None:
         while (backlog := progress.poll()) is not None:
+            require_lease()  # after a successor's change, the awaited steps may never advance
             position = backlog.done, -backlog.former_events, -backlog.repairs, backlog.changed_rows
             seconds = stall.seconds((backlog.name, backlog.operator), *position)
             if backlog.has_only_new_repairs and seconds > REPAIRS_STUCK_SECONDS:

@@ -4,18 +4,25 @@ They hold the record of the deployment, the list of erased records, the marks of
 positions of copiers, and the starts of lookups. Each has a topic of its own, because permissions and retention differ.
 """
 
+import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.fencing import write_fenced
 from fluvial.transport.messages import write_records
+from fluvial.transport.polling import growing_pauses
 from fluvial.transport.ranges import read_range
 from fluvial.transport.reading import LogReader, read_batches
 
 # So many offsets at the end are searched first; aborted transactions may require more.
 TAIL_OFFSETS = 16
+# Kafka aborts the transaction of a killed command after ``kafka.request_timeout_seconds``, and looks for it every ten seconds.
+ABORT_SECONDS = 30.0
+POLL_SECONDS = 0.5
 
 T = TypeVar("T")
 
@@ -25,6 +32,7 @@ class ControlTopic(Generic[T]):
     """A control topic and the format of its values. Methods raise `TransportError`, and all but `read_last` block.
 
     A missing topic counts as empty, unless it ``is_required``: deployments of earlier releases lack some.
+    Readers get no records behind an open transaction. So if the topic ``has_transactions``, writes wait for their end.
     """
 
     kafka: KafkaSettings
@@ -32,6 +40,7 @@ class ControlTopic(Generic[T]):
     encode: Callable[[T], bytes]
     decode: Callable[[bytes], T]
     is_required: bool = False
+    has_transactions: bool = False
 
     def read_all(self) -> Iterator[tuple[str, T]]:
         """Yield all values with their keys, including superseded ones; those of one key in the order of writing."""
@@ -59,8 +68,29 @@ class ControlTopic(Generic[T]):
         return None
 
     def write(self, values: Mapping[str, T]) -> None:
-        """Store values by key, and return when Kafka has acknowledged them."""
+        """Store values by key, and return when readers get them."""
         write_records(self.kafka, self.name, {key: self.encode(value) for key, value in values.items()})
+        if self.has_transactions:
+            self._wait_for_transactions()
+
+    def write_fenced(self, values: Mapping[str, T]) -> None:
+        """Like `write`, for a command with the lease. Raises `LeaseLostError` if another one has taken that."""
+        write_fenced(self.name, {key: self.encode(value) for key, value in values.items()})
+        self._wait_for_transactions()
+
+    def _wait_for_transactions(self) -> None:
+        admin = KafkaAdmin.connect(self.kafka)
+        place = self.name, 0
+        end = admin.end_offsets([place])[place]
+        deadline = time.monotonic() + self.kafka.request_timeout_seconds + ABORT_SECONDS
+        pauses = growing_pauses(POLL_SECONDS)
+        while admin.last_stable_offset(place) < end:
+            if time.monotonic() > deadline:
+                raise TransportError(
+                    f"an open transaction hides the newest records of {self.name}",
+                    hint="if it does not end, look for it with `kafka-transactions find-hanging`",
+                )
+            time.sleep(next(pauses))
 
     def _read_records(self) -> Iterator[tuple[str, bytes | None]]:
         admin = KafkaAdmin.connect(self.kafka)

@@ -287,18 +287,19 @@ def read_deployment(settings: Settings) -> DeploymentRecord:
 
 
 def store_deployment(settings: Settings, deployment: DeploymentRecord) -> None:
-    """Replace the record. Blocking; returns when Kafka has stored it.
+    """Replace the record. Only this function writes it, and only for the holder of the lease. Blocking.
 
     Raises:
+        LeaseLostError: another command has taken over.
         TransportError: Kafka does not accept it.
     """
-    _control_topic(settings).write({_KEY: deployment})
+    _control_topic(settings).write_fenced({_KEY: deployment})
 
 
 def _control_topic(settings: Settings) -> ControlTopic[DeploymentRecord]:
     name = settings.kafka.topic(deployment_topic(settings.worker.group))
     unpack = partial(unpack_deployment, worker_generation=settings.worker.generation)
-    return ControlTopic(settings.kafka, name, pack_deployment, unpack)
+    return ControlTopic(settings.kafka, name, pack_deployment, unpack, has_transactions=True)
 
 
 def pack_deployment(deployment: DeploymentRecord) -> bytes:
@@ -382,7 +383,7 @@ def _unpack_input(stored: Mapping[str, Any]) -> RebuildInput:
 
 
 def open_worker_records(settings: Settings) -> ControlTopic[Any]:
-    """Return the deployment topic, for the JSON values that workers store in it under other keys."""
+    """Return the deployment topic, for the JSON values that workers and commands store in it under other keys."""
     topic = settings.kafka.topic(deployment_topic(settings.worker.group))
     parse = partial(DEPLOYMENT_RECORD.parse, location=topic)
-    return ControlTopic(settings.kafka, topic, lambda value: json.dumps(value).encode(), parse)
+    return ControlTopic(settings.kafka, topic, lambda value: json.dumps(value).encode(), parse, has_transactions=True)

@@ -11,6 +11,7 @@ from fluvial.formats.columnar.records import RecordColumns, Spans
 from fluvial.formats.varints import encode_zigzag
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_producer_config
+from fluvial.transport.fencing import require_lease
 
 SILENCE_SECONDS = 30.0
 
@@ -23,6 +24,7 @@ def write_records(kafka: KafkaSettings, topic: str, values: Mapping[str, bytes |
     Raises:
         TransportError: Kafka does not accept them.
     """
+    require_lease()
     failures: list[str] = []
     producer = Producer(librdkafka_producer_config(kafka))
     for key, value in values.items():

@@ -17,6 +17,7 @@ from fluvial.formats.columnar.records import I64, RecordColumns, Spans
 from fluvial.settings import KafkaSettings
 from fluvial.transport.deliveries import Delivery as Delivery
 from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
+from fluvial.transport.fencing import require_lease
 from fluvial.transport.gapless import GaplessProducerThread
 from fluvial.transport.outgoing import OutgoingRecords, from_columns, from_records
 from fluvial.transport.outgoing import ProducerRecord as ProducerRecord
@@ -164,6 +165,7 @@ class Publisher:
             delivery.fail(CLOSED)
 
     def _begin(self, topic: str, records: int) -> Delivery:
+        require_lease()  # it rarely blocks, and then keeps the order of concurrent calls
         if self._fatal is not None:
             raise PublishError(
                 f"cannot publish to {topic} any more: {self._fatal}",

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fluvial.formats.columnar.records import Column
-from fluvial.operations.provision.tables import DDL_SECONDS
+from fluvial.operations.provision.tables import DDL_SECONDS, change_schema
 from fluvial.serving.query import QueryTable
 from fluvial.settings import Settings
 from fluvial.sinks.rows import row_batches, writable_rows
@@ -68,7 +68,7 @@ def drop_side_table(settings: Settings, name: str, suffix: str) -> None:
     """Drop a side table. Blocking."""
     table = f"{protect_name(settings.cassandra.keyspace)}.{protect_name(side_name(name, suffix))}"
     with connected(settings.cassandra, "read") as session:
-        session.execute(f"DROP TABLE IF EXISTS {table}", timeout=DDL_SECONDS)
+        change_schema(session, f"DROP TABLE IF EXISTS {table}")
 
 
 class SideTable:

@@ -1,6 +1,6 @@
 """What a command needs around the marks that it writes into the tasks of a table.
 
-A mark only reaches the records before it, so these must be routed first. And a resize drops whatever follows its seal.
+A mark only reaches the records before it, so these must be routed first.
 All functions block, and raise a `FluvialError` if a server does not answer.
 """
 
@@ -10,14 +10,13 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from fluvial.formats.avro.registry import Registry
-from fluvial.formats.division import Division
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.routing.positions import count_unrouted, set_router_start
 from fluvial.transport.admin import KafkaAdmin, partition_counts, partitions_of
-from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
+from fluvial.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.transport.gaps import GapPolicy
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import ProducerRecord, Publisher
@@ -28,11 +27,6 @@ if TYPE_CHECKING:
 POLL_SECONDS = 0.2
 # Running workers may leave a table out. A second router only causes repetitions, so waiting longer has no use.
 STALL_SECONDS = 10.0
-
-
-def is_resized(deployment: DeploymentRecord, division: Division) -> bool:
-    """Return whether marks in the tasks of a division may have no effect. Ask before and after writing them."""
-    return deployment.is_sealed or deployment.division != division
 
 
 def route_acknowledged_records(settings: Settings, catalog: Catalog, name: str) -> None:

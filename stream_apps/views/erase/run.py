@@ -45,7 +45,7 @@ from fluvial.storage.log.sources import TopicSource, log_extent
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.deployment.deployed_plans import read_running_catalog
-from fluvial.stream_apps.views.deployment.marking import is_resized, route_acknowledged_records
+from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.stream_apps.views.erase.former_folders import list_former_folders
 from fluvial.stream_apps.views.erase.history import erase_history, open_history
@@ -114,11 +114,11 @@ class ViewErasure:
         self._catalog = read_running_catalog(self._settings, self._catalog)
         return self._catalog.division
 
-    def require_same_tasks(self) -> None:
-        """Raise `ErasureError` if a resize has begun, which may move the id's rows without the marks."""
-        if self._marked and is_resized(read_deployment(self._settings), self._catalog.division):
+    def refuse_unfinished_resize(self) -> None:
+        """Raise `ErasureError` if a resize was interrupted. It would drop the marks that follow its seals."""
+        if self._marked and read_deployment(self._settings).is_sealed:
             raise ErasureError(
-                "`fluvial apply` has begun a resize, so tables and views may still have the id",
+                "a resize is not finished, so tables and views may still have the id",
                 hint="repeat this command after `fluvial apply` has finished it",
             )
 
@@ -251,7 +251,6 @@ class ViewErasure:
             if self._stored.find_obstacle(table) != UNTIL_APPLIED:
                 route_acknowledged_records(self._settings, self._catalog, table.name)
             arrivals += asyncio.run(self._mark_tasks(table, mark, matchers[topic]))
-        self.require_same_tasks()
         return arrivals
 
     def read_generations(self) -> MarkedViews | None:
@@ -275,14 +274,12 @@ class ViewErasure:
         steps: list[TableStep | PlannedView] = [*self.awaited_tables, *self.awaited]
         has_rewritten_files = steps or self._unreached_saved_rows
         former_files = remove_former_files(self._settings, steps, self._mark_offsets) if has_rewritten_files else []
-        self.require_same_tasks()
         return [*former_files, *self._unreached_saved_rows]
 
     def finish(self) -> list[Found]:
         """Clean histories, the catalogue of series and tables without a view. Return the rows that still have the id."""
         views = {view.name: view for view in self._catalog.views}
         left = []
-        self.require_same_tasks()
         self._stored.read_checkpoints()  # for the horizons as of the marks
         with self._connect() as session:
             for name, table in self._open_tables(session).items():

@@ -53,7 +53,7 @@ def refill_tables(settings: Settings, catalog: Catalog, refills: Sequence[Refill
         for refill in refills:
             begin_refill(session, cassandra.keyspace, refill.view, refill.generation)
             if refill.writes_rows:
-                alter_table(session, cassandra.keyspace, catalog.results[refill.view].spec, refill.generation)
+                alter_table(settings, session, catalog.results[refill.view].spec, refill.generation)
     writes = (partial(_write_history, settings, catalog, refill, report) for refill in refills if refill.writes_rows)
     return list(map(retry_if_replaced, writes))
 

@@ -28,7 +28,8 @@ class _Thread(greenlet.greenlet):
 async def run_blocking(function: Callable[[], Any]) -> Any:
     """Call a function that may use `wait_for` and `sleep`, and return its result."""
     call = _BlockingCall(function)
-    call.gr_context = contextvars.copy_context()
+    # Its coroutines are awaited in this task, and must see the context variables that it sets, as under `asyncio.run`.
+    call.gr_context = greenlet.getcurrent().gr_context
     try:
         request = call.switch()
         while not call.dead:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from cassandra import InvalidRequest, Unavailable, WriteTimeout, WriteType, cqltypes
+from cassandra import InvalidRequest, Unauthorized, Unavailable, WriteTimeout, WriteType, cqltypes
 
 from fluvial.plan.results import TableSpec
 from fluvial.testing.cassandra import Cell, Key, RowCells, SimulatedCassandra
@@ -104,6 +104,8 @@ class CqlCassandra(SimulatedCassandra):
         text = _normalize(query)
         if text.startswith(("USE ", "CREATE KEYSPACE ")):
             return None
+        if text.startswith("LIST "):
+            raise Unauthorized("You have to be logged in and not anonymous to perform this request")
         if text not in self._prepared:
             self._prepared[text] = self._prepare(text)
         return self._prepared[text](iter(parameters or ()))

@@ -11,7 +11,7 @@ import pkgutil
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from types import ModuleType
@@ -30,6 +30,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.formats.division import Division
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import settle_division
+from fluvial.operations.provision.lease import hold_command_lease, repeat_in_background
 from fluvial.operations.rebuild import ChangeError
 from fluvial.plan.graph import Catalog
 from fluvial.run.lifecycle import owns_process, run_apps
@@ -127,7 +128,8 @@ class SimulatedDeployment(Simulation):
             if self.parallelism:
                 self.settings = configured(self.settings, worker={"parallelism": self.parallelism})
                 self.kafka.conditions = NetworkConditions()
-                catalog = settle_division(self.settings, catalog)
+                with self.hold_lease():
+                    catalog = settle_division(self.settings, catalog)
                 self.kafka.conditions = plan.network_conditions
             provision(self.settings.kafka, self.settings.registry, self.settings.cassandra, WORKERS_GROUP, catalog)
         self.cassandra.conditions = plan.replica_conditions
@@ -165,6 +167,31 @@ class SimulatedDeployment(Simulation):
         with self._simulated_clients():
             super().run()
 
+    def hold_lease(self) -> AbstractContextManager:
+        """Return what a command needs around the functions that the command line would call."""
+        return hold_command_lease(self.settings, "a simulated command")
+
+    @contextmanager
+    def _repeat_in_background(self, attempt: Callable[[], None], seconds: float) -> Iterator[None]:
+        process = current_process()
+
+        def repeat() -> None:
+            nonlocal timer
+            if process is None or process.alive:
+                timer = self.loop.call_later(seconds, repeat, context=NO_PROCESS)
+                with suppress(FluvialError):
+                    if process is None or self.has_running_threads(process):
+                        attempt()
+
+        timer = self.loop.call_later(seconds, repeat, context=NO_PROCESS)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    def has_running_threads(self, process: Process) -> bool:
+        return not process.paused
+
     async def run_command(self, name: str, command: Callable[[], Any]) -> None:
         """Run a blocking function in a process that may be killed. Repeat it until it succeeds, as an operator would."""
         attempts_left = ATTEMPTS_WITHOUT_FAULTS
@@ -185,6 +212,15 @@ class SimulatedDeployment(Simulation):
                 return
             await asyncio.sleep(self.rng.uniform(1, 10))
         self.unexpected_exits.append(f"{name} still fails without faults: {error!r}")
+
+    async def run_with_lease(self, name: str, command: Callable[[], Any]) -> None:
+        """Like `run_command`, for a function that does not take the lease itself."""
+
+        def run() -> None:
+            with self.hold_lease():
+                command()
+
+        await self.run_command(name, run)
 
     def is_justified(self, error: FluvialError) -> bool:
         """Return whether a service is right to stop with this error."""
@@ -278,6 +314,7 @@ class SimulatedDeployment(Simulation):
             owns_process: lambda: False,
             warm_up: lambda *arguments: None,
             hold_lease: lambda *arguments: nullcontext(),  # it needs a real thread
+            repeat_in_background: self._repeat_in_background,
         }
 
     @contextmanager

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
@@ -37,6 +38,7 @@ class Brokers:
         self.configs: dict[str, dict[str, str]] = {}
         self.group_names = group_names
         self.memberless_groups: set[str] = set()
+        self.producer_epochs = Counter[str]()
         self._numbers = itertools.count(1)
 
     def create(self, topic: str, partitions: int, config: dict[str, str]) -> None:
@@ -257,11 +259,40 @@ class _Message:
 
 
 class SimulatedProducer:
-    """Replaces confluent-kafka's `Producer`. A record may be lost, or be stored without an acknowledgement."""
+    """Replaces confluent-kafka's `Producer`. A record may be lost, or be stored without an acknowledgement.
+
+    The records of a transaction only reach the log with its commit.
+    """
 
     def __init__(self, brokers: Brokers, config) -> None:
         self._brokers = brokers
         self._queue = []
+        self._transactional_id = config.get("transactional.id")
+        self._epoch = 0
+
+    def list_topics(self, topic, timeout):
+        pass
+
+    def init_transactions(self, timeout):
+        self._brokers.wait_for_answer()
+        self._brokers.producer_epochs[self._transactional_id] += 1
+        self._epoch = self._brokers.producer_epochs[self._transactional_id]
+
+    def begin_transaction(self):
+        pass
+
+    def commit_transaction(self, timeout):
+        kafka = self._brokers.kafka
+        self._brokers.wait_for_answer()
+        if self._epoch != self._brokers.producer_epochs[self._transactional_id]:
+            raise KafkaException(KafkaError(KafkaError._FENCED))
+        is_lost = kafka.rng.random() < kafka.conditions.delivery_lost
+        for topic, partition, record, _ in () if is_lost else self._queue:
+            kafka.append(topic, partition, [record])
+            self._brokers.log(topic, partition).end += 1  # the marker
+        self._brokers.wait_for_answer()
+        if is_lost or kafka.rng.random() < kafka.conditions.delivery_unanswered:
+            raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
 
     def produce(self, topic, value, key, *, partition, on_delivery):
         if partition < 0:
@@ -277,7 +308,8 @@ class SimulatedProducer:
             if not is_lost:
                 kafka.append(topic, partition, [record])
             has_failed = is_lost or kafka.rng.random() < kafka.conditions.delivery_unanswered
-            on_delivery(KafkaError(KafkaError._MSG_TIMED_OUT) if has_failed else None, None)
+            message = _Message(None, record._replace(offset=self._brokers.log(topic, partition).end - 1))
+            on_delivery(KafkaError(KafkaError._MSG_TIMED_OUT) if has_failed else None, message)
         self._brokers.wait_for_answer()
         return 0
 

@@ -130,7 +130,10 @@ class OperatedDeployment(SimulatedDeployment):
         for name in self._commands:
             if name != "erase":
                 await asyncio.sleep(self._draw_pause())
-                await self.run_command(name, self._draw_change() if name == "apply" else self._draw_replay())
+                if name == "apply":
+                    await self.run_with_lease(name, self._draw_change())
+                else:
+                    await self.run_command(name, self._draw_replay())
 
     def _draw_pause(self) -> float:
         return self._choices.uniform(0, self._choices.choice([1, 1, 5, 30]))

@@ -137,7 +137,7 @@ class Resizes(SqlDeployment):
         assert self._count_tasks() == tasks
 
     async def _apply_twice(self) -> None:
-        """The second run begins while the first one copies or switches. Either may fail."""
+        """The second run begins while the first one copies or switches."""
 
         async def interfere() -> None:
             if self._choices.random() < 0.5:
@@ -167,7 +167,7 @@ class Resizes(SqlDeployment):
             assert self.division.is_routed
 
     async def _erase(self) -> None:
-        """The erasure begins during a resize, and is repeated after it."""
+        """The erasure begins during a resize. If it is refused, it is repeated afterwards."""
 
         async def interfere() -> None:
             await asyncio.sleep(self._choices.uniform(0, 30))

@@ -109,7 +109,7 @@ class SqlDeployment(SimulatedDeployment):
             application.start()
             application.finish()
 
-        await self.run_command("apply", apply)
+        await self.run_with_lease("apply", apply)
 
     def _begin_rebuild(self) -> None:
         """Is called before `apply` changes anything."""

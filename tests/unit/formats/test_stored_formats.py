@@ -49,6 +49,7 @@ from fluvial.stream_apps.views.storage.file_format import unpack_rows
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.deployment import open_worker_records, unpack_deployment
 from fluvial.transport.erased import erased_list
+from fluvial.transport.lease_topic import unpack_lease
 from fluvial.transport.messages import PlainRecord, columns_of
 from support.checkpoint_owners import Bucket
 from support.stages import Stages
@@ -124,6 +125,7 @@ READERS = [
     ),
     ("deployment record", lambda: unpack_deployment(NEWER, 0)),
     ("deployment record", lambda: open_worker_records(Settings()).decode(NEWER)),
+    ("command lease", lambda: unpack_lease(NEWER, "workers.lease")),
     ("erasure entry", lambda: erased_list(KafkaSettings()).decode(NEWER)),
     ("dead letter mark", lambda: parse_mark(NEWER)),
     ("feed cursor", lambda: _unpack_cursor(NEWER)),

@@ -8,15 +8,19 @@ from typing import Any
 from uuid import UUID
 
 from fluvial.diagnostics.logs import mask_credentials
-from fluvial.errors import SchemaError, SettingsError
+from fluvial.errors import LeaseLostError, SchemaError, SettingsError
 from fluvial.formats.avro.registry_import import Schema, SchemaRegistryClient, SchemaRegistryError
+from fluvial.formats.avro.registry_outages import CURRENT_OUTAGES, RegistryOutages
 from fluvial.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
 from fluvial.settings import RegistrySettings
+from fluvial.transport.fencing import require_lease
 
 COMPATIBILITY = "BACKWARD_TRANSITIVE"
 # Confluent's codes: subject, version, schema not found; no compatibility configured for the subject.
 _SUBJECT_NOT_FOUND, _SCHEMA_NOT_FOUND, _NO_CONFIG = 40401, 40403, 40408
 _INCOMPATIBLE = frozenset({409, 40901})
+# The HTTP statuses of a registry that is starting or stopping, and of a proxy without one.
+_OUTAGE_STATUSES = frozenset({500, 502, 503, 504})
 _MAX_ID = (1 << 31) - 1
 # Without a limit in the request, Apicurio lists only its oldest 1,000 subjects.
 _MAX_SUBJECTS = 1_000_000
@@ -58,6 +62,7 @@ class Registry:
         self._clock = clock
         self._known: dict[int | UUID, Any] = {}
         self._unknown: dict[int | UUID, float] = {}
+        self._outages = CURRENT_OUTAGES.get() or RegistryOutages(patience_seconds=0)
 
     @property
     def _client(self) -> SchemaRegistryClient:
@@ -208,7 +213,7 @@ class Registry:
         try:
             if self.compatibility(subject) is None:
                 self.set_compatibility(subject)
-            return int(self._request(f"subject {subject}", self._client.register_schema, subject, _wire(schema)))
+            return int(self._change(f"subject {subject}", self._client.register_schema, subject, _wire(schema)))
         except SchemaRegistryError as e:
             if e.error_code in _INCOMPATIBLE or e.http_status_code == 409:
                 raise SchemaError(
@@ -256,7 +261,7 @@ class Registry:
             RegistryUnavailableError: see `by_id`.
         """
         try:
-            self._request(f"subject {subject}", self._client.delete_version, subject, version)
+            self._change(f"subject {subject}", self._client.delete_version, subject, version)
         except SchemaRegistryError as e:
             raise self._unavailable(f"subject {subject}", e) from e
 
@@ -291,7 +296,7 @@ class Registry:
             RegistryUnavailableError: see `by_id`.
         """
         try:
-            self._request(f"subject {subject}", self._client.set_compatibility, subject, level)
+            self._change(f"subject {subject}", self._client.set_compatibility, subject, level)
         except SchemaRegistryError as e:
             raise self._unavailable(f"subject {subject}", e) from e
 
@@ -345,12 +350,32 @@ class Registry:
 
     def _request(self, what: str, call: Callable[..., Any], *arguments: Any) -> Any:
         """Call the client. `SchemaRegistryError` is a response of the registry, all other errors mean that there was none."""
-        try:
+        while True:
+            try:
+                response = call(*arguments)
+            except LeaseLostError:
+                raise
+            except SchemaRegistryError as e:
+                if e.http_status_code not in _OUTAGE_STATUSES:
+                    self._outages.note_answer()
+                    raise
+                if not self._outages.wait_for_retry(self._url, e):
+                    raise
+            except Exception as e:
+                if not self._outages.wait_for_retry(self._url, e):
+                    raise self._unavailable(what, e) from e
+            else:
+                self._outages.note_answer()
+                return response
+
+    def _change(self, what: str, call: Callable[..., Any], *arguments: Any) -> Any:
+        """Like `_request`. A command may lose its lease while it waits for the registry, so each attempt checks that."""
+
+        def call_with_lease() -> Any:
+            require_lease()
             return call(*arguments)
-        except SchemaRegistryError:
-            raise
-        except Exception as e:
-            raise self._unavailable(what, e) from e
+
+        return self._request(what, call_with_lease)
 
     def _parsed(self, found: Schema, what: str, definitions: dict[str, Any]) -> Any:
         """Return a schema as parsed JSON, and add the schemas that it refers to, directly or not, to ``definitions``."""

@@ -13,22 +13,22 @@ import pyarrow as pa
 
 from fluvial.errors import DeletionError, FluvialError, PublishError, TransportError
 from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.provision.lease import hold_command_lease
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.shared_state import SOURCE_HISTORY
-from fluvial.stream_apps.views.deployment.marking import is_resized, route_acknowledged_records
+from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
 from fluvial.stream_apps.views.erase.deleted_events import DeletedEvents
 from fluvial.stream_apps.views.messages.deletion_marks import DELETION_FORMAT, DeletionMark
-from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.admin import KafkaAdmin, partition_counts
-from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import AnnouncedDeletion, announce_deletions
 from fluvial.transport.publisher import Publisher
 
@@ -62,11 +62,15 @@ class EventDeletion:
 
         Raises:
             PublishError: only some of the events may be deleted.
-            FluvialError: the table cannot be read, a worker is too old, or Kafka denies access.
+            FluvialError: the table cannot be read, a worker is too old, another command is running, or Kafka denies access.
         """
+        with hold_command_lease(self._settings, f"DELETE FROM {self._table.name}"):  # noqa: S608 — only its name
+            return self._delete(select_events)
+
+    def _delete(self, select_events: SelectEvents) -> DeletionResult:
         name = self._table.name
         deployment = read_deployment(self._settings)
-        if deployment.is_sealed:
+        if deployment.is_sealed:  # it would drop the marks that follow its seals
             raise DeletionError(
                 "a resize is not finished, so nothing was deleted",
                 hint="repeat the statement after `fluvial apply` has finished it",
@@ -82,34 +86,16 @@ class EventDeletion:
             if not len(selected):
                 return DeletionResult(0, warnings)
             marks = DeletedEvents(partitions, selected, self._statement).list_marks()
-            if change := self._describe_change(deployment):  # the user may have taken long to confirm
-                raise DeletionError(
-                    f"{change}, so nothing was deleted",
-                    hint="repeat the statement",
-                )
             self._exclude_old_releases()
             self._announce(len(selected))
             try:
                 asyncio.run(self._publish(marks))
                 rows = self._count_removed(reader)
-                change = self._describe_change(deployment)
             except FluvialError as error:
                 raise PublishError(error.message, hint=_REPEAT_HINT) from None
-        if change:
-            raise PublishError(change, hint=_REPEAT_HINT)
         if missed := len(selected) - rows:
-            warnings += (f"{missed:,} of the selected events have expired meanwhile, or were removed by others",)
+            warnings += (f"{missed:,} of the selected events have expired meanwhile",)
         return DeletionResult(rows, warnings)
-
-    def _describe_change(self, earlier: DeploymentRecord) -> str | None:
-        """Return what has happened since an earlier record, if that can keep the marks from their events."""
-        deployment = read_deployment(self._settings)
-        step_name = TABLE_PREFIX + self._table.name
-        if is_resized(deployment, earlier.division):
-            return "`fluvial apply` has begun a resize meanwhile"
-        if deployment.generation(step_name) != earlier.generation(step_name):
-            return f"`fluvial apply` has rebuilt table {self._table.name} meanwhile"
-        return None
 
     def _exclude_old_releases(self) -> None:
         """0.4 would pass over the marks. So none of its workers may be running."""
@@ -145,7 +131,7 @@ class EventDeletion:
                 await (await publisher.publish_records(topic, [mark.as_record(plan, partition)]))
 
     def _count_removed(self, reader: TableReader) -> int:
-        """Apply the marks as workers do, because an expiry or another statement may have come before them."""
+        """Apply the marks as workers do, because an expiry may have come before them."""
         counts = []
 
         def count_own(update: TableUpdate) -> None:

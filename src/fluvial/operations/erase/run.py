@@ -155,7 +155,7 @@ class Erasure:
         """
         kafka = self._settings.kafka
         partition_counts(kafka, {kafka.topic(ERASED_TOPIC)})  # fails if the topic is missing
-        self._views.require_same_tasks()
+        self._views.refuse_unfinished_resize()
         store_erased_ids(kafka, self._catalog, self._subject.field, self._subject.ids)
         with self._matchers() as matchers:
             for place, topic in self._archived:

@@ -6,10 +6,13 @@ from typing import Any
 
 from cassandra.metadata import protect_value
 
+from fluvial.diagnostics import failpoints
 from fluvial.errors import ProvisioningError, SchemaError
 from fluvial.formats.avro.registry import Registry
-from fluvial.operations.provision.tables import CqlSession, create, create_statement, stored_table
+from fluvial.operations.provision.table_grants import read_pending_grants, record_grants, restore_grants
+from fluvial.operations.provision.tables import CqlSession, change_schema, create_statement, stored_table
 from fluvial.plan.results import TableSpec
+from fluvial.settings import Settings
 from fluvial.storage.cassandra import DRIVER_ERRORS
 from fluvial.storage.cassandra.names import protect_name
 from fluvial.storage.log.versions import last_version
@@ -63,12 +66,15 @@ def compare_table(
     return TableChange(added=added, dropped=tuple(name for name in stored.columns if name not in spec.columns))
 
 
-def alter_table(session: CqlSession, keyspace: str, spec: TableSpec, generation: int) -> None:
+def alter_table(settings: Settings, session: CqlSession, spec: TableSpec, generation: int) -> None:
     """Make a table of the session's keyspace match its declaration, before rows of ``generation`` are written. Blocking.
+
+    A table that has to be replaced keeps its grants.
 
     Raises:
         ProvisioningError: Cassandra rejects a statement.
     """
+    keyspace = settings.cassandra.keyspace
     stored = stored_table(session, keyspace, spec.name)
     change = compare_table(session, keyspace, stored, spec, generation)
     table = protect_name(spec.name)
@@ -83,13 +89,19 @@ def alter_table(session: CqlSession, keyspace: str, spec: TableSpec, generation:
     if stored is not None and not change.replaced_because and spec.note not in stored.note:
         comment = protect_value(spec.own_comment if spec.owns_comment else f"{stored.note} {spec.note}".strip())
         statements.append(f"ALTER TABLE {table} WITH comment = {comment}")
+    if change.replaced_because:
+        record_grants(settings, session, spec.name)
     for statement in statements:
         try:
-            create(session, statement)
+            change_schema(session, statement)
         except DRIVER_ERRORS as e:
             raise ProvisioningError(
                 f"table {spec.name}: {type(e).__name__}: {e}", hint="correct that, and run `fluvial apply` again"
             ) from None
+        if change.replaced_because:
+            failpoints.hit("apply.amid-replaced-table")
+    if change.replaced_because:
+        restore_grants(settings, session, read_pending_grants(settings))
 
 
 def replace_schema(registry: Registry, subject: str, schema: Mapping[str, Any]) -> None:

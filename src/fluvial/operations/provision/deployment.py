@@ -42,8 +42,8 @@ def provision(
 ) -> ProvisioningReport:
     """Create everything that the declared pipelines need; report what was created, is correct or differs.
 
-    Repeatable; existing objects are not changed, except by `raise_retentions` and `ensure_table`. Run it from one place at
-    a time, because Cassandra does not order concurrent schema changes.
+    Repeatable; existing objects are not changed, except by `raise_retentions` and `ensure_table`. Hold the command lease,
+    because Cassandra does not order concurrent schema changes.
 
     The declared schemas of ``settled_topics`` are known to have been registered. Their subjects only have to exist.
 

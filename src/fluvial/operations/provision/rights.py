@@ -32,8 +32,10 @@ from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import 
 from fluvial.stream_apps.pipelines.operators.windows.silent_keys import is_closed_by_ticks
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import SHUFFLE_SUFFIX
+from fluvial.transport.command_lease import name_transactional_id
 from fluvial.transport.deployment import deployment_topic
 from fluvial.transport.erased import ERASED_TOPIC
+from fluvial.transport.lease_topic import name_lease_topic
 
 Resource = Literal["topic", "group", "transactional-id"]
 # Read and Write imply Describe.
@@ -89,11 +91,22 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     Raises:
         PipelineError: the settings name an unknown pipeline.
     """
-    rights = _list_first_rights(settings, catalog)
-    if not catalog.tables:
-        return rights
-    acls = _list_division_acls(settings, catalog)
-    return tuple(replace(one, acls=(*one.acls, *acls.get(one.service, ()))) for one in rights)
+    lease_acls = _list_lease_acls(settings)
+    division_acls = _list_division_acls(settings, catalog) if catalog.tables else {}
+    return tuple(
+        replace(one, acls=(*one.acls, *lease_acls.get(one.service, ()), *division_acls.get(one.service, ())))
+        for one in _list_first_rights(settings, catalog)
+    )
+
+
+def _list_lease_acls(settings: Settings) -> dict[str, tuple[Acl, ...]]:
+    """Return what commands need to take the lease, or to see who has it. A worker takes it to record a raised generation."""
+    topic = name_lease_topic(settings)
+    reading = (_topics([topic], "Read"), _groups([settings.kafka.id(READER_GROUPS["topics"])], "Describe"))
+    fencing = Acl("transactional-id", (name_transactional_id(settings),), ("Write", "Describe"))
+    holding = (*reading, _topics([topic], "Create", "Write"), fencing)
+    holders = ["init", "replay", "erase", *(["worker"] if settings.worker.generation else [])]
+    return dict.fromkeys(holders, holding) | dict.fromkeys(("api", "status"), reading)
 
 
 def _list_division_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple[Acl, ...]]:

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from cassandra.metadata import protect_value
 from cassandra.protocol import ConfigurationException
 
-from fluvial.errors import ProvisioningError
+from fluvial.errors import FluvialError, ProvisioningError
 from fluvial.formats.quoting import quote_text
 from fluvial.operations.provision import Finding, SettingDifference, compared_finding
 from fluvial.plan.results import TableSpec
@@ -23,6 +23,7 @@ from fluvial.settings import CassandraSettings
 from fluvial.storage.cassandra.names import protect_name
 from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.transport.deployment import APPLY_HINT
+from fluvial.transport.fencing import require_lease
 
 
 class CqlSession(Protocol):
@@ -113,8 +114,9 @@ def apply_migrations(session: CqlSession, keyspace: str, migrations: tuple[Migra
     return findings
 
 
-def create(session: CqlSession, statement: str) -> None:
-    """Run a statement that creates or alters a table, with a compaction strategy that the server has."""
+def change_schema(session: CqlSession, statement: str) -> None:
+    """Run a statement that creates, alters or drops a table, with a compaction strategy that the server has."""
+    require_lease()
     try:
         session.execute(statement, timeout=DDL_SECONDS)
     except ConfigurationException:
@@ -139,7 +141,9 @@ def _applied(session: CqlSession, migration: Migration, recorded: str | None, mi
         return Finding("migration", name, "differs", (difference,))
     for number, statement in enumerate(pending, 1):
         try:
-            create(session, statement)
+            change_schema(session, statement)
+        except FluvialError:
+            raise
         except Exception as e:
             raise ProvisioningError(
                 f"{name}, statement {number}: {type(e).__name__}: {e}",
@@ -296,7 +300,9 @@ def ensure_table(session: CqlSession, tables: TableDefinitions, spec: TableSpec)
         )
         statement = f"ALTER TABLE {protect_name(spec.name)} WITH comment = {protect_value(spec.own_comment)}"
     try:
-        create(session, statement)
+        change_schema(session, statement)
+    except FluvialError:
+        raise
     except Exception as e:
         raise ProvisioningError(
             f"table {spec.name}: {type(e).__name__}: {e}", hint="correct the declaration and run `fluvial init` again"

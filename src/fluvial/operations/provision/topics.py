@@ -23,6 +23,7 @@ from fluvial.transport.admin import RIGHTS_HINT
 from fluvial.transport.dead_letters import WRAPPED_BYTES
 from fluvial.transport.deployment import deployment_topic
 from fluvial.transport.erased import ERASED_TOPIC
+from fluvial.transport.fencing import require_lease
 
 SIDE_TOPIC_HOURS = 30 * 24
 EVENT_BYTES = 1 << 20
@@ -217,6 +218,7 @@ def delete_topics(admin: AdminClient, names: Sequence[str], timeout_seconds: flo
         ProvisioningError: Kafka is unavailable, or refuses it.
     """
     existing = [name for name in names if name in _existing(admin, set(), timeout_seconds)]
+    require_lease()
     for name, future in admin.delete_topics(existing, operation_timeout=timeout_seconds).items() if existing else ():
         try:
             future.result(timeout=timeout_seconds + 5)
@@ -301,6 +303,7 @@ def _create(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: flo
     created: dict[str, TopicSpec] = {}
     again: list[TopicSpec] = []
     by_name = {s.name: s for s in specs}
+    require_lease()
     futures: dict[str, Future[Any]] = admin.create_topics(
         new, operation_timeout=timeout_seconds, request_timeout=timeout_seconds
     )

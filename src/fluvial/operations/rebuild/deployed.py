@@ -135,20 +135,13 @@ def read_deployed(settings: Settings, topics: Collection[str]) -> Deployed:
     return Deployed(deployment, read_logs(settings, topics), manifests, shuffle_starts)
 
 
-def require_unchanged_record(settings: Settings, expected: DeploymentRecord) -> None:
-    """Raise `ChangeError` if another run has stored a revision, or has sealed the logs for a resize. Blocking."""
-    recorded = read_deployment(settings)
-    if recorded.revision != expected.revision or (recorded.is_sealed and recorded.seal != expected.seal):
-        raise ChangeError("another `fluvial apply` has changed the deployment meanwhile", hint="run `fluvial plan`")
-
-
 def delete_unused_seeds(settings: Settings, deployment: DeploymentRecord) -> None:
     """Delete the seeds of finished, replaced and interrupted runs. They would keep erased rows, and old files. Blocking.
 
     Raises:
         TransportError, CheckpointError: Kafka does not answer.
     """
-    if deployment.is_sealed:  # another run may be about to switch to its seeds
+    if deployment.is_sealed:  # an interrupted resize may still switch to its seeds
         return
     names = {stored.place.topic for stored in read_all_checkpoints(settings) if stored.keys}
     seeds = sorted(name for name in names if name.endswith(seed_name("")))
@@ -159,6 +152,9 @@ def delete_unused_seeds(settings: Settings, deployment: DeploymentRecord) -> Non
 
 def delete_checkpoints(settings: Settings, topics: Sequence[str]) -> None:
     """Delete all checkpoints of some topics, which no worker may be reading. Blocking.
+
+    The lease is checked after their keys are read, and each later writer has keys of its own. So however late the tombstones
+    arrive, they delete nothing that a successor has stored.
 
     Raises:
         TransportError, CheckpointError: Kafka does not answer.

@@ -12,7 +12,7 @@ from fluvial.formats.division import Division, read_division_number
 from fluvial.operations.files.restore import Survey
 from fluvial.operations.provision.divisions import find_free_number
 from fluvial.operations.provision.topics import ensure_topics, topic_specs
-from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed, require_unchanged_record
+from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
 from fluvial.operations.resize.cleanup import delete_division_topics, delete_router_groups
 from fluvial.operations.resize.planning import list_absent_steps
 from fluvial.operations.snapshots.keeper import open_keeper
@@ -93,7 +93,6 @@ def stop_early_tasks(settings: Settings, catalog: Catalog, deployment: Deploymen
 
 def replace_early_tasks(settings: Settings, catalog: Catalog, deployment: DeploymentRecord, division: Division) -> None:
     """Delete all that the stopped tasks have left, which would count as newer. Then record another division."""
-    require_unchanged_record(settings, deployment)
     early = catalog.with_division(deployment.division)
     delete_division_topics(settings, early, [early.division.number])
     delete_router_groups(settings, early, [early.division.number])
@@ -110,7 +109,6 @@ def replace_early_tasks(settings: Settings, catalog: Catalog, deployment: Deploy
 
 
 def _announce(settings: Settings, deployment: DeploymentRecord) -> DeploymentRecord:
-    require_unchanged_record(settings, deployment)
     generation = settings.worker.generation
     announced = replace(deployment, recorded_generation=generation, revision=deployment.revision + 1, reloads=0)
     store_deployment(settings, announced)

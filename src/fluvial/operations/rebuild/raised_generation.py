@@ -2,11 +2,13 @@
 
 import logging
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 
-from fluvial.errors import FluvialError
+from fluvial.errors import FluvialError, LeaseHeldError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.provision.lease import hold_command_lease
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.compare import has_state
 from fluvial.operations.rebuild.deployed import Deployed, read_deployed
@@ -32,8 +34,12 @@ from fluvial.transport.deployment import (
     read_deployment,
     store_deployment,
 )
+from fluvial.transport.fencing import CURRENT_LEASE
 
 log = logging.getLogger(__name__)
+
+# How often a worker that waits for the lease looks whether it still needs it.
+LEASE_WAIT_SECONDS = 10.0
 
 
 def record_raised_generation(
@@ -65,11 +71,18 @@ def record_raised_generation(
     has_topic = count_partitions(settings.kafka, settings.kafka.topic(deployment_topic(settings.worker.group))) > 0
     if not has_topic and not any(rebuild.horizon for rebuild in rebuilds.values()):
         return deployment
-    if read_deployment(settings) == deployment:  # unless another worker was quicker
-        store_deployment(
-            settings, replace(deployment, rebuilds=rebuilds, recorded_generation=deployment.worker_generation)
-        )
-    return read_deployment(settings)
+    raised = replace(deployment, rebuilds=rebuilds, recorded_generation=deployment.worker_generation)
+    # Another worker may be quicker. Or `fluvial apply` records the generation, and then waits for this worker.
+    while (recorded := read_deployment(settings)) == deployment:
+        with suppress(LeaseHeldError), _hold_lease(settings):
+            if read_deployment(settings) == deployment:
+                store_deployment(settings, raised)
+    return recorded
+
+
+def _hold_lease(settings: Settings) -> AbstractContextManager[object]:
+    """A worker inside a command has its lease."""
+    return nullcontext() if CURRENT_LEASE.get() else hold_command_lease(settings, "fluvial worker", LEASE_WAIT_SECONDS)
 
 
 def _plan_reprocessing(

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from fluvial.formats.division import choose_default_tasks
-from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import Change, ChangePlan, PlanOptions
 from fluvial.operations.rebuild.compare import lost_checkpoints
 from fluvial.operations.rebuild.deployed import Deployed, read_deployed
@@ -55,8 +54,6 @@ class ResizePlanner:
 
     def extend(self, plan: ChangePlan) -> ChangePlan:
         """Return a plan that ends with the resize that ``worker.parallelism`` asks for."""
-        if plan.deployment.is_sealed:
-            raise ChangeError("another `fluvial apply` has begun a resize meanwhile", hint="repeat this command")
         tasks = self._settings.worker.parallelism
         division = plan.deployment.division
         counts = {division.tasks} if division.is_routed else self._list_counts()

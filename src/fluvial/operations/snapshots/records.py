@@ -60,7 +60,7 @@ def _write_declarations(settings: Settings, files: Mapping[str, str]) -> None:
     is_too_large = len(packed) > MAX_DECLARATION_BYTES
     if is_too_large:
         log.warning("the declarations are too large for snapshots, so an undo needs them from version control")
-    open_worker_records(settings).write({_DECLARATIONS_KEY: None if is_too_large else {"files": packed}})
+    open_worker_records(settings).write_fenced({_DECLARATIONS_KEY: None if is_too_large else {"files": packed}})
 
 
 def record_first_declarations(settings: Settings) -> None:
@@ -91,4 +91,4 @@ def read_pending_restore(settings: Settings) -> str:
 def record_pending_restore(settings: Settings, backup: str) -> None:
     """Replace it."""
     if settings.storage.url and backup != read_pending_restore(settings):
-        open_worker_records(settings).write({_RESTORE_KEY: {"backup": backup}})
+        open_worker_records(settings).write_fenced({_RESTORE_KEY: {"backup": backup}})

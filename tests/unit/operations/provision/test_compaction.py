@@ -6,7 +6,7 @@ import pytest
 from cassandra.protocol import ConfigurationException
 
 from fluvial.formats.avro.schema import SCHEMA_DIR
-from fluvial.operations.provision.tables import create, migrations_in, statements
+from fluvial.operations.provision.tables import change_schema, migrations_in, statements
 
 UNIFIED = "UnifiedCompactionStrategy"
 SIZE_TIERED = "SizeTieredCompactionStrategy"
@@ -31,7 +31,7 @@ class Session:
 def test_shipped_tables_use_a_strategy_that_the_server_has(missing: str, used: str) -> None:
     session = Session(missing)
     for statement in SHIPPED:
-        create(session, statement)
+        change_schema(session, statement)
     assert [used in statement for statement in session.accepted] == [UNIFIED in statement for statement in SHIPPED]
     assert not any("scaling_parameters" in statement for statement in session.accepted if SIZE_TIERED in statement)
 
@@ -39,4 +39,4 @@ def test_shipped_tables_use_a_strategy_that_the_server_has(missing: str, used: s
 def test_other_errors_of_a_statement_are_raised() -> None:
     for statement in SHIPPED:
         with pytest.raises(ConfigurationException, match="unknown: colour"):
-            create(Session("colour"), f"{statement} AND colour = 1")
+            change_schema(Session("colour"), f"{statement} AND colour = 1")

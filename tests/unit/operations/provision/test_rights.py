@@ -45,6 +45,15 @@ def test_worker_may_use_the_topics_of_its_pipelines_only() -> None:
     assert rights(SETTINGS, "worker").grants == (CqlGrant("SELECT", "replays"), CqlGrant("SELECT", "store_marks"))
 
 
+def test_only_those_who_change_the_deployment_may_take_its_lease() -> None:
+    def list_holders(settings: Settings) -> set[str]:
+        fencing = Acl("transactional-id", ("plant.lease",), ("Write", "Describe"))
+        return {one.service for one in service_rights(settings, load_catalog(settings)) if fencing in one.acls}
+
+    assert list_holders(SETTINGS) == {"init", "replay", "erase"}
+    assert "worker" in list_holders(Settings(worker=WorkerSettings(group="plant", generation=1)))
+
+
 def test_sink_may_write_its_tables_only() -> None:
     found = rights(SETTINGS, "sink")
     assert found.grants == (
