@@ -1,9 +1,10 @@
-"""Finds plain JSON that may have a declared field under another name. Pure.
+"""Finds records that may have a declared field under another name. Pure.
 
 JSON may leave out a null, so an absent field is only suspicious next to one that the table does not read.
 """
 
 import re
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -12,18 +13,24 @@ import pyarrow as pa
 
 from fluvial.declare.external import External
 from fluvial.formats.columnar.arrow_columns import spans_to_arrow
-from fluvial.formats.columnar.records import Mask
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.producers.convert.json_scanner import MISSING
 from fluvial.producers.external.absent_values import has_path, list_aliases
 from fluvial.producers.external.fields import Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat
+from fluvial.producers.external.vanished_fields import BatchFields, FieldSample
 from fluvial.producers.files.column_formats import find_matches
 
 _TEXT_VALUE = r'"(?:[^"\\]|\\.)*"\s*[,}\]]'
 
 
 class AbsentFields:
-    """Checks the records for one changing table. Thread-safe."""
+    """Checks the records of one topic. Thread-safe.
+
+    Attributes:
+        paths: those that every record should have.
+        known_names: all steps of the paths that are read.
+    """
 
     def __init__(self, source: External, mapping: FieldMapping) -> None:
         deleted = mapping.table and mapping.table.deleted
@@ -34,12 +41,13 @@ class AbsentFields:
             if not path.startswith("$") and path not in source.defaults and columns != [deleted]
         }
         aliases = (alias for path in source.aliases for alias in list_aliases(source, path))
-        self._known_names = {name for path in (*mapping.paths, *aliases) for name in (path, *path.split("."))}
-        known_name = "|".join(map(re.escape, sorted(self._known_names)))
+        self.paths = [paths[0] for paths in self._alternatives.values()]
+        self.known_names = {name for path in (*mapping.paths, *aliases) for name in (path, *path.split("."))}
+        known_name = "|".join(map(re.escape, sorted(self.known_names)))
         self._only_known_names = rf'^(?:[^"]|"(?:{known_name})"|{_TEXT_VALUE})*$'
 
     def find(self, documents: Documents, is_checked: Mask) -> Mask:
-        """Return which of some documents are suspicious."""
+        """Return which of some documents of plain JSON are suspicious."""
         records = documents.records
         candidates = self._list_candidates(documents, is_checked)
         is_suspicious = np.zeros_like(is_checked)
@@ -49,6 +57,33 @@ class AbsentFields:
             for (document, fields), record in zip(candidates.items(), parsed, strict=True):
                 is_suspicious[document] = any(self._may_be_renamed(record, paths) for paths in fields)
         return is_suspicious
+
+    def sample(self, documents: Documents, chosen: I64) -> BatchFields | None:
+        """Describe some documents of any format, if there are any."""
+        if not len(chosen):
+            return None
+        ends = chosen[[0, -1]]
+        if documents.decoded:
+            first, last = (documents.decoded[document] for document in ends)
+        else:
+            values = documents.records.value.take(documents.row[ends])
+            (first, last), _ = JsonFormat().decode(replace(documents.records, value=values))
+        has_value = (documents.cells.shape[list(self._alternatives)][:, chosen] != MISSING).any(axis=1)
+        filled = frozenset(path for path, is_filled in zip(self.paths, has_value, strict=True) if is_filled)
+        return BatchFields(documents.records.partition, len(chosen), self._sample(first), self._sample(last), filled)
+
+    def _sample(self, record: Any) -> FieldSample:
+        absent = frozenset(
+            paths[0] for paths in self._alternatives.values() if self._find_gap(record, paths) is not None
+        )
+        return FieldSample(absent, frozenset(self._list_unread_names(record)))
+
+    def _list_unread_names(self, record: Any) -> Iterator[str]:
+        for name, value in record.items() if isinstance(record, dict) else ():
+            if name not in self.known_names:
+                yield name
+            elif name not in self.paths:
+                yield from self._list_unread_names(value)
 
     def _list_candidates(self, documents: Documents, is_checked: Mask) -> dict[int, list[tuple[str, ...]]]:
         """Return the documents that need the parser, each with its missing fields. Searching their text rules out most."""
@@ -67,11 +102,16 @@ class AbsentFields:
         return candidates
 
     def _may_be_renamed(self, record: Any, paths: tuple[str, ...]) -> bool:
+        parent = self._find_gap(record, paths)
+        return parent is not None and not parent.keys() <= self.known_names
+
+    def _find_gap(self, record: Any, paths: tuple[str, ...]) -> dict[str, Any] | None:
+        """Return the object that lacks the next step of a path, if the record has none of its aliases either."""
         parent = record
         for step in paths[0].split("."):
             if not isinstance(parent, dict):
                 break
             if step not in parent:
-                return not parent.keys() <= self._known_names and not any(has_path(record, path) for path in paths)
+                return None if any(has_path(record, path) for path in paths) else parent
             parent = parent[step]
-        return False
+        return None

@@ -1,6 +1,7 @@
 """Avro values in Confluent's framing, with writer schemas of any structure."""
 
 import io
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -32,9 +33,15 @@ class AvroFormat:
     """A `RecordFormat` that decodes each record with its writer's schema. Logical types become Python's."""
 
     def __init__(self, schemas: SchemaSource) -> None:
+        self._source = schemas
         self._schemas = WriterSchemas(schemas)
         self._writers: dict[int, _Writer] = {}
         register_readers()
+
+    def expect_names(self, names: Collection[str]) -> None:
+        """See `AliasingFormat`."""
+        self._schemas = WriterSchemas(self._source, names)
+        self._writers = {}
 
     def decode(self, records: RecordColumns) -> tuple[list[Any], list[RowError]]:
         """Return a dict for each record, and the errors.

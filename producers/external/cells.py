@@ -1,10 +1,10 @@
 """The values at some paths of records, as texts. Every format is reduced to these, so one conversion serves all."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date, time
 from decimal import Decimal
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -30,6 +30,14 @@ class RecordFormat(Protocol):
             RegistryUnavailableError: a schema is not known yet, and the registry is unavailable.
         """
         ...
+
+
+@runtime_checkable
+class AliasingFormat(Protocol):
+    """A `RecordFormat` whose schemas can list the former names of a field."""
+
+    def expect_names(self, names: Collection[str]) -> None:
+        """From now on, return a field under its former name if only that is among these."""
 
 
 class CompositeValue(dict[str, Any]):

@@ -23,7 +23,7 @@ from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
 from fluvial.producers.external.absent_fields import AbsentFields
 from fluvial.producers.external.avro_format import AvroFormat
-from fluvial.producers.external.cells import RecordFormat
+from fluvial.producers.external.cells import AliasingFormat, RecordFormat
 from fluvial.producers.external.detected_format import DetectedFormat
 from fluvial.producers.external.documents import DocumentReader
 from fluvial.producers.external.epoch_units import EpochUnits
@@ -32,6 +32,7 @@ from fluvial.producers.external.fields import VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.key_forms import KeyForms
 from fluvial.producers.external.tombstones import find_tombstones
+from fluvial.producers.external.vanished_fields import BatchFields
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
 from fluvial.settings import Settings
 from fluvial.transport.dead_letters import DeadLetter, dead_letters
@@ -72,7 +73,7 @@ class Conversion:
     """What became of some records. Each has events, or an error and a dead letter, or is skipped.
 
     ``filled`` are the fields that are not null in some event; ``taken_as_utc`` are those with wall-clock times of no zone.
-    ``mixed_units`` are the paths with epoch numbers in another unit than their column.
+    ``mixed_units`` are the paths with epoch numbers in another unit than their column. Changes have no ``fields``.
     """
 
     records: int
@@ -83,6 +84,7 @@ class Conversion:
     filled: frozenset[str]
     taken_as_utc: frozenset[str] = frozenset()
     mixed_units: frozenset[str] = frozenset()
+    fields: BatchFields | None = None
 
 
 class Converter:
@@ -117,7 +119,9 @@ class Converter:
         self._privacy = privacy
         self._reader = DocumentReader(self.source, self.mapping, record_format)
         self._units = EpochUnits(self.source, self.mapping, self._reader.columns.encodings)
-        self._absent_fields = AbsentFields(self.source, self.mapping)
+        self.absent_fields = AbsentFields(self.source, self.mapping)
+        if isinstance(record_format, AliasingFormat):
+            record_format.expect_names(self.absent_fields.known_names)
         self.is_changing = self.mapping.is_changing
         self._key_forms = None
         if len(self.mapping.find_key_paths()) == 1 and self.source.format != "debezium":
@@ -180,7 +184,10 @@ class Converter:
         letters = self._dead_letters(documents, errors, all_keys)
         taken_as_utc = self.mapping.find_taken_as_utc(documents)
         filled = _filled_fields(columns)
-        return Conversion(len(records), events, errors, letters, skipped, filled, taken_as_utc, frozenset(other_units))
+        fields = None if self.is_changing else self.absent_fields.sample(documents, chosen)
+        return Conversion(
+            len(records), events, errors, letters, skipped, filled, taken_as_utc, frozenset(other_units), fields
+        )
 
     def _add_doubts(
         self, documents: Documents, columns: Mapping[str, Column], is_chosen: Mask, other_units: Mapping[str, Mask]
@@ -196,7 +203,7 @@ class Converter:
         if self.source.format != "json":
             return doubts
         is_plain = is_checked & is_null(columns[CHANGE_TABLE])
-        return _with_text(doubts, self._absent_fields.find(documents, is_plain), Doubt.ABSENT_COLUMN)
+        return _with_text(doubts, self.absent_fields.find(documents, is_plain), Doubt.ABSENT_COLUMN)
 
     def _record_keys(self, columns: Mapping[str, Column], count: int) -> Spans:
         if self.mapping.table is not None:

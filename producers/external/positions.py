@@ -25,6 +25,7 @@ class Position:
     """The next offset to copy in each partition of ``source``. The ids tell topics from later ones of the same name.
 
     ``skipped`` counts the offsets of accepted gaps, which the copy lacks. ``encodings`` are those of its `Converter`.
+    ``vanished_fields`` only serve warnings.
     """
 
     source: str
@@ -34,6 +35,7 @@ class Position:
     history: CopyHistory = field(default_factory=CopyHistory)
     skipped: int = 0
     encodings: Mapping[str, str] = field(default_factory=dict)
+    vanished_fields: tuple[str, ...] = ()
 
     def as_record(self) -> ProducerRecord:
         """Return the record that stores it."""
@@ -59,7 +61,10 @@ def read_positions(kafka: KafkaSettings, topics: Collection[str]) -> dict[str, P
 
 
 def _pack(position: Position) -> bytes:
-    return json.dumps({"version": VERSION, **asdict(position)}).encode()
+    fields = asdict(position)
+    if not position.vanished_fields:
+        del fields["vanished_fields"]
+    return json.dumps({"version": VERSION, **fields}).encode()
 
 
 def _parse(value: bytes, topic: str) -> Position:
@@ -77,6 +82,7 @@ def _parse(value: bytes, topic: str) -> Position:
             history,
             stored.get("skipped", 0),
             stored.get("encodings", {}),
+            tuple(stored.get("vanished_fields", ())),
         )
     except (ValueError, KeyError, TypeError, AttributeError) as e:
         raise CheckpointError(

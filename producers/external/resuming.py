@@ -47,7 +47,7 @@ def resume(
                     raise SourceLostError(str(gap), hint=hint)
                 log.warning("%s; continuing at %d, as accepted", gap, offsets[partition])
                 skipped += gap.lost
-        position = replace(current, offsets=offsets, skipped=skipped, encodings=stored.encodings)
+        position = replace(stored, offsets=offsets, skipped=skipped, history=current.history)
     for partition in ends:
         accepted.settle(current.source, partition)
     return position

@@ -3,7 +3,7 @@
 import io
 import json
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -17,6 +17,7 @@ from fluvial.formats.parsing.timestamps import ms_from_datetime, parse_time
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
+from fluvial.producers.external.vanished_fields import VanishedFields
 from fluvial.testing.inputs import EncodedEvent, ExternalRecord, InvalidEvent, decode_events, pair_records
 from fluvial.transport.messages import PlainRecord, columns_of
 
@@ -51,6 +52,7 @@ def copy_records(
         records.append(PlainRecord(offset, _timestamp_ms(record), _as_bytes(record.key), value, headers))
     converter = Converter(topic, schema, record_format, schema_id)
     conversion = converter.convert(columns_of(topic.source.topic, 0, records, len(records)))
+    VanishedFields(topic.source.topic, topic.source.format if has_schema else "json").note(conversion.fields)
     invalid = [InvalidEvent(given[error.row], error.error_type, error.message) for error in conversion.errors]
     copies = conversion.events.spread_over(partitions)
     return pair_records(decode_events(copies.values, schema), copies.keys, copies.values, copies.time), invalid
@@ -69,6 +71,10 @@ class _RegisteredValues:
     def __init__(self) -> None:
         self._schemas: list[dict[str, Any]] = []
         self._decoded: dict[int, dict[str, Any]] = {}
+        self._read_names: Collection[str] = ()
+
+    def expect_names(self, names: Collection[str]) -> None:
+        self._read_names = names
 
     def encode(self, offset: int, record: ExternalRecord) -> bytes | None:
         if record.value is None:
@@ -86,7 +92,9 @@ class _RegisteredValues:
         return struct.pack(">BI", 0, self._schemas.index(schema) + 1) + datum.getvalue()
 
     def decode(self, records: RecordColumns) -> tuple[list[Any], list[RowError]]:
-        documents, errors = AvroFormat(StaticSchemas(dict(enumerate(self._schemas, 1)))).decode(records)
+        avro = AvroFormat(StaticSchemas(dict(enumerate(self._schemas, 1))))
+        avro.expect_names(self._read_names)
+        documents, errors = avro.decode(records)
         documents = [self._decoded.get(offset, document) for offset, document in enumerate(documents)]
         return documents, [error for error in errors if error.row not in self._decoded]
 

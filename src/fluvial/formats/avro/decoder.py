@@ -28,6 +28,7 @@ from fluvial.formats.avro.schema import (
 from fluvial.formats.avro.table_decoding import TableBatch
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.avro.transcoder import Transcoder, columnar_schema
+from fluvial.formats.avro.writer_aliases import list_field_names
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import (
     I64,
@@ -72,12 +73,14 @@ class Decoder:
         Raises:
             SchemaError: the reader schema is invalid, or one of its fields has no columnar form.
         """
-        self._schemas = WriterSchemas(schemas)
+        #: Where it looks up the schemas of writers.
+        self.source = schemas
         self._reader_schema = reader_schema
         self._ratios: dict[int, Mapping[str, tuple[int, int]]] = {}
         self._reader = parse_type(reader_schema)
         self._layout = column_layout(self._reader)
         self._table = TableRules.of(reader_schema)
+        self._schemas = WriterSchemas(schemas, list_field_names(reader_schema) if self._table else ())
         self._writers: dict[int, AvroType] = {}
         self._transcoder: Transcoder | None = None
         if not all(c.native for c in self._layout.columns):

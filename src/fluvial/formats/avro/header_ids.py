@@ -1,5 +1,6 @@
 """Schema ids in record headers: Confluent's newer serializers can put them there instead of in front of the value."""
 
+from collections.abc import Collection
 from threading import Lock
 from typing import Any
 from uuid import UUID
@@ -9,6 +10,7 @@ import numpy as np
 from fluvial.errors import SchemaError
 from fluvial.formats.avro.decode_kernel import FRAME, NO_VALUE, frame_ids
 from fluvial.formats.avro.schema import SchemaSource, UnknownSchemaError
+from fluvial.formats.avro.writer_aliases import apply_writer_aliases
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64, RecordColumns, RowError, Spans
 from fluvial.transport.record_batches import header_values
@@ -28,8 +30,10 @@ def schema_id_of(header: bytes) -> int | UUID | None:
 class WriterSchemas:
     """The schemas of records, by the ids in front of their values, or by local ids for the GUIDs in headers. Thread-safe."""
 
-    def __init__(self, schemas: SchemaSource) -> None:
+    def __init__(self, schemas: SchemaSource, read_names: Collection[str] = ()) -> None:
+        """Fields are renamed for a reader of ``read_names``; see `apply_writer_aliases`."""
         self._schemas = schemas
+        self._read_names = read_names
         self._lock = Lock()
         self._local: dict[UUID, int] = {}
         self._guids: dict[int, UUID] = {}
@@ -43,7 +47,7 @@ class WriterSchemas:
         """Return the schema of an id; see `SchemaSource.by_id`."""
         schema = self._schemas.by_id(self.original_id(schema_id))
         self._known_ids.add(schema_id)
-        return schema
+        return apply_writer_aliases(schema, self._read_names) if self._read_names else schema
 
     def are_known(self, records: RecordColumns) -> bool:
         """Return whether `by_id` has returned the schemas of all records before. Ids in headers count as unknown."""
