@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
@@ -15,6 +16,7 @@ import numpy as np
 from faust.types import TP
 
 from fluvial.diagnostics import failpoints
+from fluvial.diagnostics.housekeeping import isolated
 from fluvial.diagnostics.traces import NO_TRACING, Tracer
 from fluvial.errors import FluvialError, SinkError
 from fluvial.formats.avro.decoder import Decoder
@@ -33,7 +35,10 @@ from fluvial.sinks.waiting_batches import SMALL_BYTES, SMALL_RECORDS, WaitingBat
 from fluvial.sinks.writer import SLOW_WRITE_SECONDS, CassandraWriter, Urgency
 from fluvial.storage.cassandra import CassandraError, close, require_answer
 from fluvial.transport.app import BatchApp, BatchTopic
+from fluvial.transport.background import BackgroundTasks
+from fluvial.transport.bad_ranges import BadRangeError
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
+from fluvial.transport.dead_letter_limit import DeadLetterLimits
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records
 from fluvial.transport.fetch import FetchedBatch
@@ -41,9 +46,9 @@ from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy
 from fluvial.transport.joined_batches import EXPANSION, read_records
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.offset_bitmaps import OffsetBitmaps
+from fluvial.transport.pauses import Pauses
 from fluvial.transport.publisher import ProducerRecord, Publisher, traceparents
 from fluvial.transport.stall_clock import MeasuredPool
-from fluvial.transport.triggers import Trigger
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +62,7 @@ BURST_CHECK_SECONDS = 0.1
 HAND_OVER_SECONDS = 10.0
 REGISTRY_RETRY_SECONDS = 5.0
 
-# Called after the rows of a partition have been written; raises if there are too many errors. It may only block if there are any.
+# Called after the rows of a partition have been written. It may raise `BadRangeError`, and only block if there are errors.
 MakeDeadLetters = Callable[[RecordColumns, Sequence[RowError]], Sequence[ProducerRecord]]
 
 REPLAY_HINT = (
@@ -135,6 +140,7 @@ class Sink:
         from_available: AcceptedGaps | None = None,
         on_skipped: Callable[[Gap], Awaitable[None]] | None = None,
         idle_topic: str | None = None,
+        limits: DeadLetterLimits | None = None,
         traces: Tracer = NO_TRACING,
         wall_ms: Callable[[], int] = lambda: int(time.time() * 1000),
         clients: Clients = DEFAULT_CLIENTS,
@@ -143,6 +149,7 @@ class Sink:
 
         ``from_available`` has the gaps in the log that are accepted; ``on_skipped`` is awaited for each.
         An app needs a topic. So while there are no others, it reads ``idle_topic``, and ignores its records.
+        ``limits`` are those by which the topics' functions for dead letters refuse records.
 
         Raises:
             SinkError: a table is missing, differs from its declaration, has other columns than its rows, or keeps them for too
@@ -207,10 +214,12 @@ class Sink:
         self.group_metrics = GroupMetrics(self.app)
         for name in self._topics or self._idle_topics:
             self.app.agent(self.app.batch_topic(name), name=f"fluvial.sink.{name}")(self._agent)
-        self.app.timer(1.0, name="fluvial.sink.pauses")(self._follow_pauses)
-        self.app.timer(1.0, name="fluvial.sink.lanes")(self._start_all_lanes)
-        self._burst_check = Trigger(self._start_all_lanes, BURST_CHECK_SECONDS)
-        self.app.task(self._burst_check.serve)
+        self.tasks = tasks = BackgroundTasks(self.app, clients.clock)
+        self.pauses = Pauses(self.app, tasks, limits or DeadLetterLimits(ratio=1.0, run=sys.maxsize), clients.clock)
+        self._judging = asyncio.Lock()
+        tasks.repeat("outages", 1.0, self._follow_pauses, "the sink does not follow outages of Cassandra")
+        tasks.repeat("lanes", 1.0, self._start_all_lanes, "rows wait in the sink")
+        self._burst_check = tasks.add_trigger("bursts", BURST_CHECK_SECONDS, self._start_all_lanes, "rows wait longer")
 
     @property
     def topics(self) -> Mapping[str, SinkTopic]:
@@ -226,6 +235,7 @@ class Sink:
         generations = {name: topic.generation for name, topic in self._topics.items()}
         new_topics = [topic for topic in topics if generations.get(topic.name) != topic.generation]
         by_name = {topic.name: topic for topic in topics}
+        self.pauses.retry_soon()
         if not new_topics and by_name.keys() == self._topics.keys():
             self._topics = by_name
             return
@@ -303,11 +313,12 @@ class Sink:
 
     async def _start_all_lanes(self) -> None:
         for topic in self._topics:
-            self._start_lanes(topic)
+            with isolated(topic):
+                self._start_lanes(topic)
 
     def _start_lanes(self, topic: str) -> None:
         """Start writing waiting batches of a topic, unless all of its lanes are busy or it is better to wait for more."""
-        while self._waiting.is_waiting(topic) and self._lanes_of_topic[topic] < LANES:
+        while self._waiting.is_waiting(topic) and self._lanes_of_topic[topic] < self._count_allowed_lanes(topic):
             if self.app.failure is not None or (self.expects_more(topic) and self._waiting.can_wait(topic)):
                 return
             if self._awaits_rest_of_burst(topic):
@@ -318,6 +329,10 @@ class Sink:
             self._lanes.append(lane)
             self._lanes_of_topic[topic] += 1
             lane.add_done_callback(partial(self._end_lane, batches))
+
+    def _count_allowed_lanes(self, topic: str) -> int:
+        """A batch that overtook the retry of a bad range would seem to end the pause."""
+        return 1 if any(tp.topic == topic for tp in self.pauses.list_bad_ranges()) else LANES
 
     def _awaits_rest_of_burst(self, topic: str) -> bool:
         """A large epoch of a view should become a few SSTables. Written as it arrives, most of it would need CQL."""
@@ -352,11 +367,17 @@ class Sink:
         """Write the batches of one `WaitingBatches.take`, and acknowledge them."""
         try:
             topic = self._topics[batches[0].topic]
+            if not (batches := list(filter(self.pauses.admit, batches))):
+                return
             read = partial(_read_partitions, batches, topic)
             records = read() if are_small(batches) else await self._in_thread(read)
             all_errors = await self._write_slices(records, partial(self._acknowledge_part, topic, batches[0]))
             for part, errors in records.split_errors(all_errors):
-                await self._publish_dead_letters(part, errors)
+                first_batch = next(batch for batch in batches if batch.partition == part.partition)
+                if (letters := await self._create_dead_letters(first_batch, part, errors)) is None:
+                    batches = [batch for batch in batches if batch.partition != part.partition]
+                    continue
+                await self._publish_dead_letters(part, letters)
                 if len(part):
                     self.group_metrics.handled(topic.name, part.partition, int(part.timestamp[-1]))
             failpoints.hit("sink.between-write-and-commit")
@@ -491,10 +512,23 @@ class Sink:
         with span, self._traces.writing(span, self._keyspace, table, rows):
             yield
 
-    async def _publish_dead_letters(self, records: RecordColumns, errors: Sequence[RowError]) -> None:
+    async def _create_dead_letters(
+        self, first_batch: FetchedBatch, records: RecordColumns, errors: Sequence[RowError]
+    ) -> Sequence[ProducerRecord] | None:
+        """Return those of the records from a batch on; None if their partition is paused. Their good rows stay written."""
+        create_letters = partial(self._topics[records.topic].dead_letters, records, errors)
+        async with self._judging:
+            if not self.pauses.admit(first_batch):  # the other lane has met a bad range meanwhile
+                return None
+            try:
+                letters = await self._in_thread(create_letters) if errors else create_letters()
+            except BadRangeError as error:
+                self.pauses.stop(first_batch, error)
+                return None
         self.counts.dead_lettered += len(errors)
-        make_letters = partial(self._topics[records.topic].dead_letters, records, errors)
-        letters = await self._in_thread(make_letters) if errors else make_letters()
+        return letters
+
+    async def _publish_dead_letters(self, records: RecordColumns, letters: Sequence[ProducerRecord]) -> None:
         self.metrics.count_dead_letters(records.topic, len(letters))
         if letters:
             message = "%s[%d]: sending %d bad records of %d to the dead-letter topic"

@@ -191,6 +191,8 @@ class Assignment:
     ) -> Mapping[str, Any] | None:
         """Return the snapshot that a new stage has got, with the first states that were added."""
         tp = TP(stage.plan.topic, stage.partition)
+        stage.limit = self.context.pauses.limits.open(*tp)
+        stage.limit.examined_before = 0  # the path of batches can look ahead
         ended_names = stage.rebuilds.list_ended_operators(snapshot)
         stage.branches = [branch for branch in stage.branches if branch.head.name not in ended_names]
         tables = None

@@ -2,14 +2,17 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 
+from fluvial.diagnostics.housekeeping import isolated
 from fluvial.diagnostics.metrics import LEFT_OUT, MetricSpec
 from fluvial.errors import CheckpointError
 from fluvial.formats.columnar.records import I64, RecordColumns, RowError, before_offset
+from fluvial.formats.division import SLOT_BITS
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings
@@ -34,7 +37,8 @@ from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.stage_state import BranchCodec
 from fluvial.stream_apps.usage import USAGE
 from fluvial.stream_apps.validation import EventDecoder, Rejection, decode_and_validate
-from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines, packed_dead_letters
+from fluvial.transport.dead_letter_limit import CheckedRecords, DeadLetterLimit
+from fluvial.transport.dead_letters import dead_letters, name_pipelines, packed_dead_letters
 from fluvial.transport.deployment import DeploymentRecord
 
 if TYPE_CHECKING:
@@ -78,7 +82,7 @@ class PartitionStage:
         self.plan = plan
         self.partition = partition
         self._decoder = decoder
-        self._limit = limit
+        self.limit = limit
         self.max_ahead_ms = max_ahead_ms
         self._generation = generation
         self.rebuilds = rebuilds or StageRebuilds(plan, partition, DeploymentRecord(generation))
@@ -144,7 +148,7 @@ class PartitionStage:
             self.plan,
             self.partition,
             self._decoder,
-            limit=self._limit,
+            limit=self.limit,
             max_ahead_ms=self.max_ahead_ms,
             upstream_partitions=self._context.upstream_partitions,
             rebuilds=self.rebuilds,
@@ -239,7 +243,7 @@ class PartitionStage:
         """Process the records from `live_offset` on. ``log_end`` is the end of the partition when they were fetched.
 
         Raises:
-            DeadLetterLimitError: too many of them are bad.
+            BadRangeError, SuspectBatchError: the `limit` refuses them. The state has not changed then.
             PipelineError: a function of a pipeline fails.
         """
         live_offset = self.live_offset
@@ -279,16 +283,28 @@ class PartitionStage:
 
     def _count_records(self, records: RecordColumns, errors: list[RowError], unpacked: Unpacked | None) -> None:
         """Count a live batch, also for the limit of dead letters. The contents of packs count in their place."""
+        self.limit.note(self._select_counted(records, errors, unpacked))
         live_offset = self.live_offset
         new_count = int((records.offset >= live_offset).sum())
         if unpacked is not None:
             new_count += sum(
                 len(pack.entries) - 1 for offset, pack in unpacked.packed.packs.items() if offset >= live_offset
             )
-            records = unpacked.packed.records
-            errors = unpacked.errors
-        self._limit.note(self.plan.topic, self.partition, len(records), np.array([e.row for e in errors], np.int64))
         self.records += new_count
+
+    def check(self, records: RecordColumns) -> CheckedRecords:
+        """Return what the limit of dead letters would count of a later batch. It changes nothing."""
+        batch, errors = self.validate(records)
+        return self._select_counted(records, errors, batch.unpacked)
+
+    def _select_counted(
+        self, records: RecordColumns, errors: list[RowError], unpacked: Unpacked | None
+    ) -> CheckedRecords:
+        if unpacked is None:
+            return CheckedRecords(records, errors)
+        packed = unpacked.packed
+        first_row = packed.records.offset.searchsorted(self.live_offset << SLOT_BITS)
+        return CheckedRecords(packed.records, [error for error in unpacked.errors if error.row >= first_row], packed)
 
     def catch_up(self, records: RecordColumns, log_end: int = 0) -> StageOutput:
         """Process the records from `catch_up_offset` on with the branches that are behind; see `process`.
@@ -391,8 +407,10 @@ class PartitionStage:
                 continue
             # The next records would replace the early rows of a branch that is catching up.
             is_behind = branch.next_offset < live_offset and request.reason is not FlushReason.END_OF_RUN
-            for operator in branch.operators:
-                operator.flush(Flush(FlushReason.END_OF_REPAIR) if is_behind else request, output)
+            # A view only asks for a mark. A pipeline would have rows that count as published, but are not.
+            with isolated(branch.step.owner) if branch.step.can_be_isolated else nullcontext():
+                for operator in branch.operators:
+                    operator.flush(Flush(FlushReason.END_OF_REPAIR) if is_behind else request, output)
         return output
 
     # --- reports and checkpoints

@@ -11,9 +11,10 @@ from fluvial.stream_apps.pipelines.operators.lookup.enrichment import NO_LOOKUPS
 from fluvial.stream_apps.placement import Partitioning
 from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.erased import ErasedOffsets
+from fluvial.transport.passed_ranges import NOTHING_PASSED, PassedRanges
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,7 @@ class StageFactory:
         erased_for_rebuilds: the records that rebuilds of pipelines ignore.
         skipped_by_views: the erased records that each view ignores.
         first_offsets: where pipelines and tables without a state or a rebuild start.
+        passed: the bad ranges that the limit of dead letters ignores.
     """
 
     settings: WorkerSettings
@@ -42,6 +44,7 @@ class StageFactory:
     skipped_by_views: Mapping[str, ErasedOffsets] = field(default_factory=dict)
     first_offsets: FirstOffsets = field(default_factory=dict)
     table_logs: TableLogs = field(default_factory=TableLogs)
+    passed: PassedRanges = NOTHING_PASSED
 
     def describe_rebuilds(self, topic: str, partition: int) -> StageRebuilds:
         """Return what the recorded rebuilds mean for a partition."""
@@ -58,11 +61,12 @@ class StageFactory:
         """Return a stage with an empty state; for ``former``, see `PartitionStage`."""
         plan = self.plans[topic]
         key_field = self.key_fields.get(topic)
+        ratio, run = self.settings.dead_letter_ratio, self.settings.dead_letter_run
         return PartitionStage(
             plan,
             partition,
             self.decoders[topic],
-            limit=DeadLetterLimit(ratio=self.settings.dead_letter_ratio, run=self.settings.dead_letter_run),
+            limit=DeadLetterLimit(ratio=ratio, run=run, passed=self.passed),
             max_ahead_ms=int(self.settings.max_ahead_seconds * 1000),
             generation=self.settings.generation,
             upstream_partitions=plan.upstream_partitions(self.partitions),

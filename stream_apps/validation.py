@@ -6,13 +6,14 @@ from typing import Protocol
 
 import numpy as np
 
+from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.columnar.records import EARLIEST_MS, I64, EventColumns, Longs, Mask, RecordColumns, RowError
-from fluvial.formats.packs import TOO_LARGE, VALUE, open_packs
+from fluvial.formats.packs import GUESSED_HEADER, TOO_LARGE, VALUE, open_packs
 from fluvial.formats.versions import MARK, PACK
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, PARTITION_TICK, StageBatch, Unpacked, take_batch
 from fluvial.transport.format_header import require_known_records
-from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs
+from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, header_values, null_value_longs
 
 AHEAD_OF_TIME = "AheadOfTime"
 
@@ -43,6 +44,11 @@ def decode_and_validate(
     require_known_records(records, PACK, records.value.length >= 0)
     packed, pack_errors = open_packs(records, plan.origin_topic)
     events = decoder.decode(packed.records)
+    guesses = header_values(records, GUESSED_HEADER)
+    if guesses is not None and (guesses.length >= 0).any() and plan.tables and isinstance(decoder, Decoder):
+        from fluvial.stream_apps.views.routing.guesses import refuse_misrouted  # loads Arrow
+
+        events = refuse_misrouted(plan.tables[0].table, decoder, packed, events, records.offset[guesses.length >= 0])
     if oversized_rows := np.flatnonzero(packed.entries["lengths"][:, VALUE] == TOO_LARGE).tolist():
         message = "it is too large for a task topic, or for kafka.max_request_bytes"
         oversized = [RowError(row, "decode", "RecordTooLarge", message) for row in oversized_rows]

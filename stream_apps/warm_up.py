@@ -45,7 +45,7 @@ from fluvial.stream_apps.pipelines.plan.steps import JoinStep
 from fluvial.stream_apps.pipelines.repair.ranges import compile_search
 from fluvial.stream_apps.placement import Partitioning, key_fields
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.fetch import compile_kernels
 from fluvial.transport.gapless import compile_partitioner
 from fluvial.transport.messages import PlainRecord, columns_of

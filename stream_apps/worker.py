@@ -121,12 +121,15 @@ class Worker:
         self._hand_over = HandOver(context, self.checkpoints, self._catch_up.stop)
         self._changing_stages = asyncio.Lock()
         self.assigned = asyncio.Event()
+        self.tasks = context.tasks
+        self.pauses = context.pauses
         self.metrics = context.metrics
         self.group_metrics = self.path.group_metrics
         for topic in factory.plans:
             self.app.agent(self.app.batch_topic(topic), name=f"fluvial.{topic}")(self._scheduler.consume)
         if services.guard is not None:
-            self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(context.stop_on_error, self._check_topics))
+            check_topics = partial(context.stop_on_error, self._check_topics)
+            context.tasks.repeat("topics", CHECK_SECONDS, check_topics, "recreated topics cannot be noticed")
         context.extensions += [extend(self) for extend in services.extensions]
         self.metrics.collectors += [extension.collect_metrics for extension in context.extensions]
         self._choose_fetch_options()
@@ -191,6 +194,7 @@ class Worker:
         self.app.revision = factory.deployment.revision
         self.app.early_commit.fire()
         self._early_checkpoints.follow_revision(former_deployment)
+        self.context.pauses.retry_soon()
 
     async def _reload_stages(self) -> None:
         await self._catch_up.stop()

@@ -15,7 +15,10 @@ from fluvial.stream_apps.tasks.cpu_budget import CpuBudget
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.app import BatchApp
+from fluvial.transport.background import BackgroundTasks
 from fluvial.transport.clients import Clients
+from fluvial.transport.dead_letter_limit import DeadLetterLimits
+from fluvial.transport.pauses import Pauses
 
 
 class WorkerContext:
@@ -32,6 +35,10 @@ class WorkerContext:
         #: These two also have the topics of earlier revisions, whose stages go on during a reload.
         self.plans = dict(factory.plans)
         self.partitions = dict(factory.partitions)
+        self.tasks = BackgroundTasks(app, clients.clock)
+        settings = factory.settings
+        limits = DeadLetterLimits(ratio=settings.dead_letter_ratio, run=settings.dead_letter_run, passed=factory.passed)
+        self.pauses = Pauses(app, self.tasks, limits, clients.clock)
         self.metrics = WorkerMetrics()
         self.cpu_budget = CpuBudget(clients.clock, clients.process_clock)
         self.extensions: list[WorkerExtension] = []
@@ -56,6 +63,10 @@ class WorkerContext:
     def stages(self) -> dict[TP, PartitionStage]:
         """The stages of the assigned partitions."""
         return {tp: state.stage for tp, state in self.states.items()}
+
+    def list_unpaused_states(self) -> list[PartitionState]:
+        """Return the assigned partitions without a bad range. Nothing should wait for the backlog of the others."""
+        return [state for tp, state in self.states.items() if self.pauses.find_bad_range(tp) is None]
 
     @property
     def is_following(self) -> bool:

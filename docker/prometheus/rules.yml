@@ -144,6 +144,18 @@ groups:
         annotations:
           summary: "{{ $labels.pipeline }}: {{ $value }} keys have events in several partitions of {{ $labels.topic }}, so rows may be incomplete."
           do: "Run fluvial doctor: it names the cause, and the replay that corrects the rows."
+      - alert: FluvialInputPaused
+        expr: sum by (topic) (fluvial_paused_input_partitions) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.topic }} is paused, because too many of its records are bad."
+          do: "fluvial status shows the range and the first error. Correct the cause, or run fluvial dead-letters discard {{ $labels.topic }} --bad-range."
+      - alert: FluvialTaskFailing
+        expr: max by (group, task) (fluvial_task_failing_seconds) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "The task {{ $labels.task }} of {{ $labels.group }} has been failing for {{ $value | humanizeDuration }}."
+          do: "fluvial status shows the error and its consequence."
       - alert: FluvialDeadLetters
         expr: |
           max by (topic) (sum by (topic, pipeline) (increase(fluvial_worker_events_total{fate="dead_lettered"}[10m]))) > 0

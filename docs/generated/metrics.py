@@ -27,7 +27,9 @@ def _sections() -> Iterator[str]:
         groups.setdefault(name.shown_by, []).append(name)
     for services, names in groups.items():
         every = services == tuple(ALL_SERVICES.split())
-        yield f"## {'Every service' if every else ' and '.join(s.capitalize() if s == services[0] else s for s in services)}\n"
+        *others, last = services
+        title = f"{', '.join(others)} and {last}" if others else last
+        yield f"## {'Every service' if every else title.capitalize()}\n"
         yield "| name | kind | labels | meaning |"
         yield "|---|---|---|---|"
         for n in names:

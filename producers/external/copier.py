@@ -11,21 +11,14 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
-import numpy as np
-
+from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.diagnostics import failpoints
-from fluvial.errors import (
-    CorruptRecordBatchError,
-    DeadLetterLimitError,
-    FluvialError,
-    ProvisioningError,
-    PublishError,
-    TransportError,
-)
+from fluvial.errors import CorruptRecordBatchError, FluvialError, ProvisioningError, PublishError, TransportError
 from fluvial.formats.avro.schema import DatumWriter, RegistryUnavailableError
 from fluvial.plan.copy_names import copier_id, letter_topic, position_topic
+from fluvial.producers.external.bad_input import SourceLimit
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
@@ -34,10 +27,12 @@ from fluvial.producers.external.progress import Completeness, CopyCounts, offset
 from fluvial.producers.external.resuming import continue_history, resume
 from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.producers.external.time_order import Portion, TimeOrder
+from fluvial.producers.external.vanished_fields import VanishedFields
 from fluvial.producers.ticks import DELAY_MS, Ticker, broker_clock, partition_tick
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.transport.admin import RIGHTS_HINT, KafkaAdmin, TopicShape
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.bad_ranges import BadRangeError
+from fluvial.transport.dead_letter_limit import CheckedRecords
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.election import Election
 from fluvial.transport.fetch import FetchedBatch
@@ -77,14 +72,22 @@ class _Session:
     position: Position
     order: TimeOrder
     progress: Completeness
-    limits: Mapping[int, DeadLetterLimit]
+
+
+class _Converted(NamedTuple):
+    """A batch of the source, what has become of it, and the same for the limit of dead letters."""
+
+    batch: FetchedBatch
+    conversion: Conversion
+    checked: CheckedRecords
 
 
 class Copier:
     """Copies one topic while it is the active one of that topic's copiers.
 
     Attributes:
-        progress: that of the copy; None while it stands by or reconnects.
+        progress: that of the copy; None while it stands by, reconnects or is paused.
+        limit: pauses the copy at a bad range.
     """
 
     def __init__(
@@ -100,6 +103,9 @@ class Copier:
         self._letter_writer = letter_writer
         self._accepted = accepted
         self._id = copier_id(settings.kafka, self.topic)
+        self.limit = SourceLimit(settings, self._id, self.source)
+        self._vanished = VanishedFields(self.source, converter.source.format)
+        self._is_bounded = False
         self._letter_topic = letter_topic(self.topic)
         self._admin = KafkaAdmin.connect(settings.kafka)
         self._failure: str | None = None
@@ -162,9 +168,10 @@ class Copier:
         return stored
 
     async def _take_part(self) -> NoReturn:
-        async with Election(self._kafka, self._id, self.source) as election:
+        async with Election(self._kafka, self._id, self.source, self.limit.find_bad_range) as election:
             while True:
                 self._failure = None
+                self.limit.forget()
                 work = [self._keep_copying(election)] if election.is_active else []
                 await first_of(election.wait_for_change(), *work)
 
@@ -174,8 +181,9 @@ class Copier:
         ``report`` gets the number that remain.
 
         Raises:
-            FluvialError: it cannot continue without an operator.
+            FluvialError: it cannot continue without an operator, as at a bad range.
         """
+        self._is_bounded = True
         self._writes_ticks = False
         started_ms, shapes = _now_ms(), await asyncio.to_thread(self.check_topics)
         await first_of(self._take_part(), self._wait_until_copied(shapes, report))
@@ -192,6 +200,7 @@ class Copier:
             else:
                 stored = await self._read_own_position()
                 offsets = stored.offsets if stored and (stored.source_id, stored.topic_id) == ids else {}
+                await self.limit.require_no_other_pause()
             report(remaining := offsets_between(offsets, ends))
             if offsets and not remaining:
                 return
@@ -201,6 +210,11 @@ class Copier:
         while True:
             try:
                 await self._copy_until_change(election)
+            except BadRangeError as e:
+                election.repeat_report()
+                if self._is_bounded:
+                    raise
+                await self.limit.wait_for_retry(e)
             except (PublishError, TransportError, RegistryUnavailableError) as e:
                 self._failed_transactions += isinstance(e, PublishError)
                 if isinstance(e, CorruptRecordBatchError) or self._failed_transactions >= MAX_FAILED_TRANSACTIONS:
@@ -230,11 +244,12 @@ class Copier:
             position = resume(stored, current, ends, self._converter.source.start, self._accepted)
             position = replace(position, history=continue_history(stored, position, self._declared))
             self._converter.adopt_encodings(position.encodings)
+            self._vanished.restore(position.vanished_fields, self._converter.absent_fields.paths)
+            position = replace(position, vanished_fields=self._vanished.paths)
             reader.start({(self.source, partition): offset for partition, offset in position.offsets.items()})
-            ratio, run = self._worker.dead_letter_ratio, self._worker.dead_letter_run
-            limits = {partition: DeadLetterLimit(ratio=ratio, run=run) for partition in ends}
+            await self.limit.begin(position.offsets)
             order = TimeOrder(position.offsets, ends)
-            session = _Session(publisher, reader, election, shapes, position, order, Completeness(_now_ms), limits)
+            session = _Session(publisher, reader, election, shapes, position, order, Completeness(_now_ms))
             # A changed history is stored with the first records that it concerns.
             if stored is None or not stored.history.declarations or replace(position, history=stored.history) != stored:
                 await self._commit(session, Portion(None, (), position.offsets))
@@ -280,20 +295,24 @@ class Copier:
         batches = await session.reader.fetch(COMMIT_SECONDS, places) if places else []
         shares = [share for i in range(CONVERTING_THREADS) if (share := batches[i::CONVERTING_THREADS])]
         converted = await asyncio.gather(*(asyncio.to_thread(self._convert, share) for share in shares))
-        return await asyncio.to_thread(self._merge, session, [one for share in converted for one in share])
+        conversions = [one for share in converted for one in share]
+        for _, _, checked in conversions:
+            await self.limit.note(checked, lambda later: self._convert([later])[0].checked)
+        return await asyncio.to_thread(self._merge, session, conversions)
 
-    def _convert(self, batches: Sequence[FetchedBatch]) -> list[tuple[FetchedBatch, Conversion]]:
-        return [(batch, self._converter.convert(batch.columns())) for batch in batches]
+    def _convert(self, batches: Sequence[FetchedBatch]) -> list[_Converted]:
+        converted = []
+        for batch in batches:
+            records = batch.columns()
+            conversion = self._converter.convert(records)
+            checked = CheckedRecords(replace(records, topic=self.topic + SOURCE_SUFFIX), conversion.errors)
+            converted.append(_Converted(batch, conversion, checked))
+        return converted
 
-    def _merge(self, session: _Session, converted: Sequence[tuple[FetchedBatch, Conversion]]) -> Portion | None:
-        for batch, conversion in converted:
+    def _merge(self, session: _Session, converted: Sequence[_Converted]) -> Portion | None:
+        for batch, conversion, _ in converted:
             self.counts.note_conversion(conversion)
-            bad_rows = np.array([error.row for error in conversion.errors], np.int64)
-            try:
-                session.limits[batch.partition].note(self.source, batch.partition, conversion.records, bad_rows)
-            except DeadLetterLimitError as e:
-                example = "".join(f", such as: {error.message}" for error in conversion.errors[-1:])
-                raise DeadLetterLimitError(e.message + example, hint=e.hint) from None
+            self._vanished.note(conversion.fields)
             session.order.add(batch.partition, conversion.events, conversion.letters, batch.next_offset, batch.log_end)
         return session.order.take()
 
@@ -304,7 +323,12 @@ class Copier:
         )
         # The position follows the acknowledgement of its events, so that no stray commit request can store it without them.
         await publisher.flush()
-        position = replace(session.position, offsets=portion.offsets, encodings=self._converter.encodings)
+        position = replace(
+            session.position,
+            offsets=portion.offsets,
+            encodings=self._converter.encodings,
+            vanished_fields=self._vanished.paths,
+        )
         await publisher.publish_records(position_topic(self.topic), [position.as_record()])
         await publisher.flush()
         failpoints.hit("copier.before-commit")

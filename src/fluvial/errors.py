@@ -101,7 +101,7 @@ class SinkError(FluvialError):
 
 
 class DeadLetterLimitError(FluvialError):
-    """A partition has so many invalid records that stopping is safer than dead-lettering all of them."""
+    """A partition has so many invalid records that pausing it is safer than dead-lettering all of them."""
 
 
 class AuditError(FluvialError):

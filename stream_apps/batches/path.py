@@ -22,6 +22,7 @@ from fluvial.stream_apps.batches.threads import BatchThreads, are_small_and_live
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.file_waits import use_waiter
 from fluvial.stream_apps.hand_over import PartitionDroppedError
+from fluvial.stream_apps.isolation.catch_up import choose_batch_reader
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.publishing import Publishers, wait_for_deliveries
@@ -30,9 +31,11 @@ from fluvial.stream_apps.spare_thread import offer_threads
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.tasks.file_retries import BatchFileWaiter
 from fluvial.stream_apps.worker_context import WorkerContext
+from fluvial.transport.dead_letter_limit import CheckedRecords, SuspectBatchError
 from fluvial.transport.erased import ErasedOffsets, without_erased
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.lag import GroupMetrics
+from fluvial.transport.look_ahead import look_ahead
 from fluvial.transport.publisher import Delivery, traceparents
 
 log = logging.getLogger(__name__)
@@ -88,7 +91,11 @@ class BatchPath:
             await extension.before_batch(stage)
 
     async def process(self, stage: PartitionStage, batch: FetchedBatch, method: StageMethod) -> BatchOutput:
-        """Parse, process and encode a batch in a thread. The caller has the partition's lock."""
+        """Parse, process and encode a batch in a thread. The caller has the partition's lock.
+
+        Raises:
+            BadRangeError: too many of its records are bad. The state has not changed.
+        """
         guard = self._context.guard
         # After partitions were added, a key may arrive without its state. A resize must get the state from before that.
         if guard is not None and stage.plan.tables and not stage.plan.is_routed and not guard.covers(batch):
@@ -100,12 +107,18 @@ class BatchPath:
                 if takes_turns and not self._context.clients.is_simulated:
                     return await self.threads.run_alone(run_stage)
                 return await self.threads.run(run_stage)
+            except SuspectBatchError as suspicion:
+                await self._look_ahead(stage, suspicion.batch)
             except RegistryUnavailableError as e:  # raised before the state changes
                 if not self._context.app.flow_control.is_active():  # a rebalance or a stop waits for this batch
                     raise
                 log.warning("%s: retrying in %.0f s", e, REGISTRY_RETRY_SECONDS)
                 with self._context.app.expected_wait("the schema registry is unavailable"):
                     await asyncio.sleep(REGISTRY_RETRY_SECONDS)
+
+    async def _look_ahead(self, stage: PartitionStage, suspect: CheckedRecords) -> None:
+        read = partial(choose_batch_reader(self._context), TP(stage.plan.topic, stage.partition))
+        await look_ahead(stage.limit, suspect, read, lambda batch: stage.check(self.parse(batch)))
 
     def _run_stage(self, stage: PartitionStage, batch: FetchedBatch, method: StageMethod) -> BatchOutput:
         if batch.next_offset <= stage.next_offset:

@@ -24,6 +24,7 @@ from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.seals import SealedError
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker_context import WorkerContext
+from fluvial.transport.bad_ranges import BadRangeError
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.joined_batches import join_batches
 from fluvial.transport.publisher import Delivery
@@ -103,12 +104,17 @@ class BatchScheduler:
                 if state.waiting is batches:
                     state.waiting = []
                 batch = join_batches(batches)
-                if state.broken or state.is_revoked or self._context.app.failure is not None:
+                if self._must_drop(state, batch, method):
                     self._admission.release(batch)
                     return
                 await self._isolation.before_batch(state, batch)
-                with self._sealed.stopping(state):
-                    output = await self._path.process(state.stage, batch, method)
+                try:
+                    with self._sealed.stopping(state):
+                        output = await self._path.process(state.stage, batch, method)
+                except BadRangeError as error:
+                    self._admission.release(batch)
+                    self._pause(state, batch, error)
+                    return
                 deliveries = await self._path.publish(batch, output)
                 await self._isolation.after_batch(state)
                 start_task(self._finish(batch, output, deliveries), state.unfinished)
@@ -117,6 +123,19 @@ class BatchScheduler:
             await self._stop_at_seal(state, join_batches(batches), e)
         except BaseException as e:  # noqa: BLE001 — raises it again, or stops the worker
             await self._give_up(state, join_batches(batches), e)
+
+    def _must_drop(self, state: PartitionState, batch: FetchedBatch, method: StageMethod) -> bool:
+        """Return whether a batch will be fetched again, or is of no use any more."""
+        if state.broken or state.is_revoked or self._context.app.failure is not None:
+            return True
+        return method is PartitionStage.process and not self._context.pauses.admit(batch)
+
+    def _pause(self, state: PartitionState, batch: FetchedBatch, error: BadRangeError) -> None:
+        """Stop a partition at a batch. The caller has its lock."""
+        # As in a backlog, further marks would only wait behind the unread records.
+        state.stage.unread_offsets = max(batch.log_end, batch.next_offset) - state.stage.live_offset
+        if self._context.states.get(state.tp) is state:
+            self._context.pauses.stop(batch, error)
 
     async def _finish(self, batch: FetchedBatch, output: BatchOutput, deliveries: list[Delivery]) -> None:
         try:

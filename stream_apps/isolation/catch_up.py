@@ -10,20 +10,19 @@ partition whenever the distance does not shrink, and for the last records.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, aclosing
-from typing import cast
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from functools import partial
 
 from faust.types import TP
 
 from fluvial.errors import TransportError
-from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import Gap, GapPolicy, MissingOffsetsError
 from fluvial.transport.joined_batches import join_batches
-from fluvial.transport.reading import LogReader, read_batches
+from fluvial.transport.reading import SINGLE_BATCH_BYTES, LogReader, read_batch
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +32,7 @@ POLL_SECONDS = 0.5
 WAITING_SECONDS = 0.05
 RETRY_SECONDS = 2.0
 # A lane processes about so much at a time.
-MAX_LANE_BYTES = 1 << 20
+MAX_LANE_BYTES = SINGLE_BATCH_BYTES
 MAX_LANE_BATCHES = 512
 
 
@@ -176,14 +175,6 @@ class RecentBatches:
         return join_batches(batches) if batches and batches[0].first_offset <= offset else None
 
 
-async def read_batch(kafka: KafkaSettings, tp: TP, offset: int) -> FetchedBatch:
-    """Return the records from an offset on. No connection stays open, because the next read may be minutes away.
-
-    Raises:
-        OffsetGoneError: Kafka has deleted them.
-        TransportError: it does not answer.
-    """
-    async with LogReader(kafka, [tp.topic], partition_bytes=MAX_LANE_BYTES) as reader:
-        batches = read_batches(reader, tp.topic, {tp.partition: (offset, offset + 1)})
-        async with aclosing(cast(AsyncGenerator[FetchedBatch], batches)):
-            return await anext(batches)
+def choose_batch_reader(context: WorkerContext) -> Callable[[TP, int], Awaitable[FetchedBatch]]:
+    """Return `read_batch` for a worker, or its simulated replacement."""
+    return context.clients.read_batch or partial(read_batch, context.kafka)

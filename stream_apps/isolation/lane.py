@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import NamedTuple
 
 from fluvial.errors import FluvialError, TransportError
@@ -19,7 +18,7 @@ from fluvial.formats.columnar.records import before_offset
 from fluvial.stream_apps.batches.path import BatchPath
 from fluvial.stream_apps.file_waits import use_waiter
 from fluvial.stream_apps.hand_over import PartitionDroppedError
-from fluvial.stream_apps.isolation.catch_up import RecentBatches, read_batch
+from fluvial.stream_apps.isolation.catch_up import RecentBatches, choose_batch_reader
 from fluvial.stream_apps.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.isolation.suspended import Pause, can_pause
 from fluvial.stream_apps.isolation.suspending import restore_suspended, resume
@@ -184,7 +183,7 @@ class Lane:
         offset = self.branches[0].next_offset
         batch = self._recent.join_from(offset)
         if batch is None and self._is_behind:
-            read = self._context.clients.read_batch or partial(read_batch, self._context.kafka)
+            read = choose_batch_reader(self._context)
             try:
                 batch = await read(self.state.tp, offset)
             except OffsetGoneError as error:

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
@@ -27,6 +27,7 @@ from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.seals import SEAL
 from fluvial.stream_apps.usage import USAGE
 from fluvial.stream_apps.worker_context import WorkerContext
+from fluvial.transport.commit_notes import NO_CHECKPOINT
 from fluvial.transport.publisher import Publisher
 
 log = logging.getLogger(__name__)
@@ -49,6 +50,7 @@ MAX_POSTPONED_SECONDS = 180.0
 STORAGE_RETRY_SECONDS = 2.0
 # `fluvial apply` follows a rebuild by its checkpoints, while the tables wait. Expensive ones are still written less often.
 PROGRESS_SECONDS = 2.0
+_FILES_STAY = "unused files stay for now"
 
 
 @dataclass(slots=True)
@@ -62,21 +64,20 @@ class CheckpointWriter:
     _last_round_at: float = 0.0
     _last_round_cost: float = 0.0
     _paused_at: float = 0.0
-    _tending: Housekeeping = field(default_factory=lambda: Housekeeping(log, "unused files stay for now"))
 
     def start_timers(self) -> None:
         """Let the app write checkpoints and remove unused files regularly."""
-        app = self.context.app
+        tasks = self.context.tasks
         seconds = self.context.factory.settings.checkpoint_seconds
-        app.timer(seconds, name="fluvial.checkpoints")(partial(self.write_if_due, CHECKPOINT_SHARE))
+        tasks.repeat("checkpoints", seconds, partial(self.write_if_due, CHECKPOINT_SHARE), NO_CHECKPOINT)
         if seconds > PROGRESS_SECONDS:
-            app.timer(PROGRESS_SECONDS, name="fluvial.progress")(self._write_during_rebuilds)
-        app.timer(SWEEP_SECONDS, name="fluvial.files")(self.tend_files)
+            tasks.repeat("progress", PROGRESS_SECONDS, self._write_during_rebuilds, NO_CHECKPOINT)
+        tasks.repeat("files", SWEEP_SECONDS, self.tend_files, _FILES_STAY)
 
     async def _write_during_rebuilds(self) -> None:
         deployment = self.context.factory.deployment
         if any(map(deployment.is_held, deployment.rebuilds)):
-            has_backlog = any(stage.is_backlog for stage in self.context.stages.values())
+            has_backlog = any(state.stage.is_backlog for state in self.context.list_unpaused_states())
             await self.write_if_due(CHECKPOINT_SHARE if has_backlog else AWAITED_SHARE)
 
     def id_of(self, tp: TP) -> StateId:
@@ -84,7 +85,7 @@ class CheckpointWriter:
         return StateId(tp.topic, tp.partition, self.context.factory.settings.generation)
 
     async def write_if_due(self, cpu_share: float) -> None:
-        """Write checkpoints, unless they would take more of the CPU time. A failure is only logged."""
+        """Write checkpoints, unless they would take more of the CPU time. Raises like `write_each`."""
         now = self.context.clients.clock()
         states = [state for state in self.context.list_states() if not _postpone(state, now)]
         try:
@@ -101,9 +102,6 @@ class CheckpointWriter:
             await asyncio.shield(self.context.app.fail_stop(e))
         except LostFileError as e:  # another owner has removed it, and has left a checkpoint that does not need it
             await asyncio.shield(self.context.app.fail_stop(LostStateError(e.message, hint="start the worker again")))
-        except FluvialError as e:
-            # A checkpoint is a cache: without a new one, recovery only takes longer.
-            log.warning("cannot write a checkpoint: %s", e)
         self._paused_at = self.context.clients.clock()
 
     async def write_each(self, states: Iterable[PartitionState]) -> None:
@@ -116,7 +114,7 @@ class CheckpointWriter:
         for _ in range(MAX_ATTEMPTS):
             try:
                 await self._send_each(remaining)
-            except FluvialError:
+            except Exception:
                 await self.confirm(remaining)  # or one failing partition would keep all others from their clean-up
                 raise
             remaining = await self.confirm(remaining)
@@ -125,35 +123,39 @@ class CheckpointWriter:
         raise contested_error(self.id_of(remaining[0].tp))
 
     async def _send_each(self, states: Iterable[PartitionState]) -> None:
-        storage_errors = []
+        errors = []
         for state in states:
             try:
                 await self.send(state)
-            except StorageError as error:  # partitions without new files don't need the storage
-                storage_errors.append(error)
-        if storage_errors:
-            raise storage_errors[0]
+            except Exception as error:
+                # Partitions without new files don't need the storage, and an unexpected error may be that of one view.
+                if isinstance(error, FluvialError) and not isinstance(error, StorageError):
+                    raise
+                errors.append(error)
+        if errors:
+            raise errors[0]
 
     async def tend_files(self) -> None:
-        """Keep the files that the partitions need, also idle ones, and remove unused files. A failure is only logged."""
+        """Keep the files that the partitions need, also idle ones, and remove unused files."""
         states = {self.id_of(state.tp): state for state in self.context.list_states()}
         has_files = (
             any(state.stage.plan.erasing_steps for state in states.values()) or self.store.remover.has_candidates
         )
         if not has_files or not states or self.context.app.failure is not None:
             return
-        with self._tending.attempt():
-            unlinked_states = [states[place] for place in await self.store.find_unlinked(states)]
-            for state in unlinked_states:
-                state.checkpointed = -1
-            await self.write_each(unlinked_states)
-            await self.store.remove_unused_files(await self.publisher(), states)
+        unlinked_states = [states[place] for place in await self.store.find_unlinked(states)]
+        for state in unlinked_states:
+            state.checkpointed = -1
+        await self.write_each(unlinked_states)
+        await self.store.remove_unused_files(await self.publisher(), states)
 
     async def finish(self) -> None:
         """End a bounded run: write all checkpoints, and remove the unused files of earlier runs."""
         await self.write_each(self.context.list_states())
-        await self.tend_files()
-        with self._tending.attempt():
+        housekeeping = Housekeeping(log, _FILES_STAY)
+        with housekeeping.attempt():
+            await self.tend_files()
+        with housekeeping.attempt():
             await self.store.remover.leave_notes(await self.publisher())
 
     async def write(self, state: PartitionState) -> None:

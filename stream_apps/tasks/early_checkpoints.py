@@ -5,8 +5,8 @@ import math
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.tasks.checkpoint_writer import AWAITED_SHARE, CheckpointWriter
 from fluvial.stream_apps.worker_context import WorkerContext
+from fluvial.transport.commit_notes import NO_CHECKPOINT
 from fluvial.transport.deployment import DeploymentRecord
-from fluvial.transport.triggers import Trigger
 
 POLL_SECONDS = 0.1
 # For longer rebuilds, the timers of the writer are soon enough.
@@ -20,8 +20,7 @@ class EarlyCheckpoints:
         self._context = context
         self._writer = writer
         self._deadline = -math.inf
-        self._poll = Trigger(self._write_if_idle, POLL_SECONDS)
-        context.app.task(self._poll.serve)
+        self._poll = context.tasks.add_trigger("early-checkpoints", POLL_SECONDS, self._write_if_idle, NO_CHECKPOINT)
 
     def follow_revision(self, former: DeploymentRecord) -> None:
         """Begin or end the watch, after the worker has reloaded its stages."""

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 
 from fluvial.plan.steps import Step
@@ -26,7 +27,7 @@ class Flusher:
         self._context = context
         self._path = path
         flush = partial(self.flush_if_due, starts_epochs=False)
-        context.app.timer(FLUSH_SECONDS, name="fluvial.flush")(partial(context.visit_partitions, flush))
+        context.tasks.repeat("flush", FLUSH_SECONDS, partial(context.visit_partitions, flush), "rows are held back")
 
     async def flush_if_due(
         self, state: PartitionState, kind: type[Step] | None = None, *, starts_epochs: bool = True
@@ -43,7 +44,7 @@ class Flusher:
             now = state.flushed_at = self._context.clients.clock()
             request = Flush(FlushReason.TIMER, now, self._context.clients.is_simulated, starts_epochs)
             if any(step.flushes_rows and isinstance(step, kind or Step) for step in stage.plan.steps):
-                output = await self._path.threads.run(self._flush, stage, request, kind)
+                output = await self._path.threads.run(copy_context().run, self._flush, stage, request, kind)
             else:  # waiting for a thread would take far longer
                 output = self._flush(stage, request, kind)
             if deliveries := await self._path.publishers.publish(output):

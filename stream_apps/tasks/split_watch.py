@@ -17,6 +17,7 @@ PAUSE_SECONDS = 60.0
 # The share of a processor that checks may take. librdkafka's threads are not counted.
 CPU_SHARE = 0.005
 REPEAT_WARNING_SECONDS = 3600.0
+UNCHECKED = "cannot check whether keys have events in several partitions"
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,14 +49,13 @@ class SplitWatch:
         self._cpu_clock = cpu_clock
         # The CPU seconds of the last two checks. The smaller one counts, because a check may have had to compile code.
         self._costs = deque([0.0], maxlen=2)
-        self._housekeeping = Housekeeping(log, "cannot check whether keys have events in several partitions", clock)
         self._lock = asyncio.Lock()
         self._not_before = float("-inf")
         self._warnings: Sequence[SplitWarning] = ()
         self._warned_at: dict[str, float] = {}
 
     async def check_if_due(self) -> None:
-        """Check unless the last check was too recent. A warning is repeated once per hour."""
+        """Check unless the last successful check was too recent. A warning is repeated once per hour."""
         async with self._lock:
             if self._clock() >= self._not_before:
                 await self._check()
@@ -64,7 +64,8 @@ class SplitWatch:
         """Check, and log all warnings."""
         async with self._lock:
             self._warned_at = dict.fromkeys(self._warned_at, float("-inf"))
-            await self._check()
+            with Housekeeping(log, UNCHECKED).attempt():
+                await self._check()
 
     def collect(self) -> Iterator[MetricFamily]:
         """Return the metric."""
@@ -77,9 +78,8 @@ class SplitWatch:
         if not self._has_misplaced_events():
             self._warnings = ()
             return
-        with self._housekeeping.attempt():
-            self._warnings = await asyncio.to_thread(self._find_and_measure)
-            self._log_changes()
+        self._warnings = await asyncio.to_thread(self._find_and_measure)
+        self._log_changes()
         self._not_before = self._clock() + max(PAUSE_SECONDS, min(self._costs) / CPU_SHARE)
 
     def _find_and_measure(self) -> Sequence[SplitWarning]:

@@ -37,7 +37,7 @@ from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.testing.memory import ANY_TIME_MS, Deployment
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
 
 MS_PER_EVENT = 10

@@ -40,7 +40,7 @@ from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregation
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import Publisher

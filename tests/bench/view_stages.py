@@ -27,7 +27,7 @@ from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.testing.memory import ANY_TIME_MS, Deployment
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
 
 # What one of four partitions gets between two refreshes, at 2,000 changes per second. Late events come singly.

@@ -14,7 +14,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from fluvial.declare.tables import Table
-from fluvial.errors import DeadLetterLimitError, SinkError
+from fluvial.errors import SinkError
 from fluvial.formats.avro.schema import DatumWriter, load_schema
 from fluvial.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
 from fluvial.run.sink import DeadLetterWriter
@@ -25,6 +25,7 @@ from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import close, connect, connected
 from fluvial.stream_apps.shipped import HASHTAG_MINUTE, NETWORK_MINUTE, SENSOR_MINUTE, TRENDING_HOUR
 from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.dead_letter_limit import DeadLetterLimits
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.oracle_tables import read_table
 from support.running_sink import (
@@ -299,21 +300,21 @@ async def test_row_rejected_by_cassandra_is_dead_lettered_and_the_others_are_wri
     assert len(means(tables)) == 19
 
 
-async def test_sink_stops_if_nearly_all_rows_are_bad(kafka: KafkaSettings, tables: CassandraSettings) -> None:
+async def test_sink_pauses_if_nearly_all_rows_are_bad(kafka: KafkaSettings, tables: CassandraSettings) -> None:
     good = encoded(MINUTES, minute_columns([("a", TODAY_MS, 1.0, 0, 1)]))
     group = group_id()
     with fresh_topic(kafka) as topic, fresh_dead_letters(kafka, topic) as dead:
         publish(kafka, topic, [*good, *[b"bad"] * 30])
         writer = DatumWriter(load_schema("fluvial.DeadLetter"), 1)
-        strict = DeadLetterWriter(writer, ratio=1.0, run=30)
+        limits = DeadLetterLimits(ratio=1.0, run=30)
+        strict = {"dead_letters": DeadLetterWriter(writer, limits), "limits": limits}
         target = result_target(SENSOR_MINUTE.table)
-        with pytest.raises(DeadLetterLimitError, match="30 bad records in a row"):
-            async with running_sink(kafka, tables, topic, MINUTES, target, group=group, dead_letters=strict) as first:
-                await eventually(lambda: first.sink.app.failure is not None)
+        async with running_sink(kafka, tables, topic, MINUTES, target, group=group, **strict) as first:
+            await eventually(first.sink.pauses.list_bad_ranges)
         assert committed(kafka, group, topic)[0] in (-1001, 0)
         assert ends(kafka, dead) == [0]
         # With a higher limit, the sink resumes at the same offset.
-        lenient = DeadLetterWriter(writer, ratio=1.0, run=31)
+        lenient = DeadLetterWriter(writer, DeadLetterLimits(ratio=1.0, run=31))
         async with running_sink(kafka, tables, topic, MINUTES, target, group=group, dead_letters=lenient) as second:
             await second.catch_up()
         assert ends(kafka, dead) == [30]

@@ -10,7 +10,7 @@ from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from support.shipped import SENSOR_MINUTE
 
 BEGIN_MS = 1_760_000_000_000

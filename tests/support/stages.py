@@ -18,7 +18,7 @@ from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import EncodedColumns, StageOutput
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import ANY_TIME_MS, Deployment, encoded
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.record_batches import TICK_HEADER
 

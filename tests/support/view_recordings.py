@@ -23,7 +23,7 @@ from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.testing.memory import Deployment
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.publisher import ProducerRecord
 

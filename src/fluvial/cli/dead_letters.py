@@ -208,7 +208,9 @@ def redrive(
 
 @dead_letters.command()
 def discard(
-    reason: Annotated[str, typer.Option("--reason", help="The reason; stored with the dead letters' state.")],
+    reason: Annotated[
+        str | None, typer.Option("--reason", help="The reason; stored with the dead letters' state.")
+    ] = None,
     topics: Topics = None,
     stages: Stages = None,
     errors: Errors = None,
@@ -219,16 +221,31 @@ def discard(
     everything: All = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show how many would be discarded.")] = False,
     yes: YesOption = False,
+    bad_range: Annotated[
+        bool, typer.Option("--bad-range", help="Instead, end the pause of topics that have too many bad records.")
+    ] = False,
 ) -> None:
-    """Mark open dead letters as discarded.
+    """Mark open dead letters as discarded, or pass a bad range.
 
     Nothing is deleted: `list --state discarded` still shows them, `show` also the reason.
 
+    With --bad-range, the bad records that a topic has now no longer pause it, however many they are. They become open dead
+    letters, and the good records among them are processed. Running services go on by themselves. It needs no reason.
+
     Example: fluvial dead-letters discard readings --error AheadOfTime --reason "clock of site 7"
     """
-    from fluvial.operations.dead_letters.letters import in_batches
+    from fluvial.operations.dead_letters.letters import DeadLetterError, in_batches
     from fluvial.operations.dead_letters.redrive import BATCH, OPEN, DeadLetterHandler, pending
 
+    if bad_range:
+        if not topics or everything or any((stages, errors, since, until, partitions, at)):
+            raise DeadLetterError(
+                "--bad-range takes topics, and no filter", hint="`fluvial status` shows the command for each pause"
+            )
+        _pass_bad_ranges(topics, reason or "", is_dry_run=dry_run)
+        return
+    if reason is None:
+        raise typer.BadParameter("it is required, except with --bad-range", param_hint="--reason")
     settings, registry, log = _open_log()
     with registry:
         counts = log.topics(topics or [])
@@ -251,6 +268,22 @@ def discard(
                 handling.discard(batch, reason)
                 done += len(batch)
     typer.echo(f"{_counted(done, 'dead letter')} discarded.")
+
+
+def _pass_bad_ranges(topics: list[str], reason: str, *, is_dry_run: bool) -> None:
+    from fluvial.operations.dead_letters.passing import measure_ranges
+    from fluvial.transport.passed_ranges import store_passed_ranges
+
+    settings, registry, log = _open_log()
+    with registry:
+        ranges = measure_ranges(settings.kafka, log, topics, reason)
+    if not is_dry_run:
+        store_passed_ranges(settings.kafka, ranges)
+    for passed in ranges:
+        ends = ", ".join(f"{partition}:{end}" for partition, end in enumerate(passed.end_offsets))
+        typer.echo(f"{passed.topic}: bad records before {ends} {'would ' * is_dry_run}become dead letters.")
+    if not is_dry_run:
+        typer.echo(f"Services go on within seconds. Next: fluvial dead-letters list {' '.join(topics)}")
 
 
 def _open_log() -> "tuple[Settings, Registry, DeadLetterLog]":

@@ -1,14 +1,50 @@
-"""Housekeeping is repeated background work on which no result depends. Its failure is logged, and never ends a service."""
+"""Housekeeping is repeated background work. Its failure is logged and remembered, and never ends a service.
+
+A task that works for several views or tables puts the work for each into `isolated`, so that a failure only costs that one.
+"""
 
 import logging
 import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
 
 from fluvial.errors import FluvialError
 
 REPEAT_WARNING_SECONDS = 600.0
+# A failure is lasting if it has been repeated, and began this long ago.
+LASTING_SECONDS = 10.0
+# A subject that a task has left alone for so long may not exist any more.
+FORGET_SECONDS = 45.0
+_WHOLE_TASK = ""
+
+
+@dataclass(frozen=True, slots=True)
+class LastingFailure:
+    """A task that keeps failing. ``subject`` is a view, table or topic, or empty if the whole task fails."""
+
+    subject: str
+    seconds: float
+    consequence: str
+    error: str
+
+
+@dataclass(slots=True)
+class _Failure:
+    """The consecutive failures for one subject. Attempts are numbered."""
+
+    first_at: float
+    first_attempt: int
+    last_at: float = 0.0
+    last_attempt: int = 0
+    error: str = ""
+    warned_at: float = -math.inf
+    is_over: bool = False
+
+
+_running = ContextVar["Housekeeping | None"]("housekeeping", default=None)
 
 
 class Housekeeping:
@@ -18,24 +54,76 @@ class Housekeeping:
         self._log = log
         self._consequence = consequence
         self._clock = clock
-        self._last_failure: str | None = None
-        self._warned_at = -math.inf
+        self._attempts = 0
+        self._failures: dict[str, _Failure] = {}
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
         """Log any error of a block instead of raising it. An unexpected one gets a traceback."""
+        self._attempts += 1
+        token = _running.set(self)
+        try:
+            with self.guard(_WHOLE_TASK):
+                yield
+        finally:
+            _running.reset(token)
+        self._failures = {subject: one for subject, one in list(self._failures.items()) if self._is_current(one)}
+
+    @contextmanager
+    def guard(self, subject: str) -> Iterator[None]:
+        """Do the same for a part of the running attempt. If a subject has several parts, one failure decides."""
         try:
             yield
         except Exception as error:  # noqa: BLE001 — libraries raise anything at the data of other applications
-            self._warn(error)
+            self._note_failure(subject, error)
         else:
-            self._last_failure = None
+            if (failure := self._failures.get(subject)) and failure.last_attempt < self._attempts:
+                failure.is_over = True
 
-    def _warn(self, error: Exception) -> None:
+    @property
+    def has_failures(self) -> bool:
+        """Whether the task has failed, at least for one subject, and has not succeeded since."""
+        return bool(self._failures)
+
+    @property
+    def has_failed_entirely(self) -> bool:
+        """Whether its last attempt has ended with an error."""
+        return _WHOLE_TASK in self._failures
+
+    def list_lasting_failures(self) -> list[LastingFailure]:
+        """Return the failures that need attention. Any thread may call this."""
+        return [
+            LastingFailure(subject, seconds, self._consequence, failure.error)
+            for subject, failure in list(self._failures.items())
+            if failure.last_attempt > failure.first_attempt
+            if (seconds := self._clock() - failure.first_at) >= LASTING_SECONDS
+        ]
+
+    def _is_current(self, failure: _Failure) -> bool:
+        if failure.last_attempt == self._attempts:
+            return True
+        return not failure.is_over and self._clock() < failure.last_at + FORGET_SECONDS
+
+    def _note_failure(self, subject: str, error: Exception) -> None:
         now = self._clock()
-        if repr(error) == self._last_failure and now < self._warned_at + REPEAT_WARNING_SECONDS:
-            return
-        self._last_failure = repr(error)
-        self._warned_at = now
         is_expected = isinstance(error, FluvialError | OSError)
-        self._log.warning("%s: %s", self._consequence, error, exc_info=None if is_expected else error)
+        description = str(error) if is_expected else f"{type(error).__name__}: {error}"
+        failure = self._failures.setdefault(subject, _Failure(now, self._attempts))
+        if description != failure.error or now >= failure.warned_at + REPEAT_WARNING_SECONDS:
+            failure.warned_at = now
+            consequence = f"{self._consequence} ({subject})" if subject else self._consequence
+            self._log.warning("%s: %s", consequence, description, exc_info=None if is_expected else error)
+        failure.last_at = now
+        failure.last_attempt = self._attempts
+        failure.error = description
+        failure.is_over = False
+
+
+@contextmanager
+def isolated(subject: str) -> Iterator[None]:
+    """Let the running task go on after an error of a block, which works for one subject. Outside of a task, it is raised."""
+    if (housekeeping := _running.get()) is None:
+        yield
+        return
+    with housekeeping.guard(subject):
+        yield

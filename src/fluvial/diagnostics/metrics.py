@@ -80,6 +80,8 @@ GROUP_LAG_SECONDS = _metric("kafka_consumergroup_group_lag_seconds", "gauge", "s
 LATEST_OFFSET = _metric("kafka_partition_latest_offset", "gauge", "records", f"{GROUP_MEMBERS} api", "Offset after the last record of the partition.", "topic partition")
 ASSIGNED = _metric("fluvial_assigned_partitions", "gauge", "partitions", GROUP_MEMBERS, "Partitions of the group that are assigned to this process.", "group")
 REBALANCES = _metric("fluvial_rebalances_total", "counter", "", GROUP_MEMBERS, "Partition assignments that this process has received, including the first one.", "group")
+PAUSED_INPUT = _metric("fluvial_paused_input_partitions", "gauge", "partitions", f"{GROUP_MEMBERS} copier", "Partitions that this process has paused, because too many of their records are bad. The topic is that of their dead letters. Only reported if there are any.", "group topic")
+TASK_FAILING = _metric("fluvial_task_failing_seconds", "gauge", "seconds", GROUP_MEMBERS, "How long a background task has been failing, for a view or topic or, without a subject, entirely. Only reported while it does.", "group task subject")
 
 WATERMARK = _metric("fluvial_watermark_seconds", "gauge", "seconds", "worker api", "Watermark of the partition, from its events and ticks; seconds since the epoch.", "topic partition")
 EVENT_TIME_LAG = _metric("fluvial_event_time_lag_seconds", "gauge", "seconds", "worker api", "How far the slowest partition's watermark is behind the clock: the maximum, never a mean.", "topic")

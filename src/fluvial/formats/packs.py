@@ -24,6 +24,8 @@ from fluvial.transport.record_batches import parse, walk
 TOO_LARGE = -2
 # The length of the key of an entry whose value is a whole record batch of the origin. `Pack.decode` lists its records instead.
 RECORD_BATCH = -3
+# On a pack that may have records whose schemas the router did not know.
+GUESSED_HEADER = "fluvial-guessed"
 # ``lengths`` are those of the key, the value and Kafka's header section. −1 is null.
 ENTRY = np.dtype([("offset", "<i8"), ("timestamp", "<i8"), ("partition", "<i4"), ("lengths", "<i4", 3)])
 KEY, VALUE, HEADERS = range(3)

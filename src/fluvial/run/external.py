@@ -48,6 +48,7 @@ class Copiers:
 
             active = {copier.topic: progress for copier in self._copiers if (progress := copier.progress) is not None}
             yield from copier_metrics([copier.counts for copier in self._copiers], active)
+            yield from (copier.limit.describe_pause() for copier in self._copiers)
 
     async def run(self) -> None:
         """Copy and write ticks until cancelled.

@@ -137,7 +137,16 @@ async def run_apps(apps: "Sequence[BatchApp]", *until: Awaitable[object]) -> Non
 
 def service_metrics(*parts: "Worker | Sink") -> "list[CollectMetrics]":
     """Return the functions that provide the metrics of workers and sinks."""
-    return [ask for part in parts for ask in (part.metrics.collect, part.group_metrics.partition_status)]
+    return [
+        collect
+        for part in parts
+        for collect in (
+            part.metrics.collect,
+            part.group_metrics.partition_status,
+            part.tasks.collect,
+            part.pauses.collect,
+        )
+    ]
 
 
 def run_service(settings: Settings, service: Coroutine[Any, Any, None], *changes: Callable[[], Awaitable[str]]) -> None:

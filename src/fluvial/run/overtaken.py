@@ -1,6 +1,7 @@
 """Go on without the tables, views and pipelines that cannot continue, as when retention has overtaken them.
 
-A live worker pauses and retries a failing view. A bounded run must end, so it finishes the others, and reports the error.
+A live worker pauses and retries a failing view, or a topic with a bad range. A bounded run must end, so it finishes the
+others, and reports the error.
 """
 
 import logging
@@ -10,8 +11,11 @@ from typing import TypeVar
 from fluvial.errors import FluvialError, LostStateError, ViewMemoryError
 from fluvial.operations.rebuild.services import settings_without
 from fluvial.plan.graph import Catalog
+from fluvial.plan.readers import list_readers
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.operators.functions import FunctionError
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.transport.bad_ranges import BadRangeError
 from fluvial.transport.gaps import MissingOffsetsError
 
 log = logging.getLogger(__name__)
@@ -21,12 +25,12 @@ T = TypeVar("T")
 async def run_without_overtaken(
     settings: Settings, catalog: Catalog, service: Callable[[Settings], Awaitable[T]]
 ) -> tuple[T, FluvialError | None]:
-    """Run a service with a worker. Whenever the worker lacks records, a file or memory, run it again without what needs them.
+    """Run a service with a worker. Whenever that fails for some views or pipelines only, run it again without these.
 
     Return its result, and the first such error.
 
     Raises:
-        MissingOffsetsError, LostStateError, ViewMemoryError: nothing can go on.
+        MissingOffsetsError, LostStateError, ViewMemoryError, FunctionError, BadRangeError: nothing can go on.
     """
     retried_tables: set[str] = set()
     first_error: FluvialError | None = None
@@ -45,6 +49,12 @@ async def run_without_overtaken(
         except ViewMemoryError as error:
             settings = _leave_out(settings, catalog, [error.view] if error.view else [], error)
             first_error = first_error or ViewMemoryError(error.message, hint=error.hint, view=error.view)
+        except FunctionError as error:
+            settings = _leave_out(settings, catalog, [error.pipeline], error)
+            first_error = first_error or FunctionError(error.message, hint=error.hint, pipeline=error.pipeline)
+        except BadRangeError as error:
+            settings = _leave_out(settings, catalog, list_readers(catalog, error.bad_range.topic), error)
+            first_error = first_error or BadRangeError(error.bad_range)
         except MissingOffsetsError as error:
             if tables := _find_recoverable_tables(settings, catalog, error) - retried_tables:
                 log.warning("Starting again, because views may have the deleted records: %s", error.message)

@@ -29,6 +29,7 @@ from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import Rebuild
 from fluvial.transport.erased import read_erased
+from fluvial.transport.passed_ranges import PassedRanges
 from fluvial.transport.publisher import Publisher
 
 # An interrupted run repeats at most this much work.
@@ -65,6 +66,7 @@ class Seeding:
             deployed.deployment,
             erased_for_rebuilds=read_erased(settings.kafka, [topic]),
             lookups=load_started_lookups(settings, registry, self._plan.pipelines, deployed.deployment),
+            passed=PassedRanges(settings.kafka),
         )
 
     async def run(self, report: ReportProgress) -> None:

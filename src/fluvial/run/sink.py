@@ -6,10 +6,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from threading import Lock
 from typing import Any
-
-import numpy as np
 
 from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.declare.tables import Table
@@ -34,10 +31,12 @@ from fluvial.sinks.tables import READINGS_TOPIC, declared_target, readings_targe
 from fluvial.storage.cassandra import DRIVER_ERRORS, CassandraError, close, connect
 from fluvial.storage.log.versions import last_version, version_of
 from fluvial.transport.app import VIEW_COMMIT_BURST, BatchApp, FetchOptions
-from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
+from fluvial.transport.dead_letter_limit import CheckedRecords, DeadLetterLimits
+from fluvial.transport.dead_letters import dead_letters
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
 from fluvial.transport.erased import read_erased_rows, read_outdated
 from fluvial.transport.gaps import AcceptedGaps
+from fluvial.transport.passed_ranges import PassedRanges
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.sink_gaps import record_sink_gap
 
@@ -92,7 +91,7 @@ class WatchedSink(Sink):
     async def follow(self, registry: Registry, revision: Revision) -> None:
         """Continue with the views of a revision. Raises like `build_sink`."""
         settings, catalog, deployment = revision
-        topics = await asyncio.to_thread(_list_topics, revision, registry)
+        topics = await asyncio.to_thread(_list_topics, revision, registry, self.pauses.limits)
         for name in deployment.live_former_views:
             if name in catalog.results and (topic := self.topics.get(catalog.results[name].result_topic)):
                 versions = range(version_of(topic.generation, 0), version_of(topic.generation + 1, 0))
@@ -120,7 +119,7 @@ class WatchedSink(Sink):
         except FluvialError:
             stores.close()
             raise
-        stores.repeat_in(self.app)
+        stores.repeat_in(self.app, self.tasks)
 
     def close(self) -> None:
         """Close all connections, after the app has stopped."""
@@ -129,30 +128,24 @@ class WatchedSink(Sink):
 
 
 class DeadLetterWriter:
-    """Creates dead letters for bad records of a topic, and stops if most records are bad. Thread-safe.
+    """Creates dead letters for bad records of a topic, unless most records are bad. One thread at a time may call it.
 
     Errors of the stages in ``elsewhere`` are ignored, because another service handles and counts them.
     """
 
-    def __init__(self, writer: DatumWriter, *, ratio: float, run: int, elsewhere: frozenset[str] = frozenset()) -> None:
+    def __init__(self, writer: DatumWriter, limits: DeadLetterLimits, elsewhere: frozenset[str] = frozenset()) -> None:
         self._writer = writer
         self._elsewhere = elsewhere
-        self._ratio = ratio
-        self._run = run
-        self._limits: dict[tuple[str, int], DeadLetterLimit] = {}
-        self._noting = Lock()
+        self._limits = limits
 
     def __call__(self, records: RecordColumns, errors: Sequence[RowError]) -> Sequence[ProducerRecord]:
         """Return a dead letter per error.
 
         Raises:
-            DeadLetterLimitError: too many records of the partition are bad.
+            BadRangeError: too many records of the partition are bad.
         """
-        place = records.topic, records.partition
         errors = [e for e in errors if e.stage not in self._elsewhere]
-        with self._noting:
-            limit = self._limits.setdefault(place, DeadLetterLimit(ratio=self._ratio, run=self._run))
-            limit.note(*place, len(records), np.array([e.row for e in errors], np.int64))
+        self._limits.open(records.topic, records.partition).note(CheckedRecords(records, errors))
         return [ProducerRecord(d.key, self._writer.write(d.fields)) for d in dead_letters(records, errors)]
 
 
@@ -182,7 +175,9 @@ def build_sink(
     results = catalog.select_results(settings.worker.pipelines)
     if held_names := [result.name for result in results if deployment.is_held(result.name)]:
         log.info("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held_names))
-    topics = _list_topics(Revision(settings, catalog, deployment), registry)
+    ratio, run = settings.worker.dead_letter_ratio, settings.worker.dead_letter_run
+    limits = DeadLetterLimits(ratio=ratio, run=run, passed=PassedRanges(settings.kafka))
+    topics = _list_topics(Revision(settings, catalog, deployment), registry, limits)
     session: Any = connect(settings.cassandra, "write")
     try:
         sink: WatchedSink = WatchedSink(
@@ -194,6 +189,7 @@ def build_sink(
             from_available=from_available,
             on_skipped=lambda gap: record_sink_gap(settings, sink.view_generations, gap.topic),
             idle_topic=settings.kafka.topic(deployment_topic(settings.worker.group)) if catalog.tables else None,
+            limits=limits,
             traces=traces,
         )
         sink.view_generations = _list_view_generations(catalog, deployment)
@@ -221,14 +217,13 @@ def _list_view_generations(catalog: Catalog, deployment: DeploymentRecord) -> di
     return {view.result_topic: deployment.generation(view.name) for view in catalog.views}
 
 
-def _list_topics(revision: Revision, registry: Registry) -> list[SinkTopic]:
+def _list_topics(revision: Revision, registry: Registry, limits: DeadLetterLimits) -> list[SinkTopic]:
     """Return all but the held topics. Blocking."""
     settings, catalog, deployment = revision
     pipelines = catalog.select_results(settings.worker.pipelines)
     any_topic = pipelines[0].result_topic if pipelines else catalog.topics[0].name
     writer = _dead_letter_writer(registry, any_topic)
-    ratio, run = settings.worker.dead_letter_ratio, settings.worker.dead_letter_run
-    write_dead_letters = DeadLetterWriter(writer, ratio=ratio, run=run)
+    write_dead_letters = DeadLetterWriter(writer, limits)
     topics = [
         _describe_result_topic(result, revision, registry, write_dead_letters)
         for result in pipelines
@@ -244,7 +239,7 @@ def _list_topics(revision: Revision, registry: Registry) -> list[SinkTopic]:
             )
         )
     if settings.sink.raw_readings:
-        unwritten = DeadLetterWriter(writer, ratio=ratio, run=run, elsewhere=READ_STAGES)
+        unwritten = DeadLetterWriter(writer, limits, elsewhere=READ_STAGES)
         decoder, readings = Decoder(catalog.schema_of(READINGS_TOPIC), registry), settings.kafka.topic(READINGS_TOPIC)
         topics.append(SinkTopic(readings, readings_target(settings.sink.raw_retention_days), decoder, unwritten))
     erased_offsets, erased_windows = read_erased_rows(settings.kafka, [topic.name for topic in topics])

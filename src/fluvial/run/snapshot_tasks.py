@@ -44,13 +44,13 @@ class SnapshotTasks(WorkerExtension):
     def __init__(self, worker: Worker, settings: Settings) -> None:
         self._context = worker.context
         self._settings = settings
-        self._housekeeping = Housekeeping(log, "snapshots are neither taken nor removed for now")
         self._tending_due_at = 0.0
         self._snapshot_due_at = 0.0
         self._backlog_since = math.inf
         self._last_backup: LastBackup | None = None
         if settings.storage.url and not self._context.clients.is_simulated:
-            worker.app.timer(POLL_SECONDS, name="fluvial.snapshots")(self._poll)
+            consequence = "snapshots are neither taken nor removed for now"
+            self._context.tasks.repeat("snapshots", POLL_SECONDS, self._poll, consequence)
 
     async def _poll(self) -> None:
         topic = min((plan.topic for plan in self._context.factory.plans.values() if plan.tables), default="")
@@ -58,10 +58,9 @@ class SnapshotTasks(WorkerExtension):
             self._last_backup = None
             return
         now = self._context.clients.wall_clock()
-        has_backlog = any(map(_has_backlog, self._context.list_states()))
+        has_backlog = any(map(_has_backlog, self._context.list_unpaused_states()))
         self._backlog_since = min(self._backlog_since, now) if has_backlog else math.inf
-        with self._housekeeping.attempt():
-            await asyncio.to_thread(self._tend, now)
+        await asyncio.to_thread(self._tend, now)
 
     def _tend(self, now: float) -> None:
         self._last_backup = read_last_backup(self._settings)

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
@@ -35,6 +36,7 @@ from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.views.saved.task import RowSaver
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker
+from fluvial.transport.bad_ranges import BadRangeError
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.groups import GroupPosition, GroupProgress
 from fluvial.transport.publisher import Publisher
@@ -112,6 +114,7 @@ async def run_until_caught_up(
 
     Raises:
         MissingOffsetsError: Kafka has deleted records that some views or pipelines need. The others have caught up.
+        BadRangeError: likewise, if they are paused.
         FluvialError: one of them failed.
     """
     has_caught_up, error = await run_without_overtaken(
@@ -151,12 +154,17 @@ async def _run_bounded(
             await is_copied.wait()
             await catch_up_under_traffic(settings, catalog, worker, sink)
 
+        async def stop_at_bad_range() -> None:
+            raise BadRangeError(await worker.pauses.wait_for_stop())
+
         endings = [asyncio.create_task(catch_up()), asyncio.create_task(outlast_traffic())]
-        await run_apps([worker.app, *(sink.apps if sink.topics else ())], *endings)
+        await run_apps([worker.app, *(sink.apps if sink.topics else ())], *endings, stop_at_bad_range())
     has_caught_up = any(ending.done() and not ending.cancelled() for ending in endings)
     for extension in worker.context.extensions:
         if has_caught_up and isinstance(extension, RowSaver):
             await extension.save_all_views()
+    for bad_range in sink.pauses.list_refused().values() if has_caught_up else ():
+        raise BadRangeError(bad_range)
     return has_caught_up
 
 
@@ -251,7 +259,7 @@ async def _caught_up(
     if sink.topics:
         await _wait_for_no_lag(
             partial(progress.positions, settings.sink.group, sink.topics),
-            lambda: {tp: prefix.position for tp, prefix in sink.app.consumer.prefixes.items()},
+            partial(_list_sink_offsets, sink),
             "sink",
             report,
         )
@@ -272,6 +280,12 @@ def _read_worker_positions(
 
 def _list_worker_offsets(worker: Worker) -> dict[TP, int]:
     return {tp: stage.next_offset for tp, stage in worker.stages.items()} | worker.extension(Routers).list_positions()
+
+
+def _list_sink_offsets(sink: Sink) -> dict[TP, int]:
+    """A run does not wait for the partitions at a bad range."""
+    offsets = {tp: prefix.position for tp, prefix in sink.app.consumer.prefixes.items()}
+    return offsets | dict.fromkeys(sink.pauses.list_refused(), sys.maxsize)
 
 
 def _is_correcting_alerts(worker: Worker) -> bool:

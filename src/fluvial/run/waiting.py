@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 
@@ -17,6 +18,7 @@ from fluvial.run.added_partitions import has_waiting_workers
 from fluvial.run.lifecycle import run_apps
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.bad_ranges import BadRangeError
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.fencing import require_lease
 from fluvial.transport.gaps import MissingOffsetsError
@@ -187,7 +189,8 @@ class Services:
         if any(view.declared.alert for view in views):
             topics.append(settings.kafka.topic(ALERTS_TOPIC))
         if unwritten_topics := {at.topic for at in self._progress.positions(settings.sink.group, topics) if at.lag}:
-            self.wait_for_sinks(sorted(unwritten_topics))
+            with suppress(BadRangeError):  # it is logged, and concerns other views than the awaited ones
+                self.wait_for_sinks(sorted(unwritten_topics))
 
     def _has_workers(self) -> bool:
         return bool(self._admin.describe_group(self._settings.worker.group).members)
@@ -229,4 +232,7 @@ class Services:
         except MissingOffsetsError as error:
             # It is logged, and may only concern other views than the awaited ones.
             if not error.readers or await asyncio.to_thread(find_backlog) is not None:
+                raise
+        except BadRangeError:  # likewise
+            if await asyncio.to_thread(find_backlog) is not None:
                 raise

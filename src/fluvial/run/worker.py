@@ -60,6 +60,7 @@ from fluvial.transport.clients import Clients
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import NOTHING_ERASED, read_erased, read_skipped_by_views
 from fluvial.transport.gaps import AcceptedGaps
+from fluvial.transport.passed_ranges import PassedRanges
 
 log = logging.getLogger(__name__)
 
@@ -236,6 +237,7 @@ def build_factory(
             **settle_table_offsets(settings, plans, deployment),
         },
         table_logs=TableLogs(partial(_read_log_start, settings), registry.list_schema_ids),
+        passed=PassedRanges(settings.kafka),
     )
 
 

@@ -56,9 +56,9 @@ class WorkerSettings(Section):
         300.0, gt=0, description="events that are further ahead of their broker timestamp are dead-lettered"
     )
     dead_letter_ratio: float = Field(
-        0.5, gt=0, le=1, description="stop when this share of the last 10,000 records is invalid"
+        0.5, gt=0, le=1, description="pause a partition if a greater share of its last 10,000 records is bad; 1: never"
     )
-    dead_letter_run: int = Field(10_000, ge=1, description="stop after this many consecutive invalid records")
+    dead_letter_run: int = Field(10_000, ge=1, description="pause a partition at so many bad records in a row")
     stall_seconds: float = Field(
         120.0,
         gt=0,

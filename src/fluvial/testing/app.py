@@ -10,13 +10,18 @@ from typing import Any
 
 from faust.types import TP
 
+from fluvial.diagnostics.housekeeping import LastingFailure
 from fluvial.settings import KafkaSettings
 from fluvial.testing.kafka import HEARTBEAT_SECONDS, FencedError, Group, NotAMemberError, SimulatedKafka
 from fluvial.testing.loop import Process
 from fluvial.transport.app import EARLY_COMMIT_SECONDS, BatchAgent, BatchTopic, Positions, Revoked
+from fluvial.transport.commit_notes import encode_notes, read_notes
+from fluvial.transport.consumer import collect_notes
 from fluvial.transport.fetch import FetchedBatch, FinishedPrefix
 from fluvial.transport.gaps import Gap, GapPolicy, start_offsets
+from fluvial.transport.groups import MAX_METADATA_BYTES
 from fluvial.transport.messages import columns_of
+from fluvial.transport.pauses import Pauses
 from fluvial.transport.timeouts import running_timeout
 from fluvial.transport.triggers import Trigger
 
@@ -66,7 +71,7 @@ class AgentStream:
                 continue
             pending = self.waiting.pop(0)
             app.wake()
-            if not app.flowing or pending.generation != app.generation:
+            if not app.flowing or pending.generation != app.generation or pending not in pending.prefix:
                 continue
             handle = pending.batch.handle()
             handle.bind(partial(app.finish, pending))
@@ -142,6 +147,9 @@ class SimulatedApp:
         self._running_tasks: list[asyncio.Task[None]] = []
         self.assigned: tuple[TP, ...] = ()
         self.paused: set[TP] = set()
+        self._stopped: set[TP] = set()
+        self.pauses: Pauses | None = None
+        self.list_failures: Callable[[], list[LastingFailure]] = list
         self.prefixes: dict[TP, FinishedPrefix] = {}
         self.in_progress: set[PendingBatch] = set()
 
@@ -162,6 +170,14 @@ class SimulatedApp:
 
     def resume_partitions(self, tps: Any) -> None:
         self.paused -= set(tps)
+        self.wake()
+
+    def stop_partition(self, tp: TP) -> None:
+        self._stopped.add(tp)
+
+    def rewind_partition(self, tp: TP) -> None:
+        self._stopped.discard(tp)
+        self.prefixes[tp].rewind()
         self.wake()
 
     def batch_topic(self, name: str) -> str:
@@ -276,7 +292,10 @@ class SimulatedApp:
         bounds = {tp: self._kafka.bounds(tp.topic, tp.partition) for tp in positions}
         for tp, at in (await start_offsets(positions, bounds, self._gaps, KafkaSettings())).items():
             self.prefixes[tp] = FinishedPrefix(at)
+        if self.pauses is not None:
+            self.pauses.restore({tp: read_notes(self._group.notes.get(tp, "")).bad_range for tp in positions})
         self.paused.clear()
+        self._stopped.clear()
         self.flowing = True
         self.wake()
 
@@ -339,7 +358,7 @@ class SimulatedApp:
                 continue
             for tp in self.assigned:
                 prefix = self.prefixes.get(tp)
-                if prefix is None or tp in self.paused or tp.topic not in self._streams:
+                if prefix is None or tp in self.paused | self._stopped or tp.topic not in self._streams:
                     continue
                 self._fetch_one(tp, prefix, rng.randint(1, self._fetching.max_records))
 
@@ -378,11 +397,13 @@ class SimulatedApp:
     async def _commit(self) -> None:
         offsets = {tp: prefix.committable for tp, prefix in self.prefixes.items()}
         revisions = dict.fromkeys(offsets, self.revision)
+        notes = {tp: encode_notes(collect_notes(self, tp), MAX_METADATA_BYTES) for tp in offsets}
         generation = self.generation
         await asyncio.sleep(self._kafka.latency())
         with contextlib.suppress(NotAMemberError):
             self._group.commit(self._member_id, generation, offsets)
             self._group.revisions |= revisions
+            self._group.notes |= notes
 
     # --- agents and timers
 

@@ -249,6 +249,8 @@ class Group:
     committed: dict[TP, int] = field(default_factory=dict)
     #: The revisions of the deployment that were committed with the offsets.
     revisions: dict[TP, int] = field(default_factory=dict)
+    #: The encoded notes that were committed with them.
+    notes: dict[TP, str] = field(default_factory=dict)
     generation: int = 0
     rebalancing_since: float | None = None
     fenced: set[str] = field(default_factory=set)

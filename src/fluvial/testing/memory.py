@@ -45,7 +45,7 @@ from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
 from fluvial.testing.view_tables import ViewTable
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.partitioner import NO_KEY, partition_for
 from fluvial.transport.record_batches import TICK_HEADER

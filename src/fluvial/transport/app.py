@@ -38,7 +38,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import quote
 
 import faust
@@ -74,6 +74,10 @@ from fluvial.transport.fetch_pace import IDLE_AFTER_SECONDS
 from fluvial.transport.gaps import GapPolicy, StartPosition
 from fluvial.transport.lag import Watchdog
 from fluvial.transport.triggers import Trigger
+
+if TYPE_CHECKING:
+    from fluvial.diagnostics.housekeeping import LastingFailure
+    from fluvial.transport.pauses import Pauses
 
 MAX_PARTITIONS = 1024
 
@@ -206,6 +210,9 @@ class BatchApp(faust.App):  # type: ignore[misc]
     describe_commit: Callable[[TP, int], str] | None = None
     #: That of the deployment which the service follows. It is committed too, and `fluvial apply` waits for it.
     revision: int = 0
+    #: What these two know is committed as well; see `commit_notes`.
+    pauses: "Pauses | None" = None
+    list_failures: "Callable[[], list[LastingFailure]]" = list
     #: Commits before the next timer. Commands, readers and corrections of alerts wait for commits.
     early_commit: Trigger
     gaps: GapPolicy = GapPolicy()

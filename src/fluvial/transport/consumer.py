@@ -27,6 +27,7 @@ from mode.utils.futures import maybe_async, notify
 
 from fluvial.diagnostics.running_code import format_thread_stacks
 from fluvial.errors import FluvialError, TransportError
+from fluvial.transport.commit_notes import CommitNotes, append_notes, encode_notes, read_notes
 from fluvial.transport.fetch import FetchedBatch, FinishedPrefix
 from fluvial.transport.gaps import (
     LOOKUP_SECONDS,
@@ -171,7 +172,11 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         wanted: dict[TP, int | StartPosition] = {}
         if ask is not None and ours:
             wanted |= {ensure_TP(tp): at for tp, at in (await ask(ours)).items() if tp in ours}
-        committed = await self._thread.committed(assigned - ours) if assigned - ours else {}
+        noted = assigned if self.app.pauses is not None else assigned - ours
+        commits = await self._thread.read_commits(noted) if noted else {}
+        if self.app.pauses is not None:
+            self.app.pauses.restore({tp: read_notes(commit.metadata or "").bad_range for tp, commit in commits.items()})
+        committed = {tp: commit.offset for tp, commit in commits.items() if tp not in ours}
         wanted |= committed
         bounds = await self._bounds(*assigned)
         new = {tp for tp in assigned - ours - committed.keys() if not self._is_changelog_tp(tp)}
@@ -186,6 +191,16 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         self.prefixes[tp] = FinishedPrefix(offset)
         self._committed_offset[tp] = None
         await super().seek(tp, offset)
+
+    def stop_partition(self, tp: TP) -> None:
+        """Fetch nothing of a partition until `rewind_partition` or the next assignment, whatever resumes partitions."""
+        self._thread.move_partition(tp, None)
+
+    def rewind_partition(self, tp: TP) -> None:
+        """Fetch the unfinished batches of a partition again."""
+        if (prefix := self.prefixes.get(tp)) is not None:
+            prefix.rewind()
+            self._thread.move_partition(tp, prefix.position)
 
     # --- deliveries and acknowledgements
 
@@ -227,8 +242,9 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
 
     def _should_commit(self, tp: TP, offset: int) -> bool:
         max_bytes = self.max_metadata_bytes - len(add_revision("", self.app.revision))
-        description = self.app.describe_commit(tp, max_bytes) if self.app.describe_commit else ""
-        metadata = add_revision(description, self.app.revision)
+        notes = encode_notes(collect_notes(self.app, tp), max_bytes * 3 // 4)
+        description = self.app.describe_commit(tp, max_bytes - len(notes)) if self.app.describe_commit else ""
+        metadata = add_revision(append_notes(description, notes), self.app.revision)
         if metadata != self.commit_metadata.get(tp, ""):
             self.commit_metadata[tp] = metadata
             self._committed_offset[tp] = None
@@ -352,9 +368,9 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         with contextlib.suppress(TimeoutError, KafkaError):
             async with asyncio.timeout(10):
                 ends = await self._thread.ends(self.prefixes)
+        paused = {*self._paused_partitions, *(self.app.pauses.list_bad_ranges() if self.app.pauses else ())}
         return {
-            tp: PartitionStatus(prefix.position, ends.get(tp), tp in self._paused_partitions)
-            for tp, prefix in self.prefixes.items()
+            tp: PartitionStatus(prefix.position, ends.get(tp), tp in paused) for tp, prefix in self.prefixes.items()
         }
 
     def verify_event_path(self, now: float, tp: TP) -> None:
@@ -443,6 +459,13 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
             )
         except Exception as e:  # noqa: BLE001 — the app's own code
             await self.app.fail_stop(e)
+
+
+def collect_notes(app: Any, tp: TP) -> CommitNotes:
+    """Return what an app commits with a partition. Its failures go with the first of its partitions."""
+    failures = app.list_failures()
+    has_failures = failures and tp == min(app.consumer.prefixes, default=tp)
+    return CommitNotes(app.pauses.find_bad_range(tp) if app.pauses else None, tuple(failures) if has_failures else ())
 
 
 class BatchSchema(faust.Schema):  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""Dead letters: bad records, kept unchanged with their origin, and a limit on their number."""
+"""Dead letters: bad records, kept unchanged with their origin."""
 
 import json
 import re
@@ -6,17 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
-from fluvial.errors import DeadLetterLimitError
-from fluvial.formats.columnar.records import I64, RecordColumns, RowError
+from fluvial.formats.columnar.records import RecordColumns, RowError
 from fluvial.formats.division import remove_division_number
 from fluvial.transport.record_batches import all_headers
 
 if TYPE_CHECKING:
     from fluvial.formats.packs import PackedRecords
 
-RECENT_RECORDS = 10_000
 # The errors of `report_left_out_row`.
 EXPRESSION_ERROR = "ExpressionError"
 ROW_TOO_LARGE = "RowTooLarge"
@@ -120,47 +116,3 @@ def report_left_out_row(
         "payload_left_out": 0,
     }
     return DeadLetter(None, fields)
-
-
-class DeadLetterLimit:
-    """Stops a worker if nearly all records are bad: then the code or a deployment is at fault, not the records.
-
-    Counts per partition: consecutive bad records, and the share of bad ones among the last 10,000 (once there were that
-    many).
-    """
-
-    def __init__(self, *, ratio: float, run: int) -> None:
-        self._ratio = ratio
-        self._run = run
-        self._in_a_row = 0
-        self._recent = np.zeros(0, np.bool_)
-
-    def note(self, topic: str, partition: int, records: int, bad_rows: I64) -> None:
-        """Count a batch of ``records`` records, of which ``bad_rows`` (ascending) were bad.
-
-        Raises:
-            DeadLetterLimitError: the limit is exceeded; the batch must not be acknowledged.
-        """
-        bad = np.zeros(records, np.bool_)
-        bad[bad_rows] = True
-        longest = self._count_runs(records, bad_rows)
-        self._recent = np.concatenate([self._recent, bad])[-RECENT_RECORDS:]
-        hint = "no record was skipped: correct the cause and restart, or raise worker.dead_letter_ratio and dead_letter_run"
-        if longest >= self._run:
-            raise DeadLetterLimitError(f"{topic}[{partition}]: {longest} bad records in a row", hint=hint)
-        share = np.count_nonzero(self._recent) / RECENT_RECORDS
-        if len(self._recent) == RECENT_RECORDS and share >= self._ratio:
-            raise DeadLetterLimitError(
-                f"{topic}[{partition}]: {share:.0%} of the last {RECENT_RECORDS:,} records are bad", hint=hint
-            )
-
-    def _count_runs(self, records: int, bad_rows: I64) -> int:
-        """Return the longest run of bad records, including the one that the previous batch ended with."""
-        if not len(bad_rows):
-            self._in_a_row = 0 if records else self._in_a_row
-            return self._in_a_row
-        runs = np.diff(np.flatnonzero(np.diff(bad_rows) > 1), prepend=-1, append=len(bad_rows) - 1)
-        if bad_rows[0] == 0:
-            runs[0] += self._in_a_row
-        self._in_a_row = int(runs[-1]) if bad_rows[-1] == records - 1 else 0
-        return int(runs.max())

@@ -7,7 +7,7 @@ they are active.
 import asyncio
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Self
 
@@ -16,7 +16,10 @@ from confluent_kafka import OFFSET_END, Consumer, KafkaError, KafkaException, To
 from fluvial.errors import ProvisioningError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import RIGHTS_HINT
+from fluvial.transport.bad_ranges import BadRange
+from fluvial.transport.commit_notes import CommitNotes, append_notes, encode_notes
 from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.groups import MAX_METADATA_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -29,10 +32,20 @@ _DENIED = (KafkaError.GROUP_AUTHORIZATION_FAILED, KafkaError.TOPIC_AUTHORIZATION
 
 
 class Election:
-    """A member of the group, which fetches no records. Use it as an async context manager."""
+    """A member of the group, which fetches no records. Use it as an async context manager.
 
-    def __init__(self, kafka: KafkaSettings, group: str, source: str) -> None:
+    ``find_bad_range`` returns that of a partition, for the notes of its commits.
+    """
+
+    def __init__(
+        self,
+        kafka: KafkaSettings,
+        group: str,
+        source: str,
+        find_bad_range: Callable[[int], BadRange | None] = lambda partition: None,
+    ) -> None:
         self.is_active = False
+        self._find_bad_range = find_bad_range
         self._group = group
         self._source = source
         self._reported_offsets: Mapping[int, int] = {}
@@ -89,10 +102,20 @@ class Election:
         self._reported_offsets = dict(offsets)
         self._committed_offsets = {}
         self._retry_at = time.monotonic() + COMMIT_RETRY_SECONDS
-        places = [TopicPartition(self._source, partition, offset) for partition, offset in offsets.items()]
+        places = [self._describe_commit(partition, offset) for partition, offset in offsets.items()]
         with suppress(KafkaException):  # it is repeated like one that Kafka refuses
             self._consumer.commit(offsets=places, asynchronous=True)
             self._running_commits += 1
+
+    def repeat_report(self) -> None:
+        """Commit the last offsets again, with the present notes."""
+        if self._reported_offsets:
+            self.report(self._reported_offsets)
+
+    def _describe_commit(self, partition: int, offset: int) -> TopicPartition:
+        notes = encode_notes(CommitNotes(self._find_bad_range(partition)), MAX_METADATA_BYTES)
+        metadata = append_notes("", notes).rstrip("\0")  # confluent-kafka adds the zero byte
+        return TopicPartition(self._source, partition, offset, *filter(None, [metadata]))
 
     @property
     def _has_uncommitted_offsets(self) -> bool:

@@ -206,6 +206,11 @@ class FinishedPrefix:
         self._queue.clear()
         self._unfinished.clear()
 
+    def rewind(self) -> None:
+        """Remove unfinished deliveries, and expect the next one at the position."""
+        self.abandon()
+        self.delivered = self.position
+
     def __contains__(self, token: Hashable) -> bool:
         """Return whether a delivery is known and unfinished."""
         return token in self._unfinished

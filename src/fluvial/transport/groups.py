@@ -19,8 +19,10 @@ from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, KafkaRequestError, kafka_errors, partitions_of
 from fluvial.transport.client_pool import CLIENT_POOL
+from fluvial.transport.commit_notes import CommitNotes, read_notes
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.offsets import PartitionId
+from fluvial.transport.pause_watch import PauseWatch
 from fluvial.transport.polling import growing_pauses
 
 POLL_SECONDS = 0.5
@@ -61,6 +63,11 @@ class GroupPosition:
     def lag(self) -> int:
         """The number of uncommitted records, also deleted ones; all records of the log if nothing is committed yet."""
         return max(self.end - self.next_offset, 0)
+
+    @property
+    def notes(self) -> CommitNotes:
+        """What the committing service has said about the partition, and about itself."""
+        return read_notes(self.metadata)
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +158,11 @@ class GroupProgress:
         """Wait until a group of sinks has committed the records that the topics have now, so that they are in Cassandra.
 
         Return the partitions in which it is still behind when the patience ends, with the ends that it should have reached.
+
+        Raises:
+            BadRangeError: only paused partitions are left.
         """
+        pause_watch = PauseWatch(self._kafka)
         positions = await asyncio.to_thread(self.positions, group, topics)
         ends = {(at.topic, at.partition): at.end for at in positions}
         total = least_lag = sum(at.lag for at in positions)
@@ -167,6 +178,8 @@ class GroupProgress:
                 break
             if stalled_seconds >= patience.memberless_seconds and not await self._has_members(group):
                 break
+            if all(at.notes.bad_range for at in behind):
+                await asyncio.to_thread(pause_watch.require_no_pause, behind)
             report(ProgressStep("sink", f"{lag:,} records to go", total - least_lag, total))
             await asyncio.sleep(next(pauses))
             positions = await asyncio.to_thread(self.positions, group, topics)

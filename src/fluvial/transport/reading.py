@@ -11,8 +11,9 @@ async with LogReader(settings.kafka, {"iot.readings"}) as reader:
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
-from typing import Any, Self
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Mapping
+from contextlib import aclosing
+from typing import Any, Self, cast
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.errors import KafkaError, OffsetOutOfRangeError, TopicAuthorizationFailedError
@@ -29,6 +30,7 @@ from fluvial.transport.topic_creation import forbid_topic_creation
 GRACE_SECONDS = 1.0
 POLL_SECONDS = 0.5
 SILENCE_SECONDS = 60.0
+SINGLE_BATCH_BYTES = 1 << 20
 
 
 class OffsetGoneError(TransportError):
@@ -171,6 +173,20 @@ async def read_batches(
             raise TransportError(
                 f"no records of {topic} received for {SILENCE_SECONDS:.0f} s", hint="check Kafka with `fluvial status`"
             )
+
+
+async def read_batch(kafka: KafkaSettings, place: PartitionId, offset: int) -> FetchedBatch:
+    """Return the records from an offset on, as soon as there are any. No connection stays open: the next read may be far off.
+
+    Raises:
+        OffsetGoneError: Kafka has deleted them.
+        TransportError: it does not answer.
+    """
+    topic, partition = place
+    async with LogReader(kafka, [topic], partition_bytes=SINGLE_BATCH_BYTES) as reader:
+        batches = read_batches(reader, topic, {partition: (offset, offset + 1)})
+        async with aclosing(cast(AsyncGenerator[FetchedBatch], batches)):
+            return await anext(batches)
 
 
 def is_topic_denied(error: Exception) -> bool:

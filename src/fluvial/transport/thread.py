@@ -14,6 +14,7 @@ from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment as As
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberMetadata as Subscription
 from aiokafka.errors import IllegalStateError, KafkaError, NoOffsetForPartitionError, OffsetMetadataTooLargeError
 from aiokafka.protocol.group import JoinGroupRequest, SyncGroupRequest
+from aiokafka.structs import OffsetAndMetadata
 from faust.transport.consumer import ensure_TP
 from faust.transport.drivers import aiokafka as stock
 from faust.types import TP
@@ -269,16 +270,32 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         with contextlib.suppress(RuntimeError):
             super()._stopped_set()
 
-    async def committed(self, tps: Iterable[TP]) -> dict[TP, int]:
-        """Return the group's committed offsets; partitions without one are omitted."""
-        found: dict[TP, int] = await self.call_thread(self._committed, list(tps))
-        return found
+    async def read_commits(self, tps: Iterable[TP]) -> dict[TP, OffsetAndMetadata]:
+        """Return the group's commits; partitions without one are omitted."""
+        commits: dict[TP, OffsetAndMetadata] = await self.call_thread(self._read_commits, list(tps))
+        return commits
 
-    async def _committed(self, tps: list[TP]) -> dict[TP, int]:
-        found = await self._ensure_consumer()._coordinator.fetch_committed_offsets(
+    async def _read_commits(self, tps: list[TP]) -> dict[TP, OffsetAndMetadata]:
+        commits = await self._ensure_consumer()._coordinator.fetch_committed_offsets(
             [stock.ensure_aiokafka_TP(tp) for tp in tps]
         )
-        return {ensure_TP(tp): at.offset for tp, at in found.items() if at.offset >= 0}
+        return {ensure_TP(tp): commit for tp, commit in commits.items() if commit.offset >= 0}
+
+    def move_partition(self, tp: TP, offset: int | None) -> None:
+        """Fetch a partition from an offset on, or not at all. It may be called in any thread; calls keep their order."""
+
+        def move() -> None:
+            consumer = self._ensure_consumer()
+            partition = stock.ensure_aiokafka_TP(tp)
+            if partition not in consumer.assignment():  # the next assignment seeks it
+                return
+            if offset is None:
+                consumer.pause(partition)
+            else:
+                consumer.seek(partition, offset)
+                consumer.resume(partition)
+
+        self.thread_loop.call_soon_threadsafe(move)
 
     async def seek_all(self, positions: Mapping[TP, int]) -> None:
         """Seek every partition, dropping its buffered records, and end a waiting fetch.

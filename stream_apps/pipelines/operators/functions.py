@@ -113,6 +113,14 @@ def _strings(spans: Spans) -> NDArray[np.str_]:
     return np.array([*names, ""])[ids]  # the last one is for nulls, whose id is −1
 
 
+class FunctionError(PipelineError):
+    """A function of a ``pipeline`` has failed at some events."""
+
+    def __init__(self, message: str, *, hint: str = "", pipeline: str = "") -> None:
+        super().__init__(message, hint=hint)
+        self.pipeline = pipeline
+
+
 def _apply(
     p: PlannedPipeline, what: str, kind: str, function: EventFunction, columns: Mapping[str, Column], rows: I64, n: int
 ) -> Column:
@@ -126,9 +134,8 @@ def _apply(
         except Exception as e:
             code = getattr(function, "__code__", None)
             where = f" ({code.co_filename}:{code.co_firstlineno})" if code else ""
-            raise PipelineError(
-                f"pipeline {p.name}: {what}{where} failed: {type(e).__name__}: {e}", hint=_hint_for(e)
-            ) from e
+            message = f"pipeline {p.name}: {what}{where} failed: {type(e).__name__}: {e}"
+            raise FunctionError(message, hint=_hint_for(e), pipeline=p.name) from e
     if kind == "string":
         strings = concat_spans([s for s in parts if isinstance(s, Spans)])
         spans = Spans(strings.buffer, np.zeros(n, np.int64), np.full(n, -1, np.int64))

@@ -1,7 +1,5 @@
 """Turn the records of a partition into the events that a replay aggregates, by a worker's rules."""
 
-import numpy as np
-
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.columnar.records import RecordColumns, RowError
 from fluvial.settings import WorkerSettings
@@ -12,8 +10,9 @@ from fluvial.stream_apps.pipelines.operators.windows.row_selection import Correc
 from fluvial.stream_apps.pipelines.repair.versions import Versions
 from fluvial.stream_apps.pipelines.replay.plan import ReplayPlan
 from fluvial.stream_apps.validation import validate_records
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import CheckedRecords, DeadLetterLimit
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, without_erased
+from fluvial.transport.passed_ranges import NOTHING_PASSED, PassedRanges
 
 
 class PartitionReader:
@@ -31,6 +30,7 @@ class PartitionReader:
         erased: ErasedOffsets = NOTHING_ERASED,
         generation: int = 0,
         enrichment: Enrichment | None = None,
+        passed: PassedRanges = NOTHING_PASSED,
     ) -> None:
         """``generation`` is that of the pipeline's workers, and ``enrichment`` has its lookups."""
         self._enrichment = enrichment
@@ -39,7 +39,7 @@ class PartitionReader:
         self._decoder = decoder
         self._max_ahead_ms = int(worker.max_ahead_seconds * 1000)
         self._upstream_partitions = upstream_partitions
-        self._limit = DeadLetterLimit(ratio=worker.dead_letter_ratio, run=worker.dead_letter_run)
+        self._limit = DeadLetterLimit(ratio=worker.dead_letter_ratio, run=worker.dead_letter_run, passed=passed)
         self._generation = generation
         pipeline = plan.pipeline
         self._corrections: Corrections = "keep" if plan.lateness != "declared" else "filter"
@@ -68,7 +68,7 @@ class PartitionReader:
             return None
         upstream = self._upstream_partitions
         batch, errors = self._validate(records)
-        self._limit.note(records.topic, records.partition, len(records), np.array([e.row for e in errors], np.int64))
+        self._limit.note(CheckedRecords(records, errors))
         if self._selection is None or records.offset[0] <= self._last_offset:  # a pass begins
             self._selection = new_selection(
                 self._plan.pipeline, self._corrections, generation=self._generation, upstream_partitions=upstream

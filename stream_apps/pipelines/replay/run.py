@@ -50,6 +50,7 @@ from fluvial.stream_apps.pipelines.replay.writing import (
 )
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import read_deployment
+from fluvial.transport.passed_ranges import PassedRanges
 from fluvial.transport.publisher import Publisher
 
 
@@ -267,9 +268,17 @@ class ReplayRun:
                     ReadProgress(done, earlier_offsets + progress.total + later_offsets, progress.per_second)
                 )
 
+            passed = PassedRanges(settings.kafka)
             readers = {
                 partition: PartitionReader(
-                    plan, decoder, settings.worker, upstream_partitions, erased, record.worker_generation, enrichment
+                    plan,
+                    decoder,
+                    settings.worker,
+                    upstream_partitions,
+                    erased,
+                    record.worker_generation,
+                    enrichment,
+                    passed,
                 )
                 for partition in group
             }

@@ -17,7 +17,7 @@ from fluvial.stream_apps.pipelines.tasks.closing_ticks import SILENCE_SEARCHES, 
 from fluvial.stream_apps.pipelines.tasks.lookup_marks import POLL_SECONDS as LOOKUP_SECONDS
 from fluvial.stream_apps.pipelines.tasks.lookup_marks import LookupMarker
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.tasks.split_watch import FindSplitKeys, SplitWatch
+from fluvial.stream_apps.tasks.split_watch import UNCHECKED, FindSplitKeys, SplitWatch
 from fluvial.stream_apps.worker import Worker
 
 
@@ -57,7 +57,9 @@ class PipelineTasks(WorkerExtension):
         self._start_timers()
         self._alert_corrector: AlertCorrector | None = None
         if alert_history is not None and any(plan.alerts for plan in factory.plans.values()):
-            self._alert_corrector = AlertCorrector(worker.app, alert_history, context.list_states, publisher)
+            self._alert_corrector = AlertCorrector(
+                worker.app, context.tasks, alert_history, context.list_states, publisher
+            )
 
     async def on_assigned(self) -> None:
         if self._repairs is not None and not self._is_repairing:
@@ -99,19 +101,20 @@ class PipelineTasks(WorkerExtension):
         return has_published
 
     def _start_timers(self) -> None:
-        app = self._worker.app
+        tasks = self._context.tasks
         factory = self._context.factory
         settings = factory.settings
         plans = factory.plans.values()
         if settings.silence_seconds and any(is_closed_by_ticks(plan, p) for plan in plans for p in plan.pipelines):
             close_silent_keys = partial(self._context.visit_partitions, self._ticks.close_silent_keys)
-            app.timer(settings.silence_seconds / SILENCE_SEARCHES, name="fluvial.silent-keys")(close_silent_keys)
+            seconds = settings.silence_seconds / SILENCE_SEARCHES
+            tasks.repeat("silent-keys", seconds, close_silent_keys, "windows of silent keys stay open")
         if any(plan.join for plan in plans):
-            app.timer(PACING_SECONDS, name="fluvial.joins")(self._pace_joins)
+            tasks.repeat("joins", PACING_SECONDS, self._pace_joins, "the sides of joins are not kept together")
         if factory.lookups.tables:
-            app.timer(LOOKUP_SECONDS, name="fluvial.lookups")(self._mark_new_versions)
+            tasks.repeat("lookups", LOOKUP_SECONDS, self._mark_new_versions, "new versions of lookups have to wait")
         if factory.key_fields:
-            app.timer(settings.checkpoint_seconds, name="fluvial.split-keys")(self.split_watch.check_if_due)
+            tasks.repeat("split-keys", settings.checkpoint_seconds, self.split_watch.check_if_due, UNCHECKED)
 
     def _new_encoder(self, stage: PartitionStage) -> CorrectionEncoder:
         factory = self._context.factory
@@ -124,7 +127,7 @@ class PipelineTasks(WorkerExtension):
 
     async def _mark_new_versions(self) -> None:
         if self._context.is_following:
-            await self.lookup_marker.try_marking()
+            await self.lookup_marker.mark_new_versions()
 
     def _has_misplaced_events(self) -> bool:
         return any(stage.placement.misplaced for stage in self._worker.stages.values())

@@ -1,22 +1,17 @@
 """The worker's background task that reads new versions of lookups, and marks their position in its partitions (R101)."""
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Iterable
 from weakref import WeakKeyDictionary
 
 from fluvial.diagnostics import failpoints
-from fluvial.errors import FluvialError
 from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups, mark_record
 from fluvial.stream_apps.pipelines.operators.lookup.table import LookupTable
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import lacks_versions
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.publisher import Publisher
 
-log = logging.getLogger(__name__)
-
 POLL_SECONDS = 1.0
-RETRY_SECONDS = 10.0
 
 
 class LookupMarker:
@@ -53,14 +48,6 @@ class LookupMarker:
                 await delivery
                 self._marked.setdefault(stage, {})[table.lookup.name] = position
                 failpoints.hit("worker.after-lookup-mark")
-
-    async def try_marking(self) -> None:
-        """Like `mark_new_versions`, but failures are logged: rows are corrected when it succeeds."""
-        try:
-            await self.mark_new_versions()
-        except FluvialError as e:
-            log.warning("new versions of lookups have to wait: %s; retrying in %.0f s", e, RETRY_SECONDS)
-            await asyncio.sleep(RETRY_SECONDS)
 
     def _lacks_mark(self, stage: PartitionStage, table: LookupTable, position: int) -> bool:
         is_marked = self._marked.get(stage, {}).get(table.lookup.name, 0) >= position

@@ -40,6 +40,7 @@ from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import DeploymentRecord, RecordedEdit
 from fluvial.transport.erased import ErasedOffsets, read_skipped_by_views, select_records
+from fluvial.transport.passed_ranges import PassedRanges
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,6 +262,7 @@ class TableRows:
             {plan.topic: len(self._former.log.end_offsets)},
             DeploymentRecord(settings.generation),
             skipped_by_views=self.erased_offsets,
+            passed=PassedRanges(self._inputs.settings.kafka),
         )
         return continue_partition(factory, partition)
 

@@ -30,10 +30,15 @@ _TOPIC_KEY_TYPES = ("VARCHAR", "BLOB", "BIGINT")
 
 
 class TaskChooser:
-    """Divides the keys of one table, whose records have an Avro schema, among some tasks."""
+    """Divides the keys of one table, whose records have an Avro schema, among some tasks.
+
+    Attributes:
+        has_guessed: is set at a record whose schema is unknown, but may become known.
+    """
 
     def __init__(self, table: SqlTable, schema: Mapping[str, Any], tasks: int) -> None:
         self.tasks = tasks
+        self.has_guessed = False
         names = list_record_key_columns(table)
         by_name = {column.name: column for column in table.columns}
         if SQL_TABLE in schema:
@@ -68,6 +73,7 @@ class TaskChooser:
                 columns[column.name] = doubles(values.values.astype(np.float32), values.valid)
         tasks = self._hash(columns)
         if not events.ok.all():
+            self.has_guessed |= any(error.error_type == "UnknownSchema" for error in events.errors)
             tasks[~events.ok] = partition_for(records.key.take(~events.ok), self.tasks).clip(min=0)
         return tasks
 

@@ -10,7 +10,7 @@ from fluvial.formats.avro.schema import SchemaSource
 from fluvial.formats.columnar.records import I64, Mask, RecordColumns, take_records
 from fluvial.formats.columnar.strings import compact_strings
 from fluvial.formats.division import MAX_PACK_BYTES, MAX_PACK_RECORDS
-from fluvial.formats.packs import RECORD_BATCH, Pack, copy_records
+from fluvial.formats.packs import GUESSED_HEADER, RECORD_BATCH, Pack, copy_records
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD, Merge, Merged
@@ -92,6 +92,7 @@ class Packer:
         record_bounds, end_offsets = _count_records(records, is_batch)
         start_offsets = np.zeros_like(merged.next_offsets)
         start_offsets[: len(self.next_offsets)] = self.next_offsets
+        guess_headers = ((GUESSED_HEADER, b""),) if self._chooser.has_guessed else ()
         packs = []
         for task, (task_begin, task_end) in enumerate(pairwise(task_bounds.tolist())):
             first_offsets = start_offsets
@@ -105,9 +106,10 @@ class Packer:
                     self._generation, self.origin_id, unrouted, first_offsets, next_offsets, own_entries, own_contents
                 )
                 headers = _BATCH_HEADERS if is_batch[begin:end].any() else ()
-                packs.append(ProducerRecord(None, pack.encode(self.schema_id), headers, task))
+                packs.append(ProducerRecord(None, pack.encode(self.schema_id), (*headers, *guess_headers), task))
                 first_offsets = next_offsets
         self.next_offsets = merged.next_offsets
+        self._chooser.has_guessed &= unrouted > 0  # whole batches get their tasks before they wait in the merge
         return packs
 
     def _count_free_bytes(self, partitions: int) -> int:

@@ -3,11 +3,9 @@
 import asyncio
 import logging
 import threading
-from collections import defaultdict
 from collections.abc import Collection
-from functools import partial
 
-from fluvial.diagnostics.housekeeping import Housekeeping
+from fluvial.diagnostics.housekeeping import Housekeeping, isolated
 from fluvial.errors import StorageError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
@@ -29,19 +27,19 @@ class RowSaver(WorkerExtension):
     def __init__(self, worker: Worker, settings: Settings) -> None:
         self._context = worker.context
         self._settings = settings
-        # By view.
-        self._housekeeping = defaultdict[str, Housekeeping](partial(Housekeeping, log, _CONSEQUENCE))
         if self._context.clients.storage is not None:
-            worker.app.timer(SAVE_SECONDS, name="fluvial.saved-rows")(self._save_own_views)
+            self._context.tasks.repeat("saved-rows", SAVE_SECONDS, self._save_own_views, _CONSEQUENCE)
 
     async def save_all_views(self) -> None:
         """Save their rows after a bounded run, which may be too short for the timer."""
         views = {view.name: view for plan in self._context.factory.plans.values() for view in plan.views}
-        await self._save(views.values())
+        with Housekeeping(log, _CONSEQUENCE).attempt():
+            await self._save(views.values())
 
     async def _save_own_views(self) -> None:
         plans = [stage.plan for stage in self._context.stages.values() if stage.partition == 0]
-        await self._save([view for plan in plans for view in plan.views if plan.topic == view.route[0]])
+        # A view that reads no table has no route, and no rows that could expire.
+        await self._save([view for plan in plans for view in plan.views if plan.topic in view.route[:1]])
 
     async def _save(self, views: Collection[PlannedView]) -> None:
         storage = self._context.clients.storage
@@ -49,10 +47,9 @@ class RowSaver(WorkerExtension):
             return
         stop = threading.Event()
         try:
-            with self._housekeeping[""].attempt():
-                for view in await asyncio.to_thread(self._select_views, views, storage):
-                    with self._housekeeping[view.name].attempt():
-                        await asyncio.to_thread(self._save_view, storage, view.name, stop)
+            for view in await asyncio.to_thread(self._select_views, views, storage):
+                with isolated(view.name):
+                    await asyncio.to_thread(self._save_view, storage, view.name, stop)
         finally:
             stop.set()  # a long merge must not delay the end of the process
 

@@ -10,10 +10,9 @@ from pathlib import Path
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.diagnostics.metrics import MetricFamily
-from fluvial.errors import FluvialError, LostFileError
+from fluvial.errors import LostFileError
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.worker import Worker
-from fluvial.transport.triggers import Trigger
 
 log = logging.getLogger(__name__)
 
@@ -21,10 +20,12 @@ log = logging.getLogger(__name__)
 CHECKPOINT_AT_SHARE = 0.1
 BACKPRESSURE_AT_SHARE = 0.25
 POLL_SECONDS = 0.05
-RETRY_SECONDS = 2.0
 CLEAN_SECONDS = 10.0
 # The files of another worker that has stopped wait so long for its restart.
 RESTART_SECONDS = 300.0
+_FILES_STAY = "unused files stay in the cache of views for now"
+_NO_UPLOAD = "cannot upload files, so the cache cannot evict them"
+_NO_PACKING = "files of views are packed only when a batch needs their room"
 
 
 class CacheTasks:
@@ -36,22 +37,18 @@ class CacheTasks:
         self._checkpoints = worker.checkpoints
         self._threads = worker.path.threads
         self._cache = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb).cache
-        self._checkpoint = Trigger(self._write_checkpoints, POLL_SECONDS)
-        self._packing = Trigger(self._pack_ahead, POLL_SECONDS)
+        tasks = worker.context.tasks
+        self._checkpoint = tasks.add_trigger("uploads", POLL_SECONDS, self._write_checkpoints, _NO_UPLOAD)
+        self._packing = tasks.add_trigger("packing", POLL_SECONDS, self._pack_ahead, _NO_PACKING)
         # `Tier.added_bytes` before the last early checkpoint. What that has not uploaded, no other would.
         self._offered_bytes = 0
         self._is_upload_failing = False
         self._was_assigned = False
         self._erasures = 0
         self._abandoned_since: dict[Path, float] = {}
-        self._cleaning = Housekeeping(log, "unused files stay in the cache of views for now")
-        self._packing_ahead = Housekeeping(log, "files of views are packed only when a batch needs their room")
         if settings.view_cache_dir:  # nobody expects rows to stay among the temporary files
             self._cache.folder.make_persistent()
-        if not worker.context.clients.is_simulated:
-            worker.app.task(self._packing.serve)
-        worker.app.task(self._checkpoint.serve)
-        worker.app.timer(CLEAN_SECONDS, name="fluvial.cache")(self.clean)
+        tasks.repeat("cache", CLEAN_SECONDS, self.clean, _FILES_STAY)
 
     async def on_assigned(self) -> None:
         """Delete the files of earlier processes that the first partitions have not taken."""
@@ -61,15 +58,14 @@ class CacheTasks:
         at_exit = await self._context.app.add_async_context(AsyncExitStack())
         at_exit.callback(self._cache.save)
         self._cache.folder.release_leftovers()
-        with self._cleaning.attempt():
+        with Housekeeping(log, _FILES_STAY).attempt():
             await asyncio.to_thread(self._remove_abandoned, 0.0)
 
     async def clean(self) -> None:
         """Drop the copies of removed segments, and the files of workers that have not come back."""
-        with self._cleaning.attempt():
-            await asyncio.to_thread(self._cache.evict)
-            if self._was_assigned:
-                await self._clean_other_folders()
+        await asyncio.to_thread(self._cache.evict)
+        if self._was_assigned:
+            await self._clean_other_folders()
 
     async def _clean_other_folders(self) -> None:
         erasures = sum(branch.head.erasures for stage in self._context.stages.values() for branch in stage.branches)
@@ -91,16 +87,15 @@ class CacheTasks:
 
     def on_batch(self) -> None:
         """Begin to pack files. If many wait for their upload, begin a checkpoint, whatever CPU time that takes."""
-        if self._cache.can_pack_ahead:
+        if self._cache.can_pack_ahead and not self._context.clients.is_simulated:
             self._packing.fire()
         if self._exceeds(CHECKPOINT_AT_SHARE):
             self._checkpoint.fire()
 
     async def _pack_ahead(self) -> None:
         # In the threads of the batches, whose pauses it fills. A third thread would mostly interrupt them.
-        with self._packing_ahead.attempt():
-            while await self._threads.run(self._cache.pack_ahead):
-                pass
+        while await self._threads.run(self._cache.pack_ahead):
+            pass
         if any(state.lock.locked() for state in self._context.list_states()):  # a large merge fills the tier many times
             self.on_batch()
 
@@ -127,10 +122,9 @@ class CacheTasks:
             await self._checkpoints.write_each(self._context.list_states())
         except LostFileError as error:
             await asyncio.shield(self._context.app.fail_stop(error))  # stopping the app cancels this task
-        except FluvialError as error:
-            log.warning("cannot upload files, so the cache cannot evict them: %s", error)
+        except Exception:
             self._is_upload_failing = True
-            await asyncio.sleep(RETRY_SECONDS)
+            raise
         else:
             self._is_upload_failing = False
             self._offered_bytes = added_bytes

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 
-from fluvial.diagnostics.housekeeping import Housekeeping
+from fluvial.diagnostics.housekeeping import isolated
 from fluvial.plan.copy_names import copier_id
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -29,7 +29,6 @@ class CopierWatch:
         self._copied_through_ms: dict[str, int] = {}
         # By copy: a time, and the ends that its source had by then.
         self._awaited: dict[str, tuple[int, dict[int, int]]] = {}
-        self._polls: dict[str, Housekeeping] = {}
         self._next_warning_ms: dict[str, float] = {}
 
     @cached_property
@@ -39,8 +38,7 @@ class CopierWatch:
     def poll(self, sources: Mapping[str, str]) -> None:
         """Read the offsets for what `list_clock_sources` has returned. Blocking."""
         for topic, source in sources.items():
-            consequence = f"views with now() wait until the progress of the copier of {topic} is known"
-            with self._polls.setdefault(topic, Housekeeping(log, consequence)).attempt():
+            with isolated(topic):
                 self._poll_copy(topic, source)
                 self._warn_of_long_wait(topic, source)
 

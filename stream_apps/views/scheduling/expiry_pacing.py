@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
 from fluvial.declare.durations import DAY_MS
+from fluvial.diagnostics.housekeeping import isolated
 from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.shared_state import SOURCE_HISTORY
 from fluvial.stream_apps.stage import PartitionStage
@@ -34,7 +35,10 @@ class ExpiryPacer:
         for stage in stages:
             if any(step.table.retention_ms for step in stage.plan.tables):
                 by_topic[stage.plan.topic].append(stage)
-        marks = (self._mark_table(own, partitions[topic], now_ms) for topic, own in by_topic.items())
+        marks = []
+        for topic, own in by_topic.items():
+            with isolated(topic):
+                marks.append(self._mark_table(own, partitions[topic], now_ms))
         return [records for records in marks if records is not None]
 
     def _mark_table(self, stages: Sequence[PartitionStage], partitions: int, now_ms: int) -> EncodedRecords | None:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from fluvial.diagnostics.housekeeping import isolated
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedRecords
@@ -72,6 +73,15 @@ class _Pace:
         return bool(times) and time_of(self.epoch) > max(times) + MAX_AHEAD_MS
 
 
+def _add_generations(generations: defaultdict[str, dict[str, int]], progress: ViewProgress) -> None:
+    """Add what the barriers of a view say, by topic."""
+    for part in progress.view.parts:
+        for topic in part.table_topics.values():
+            # A former version may need its own generation, and a new one accepts any.
+            generation = progress.generations[part.name]
+            generations[topic][part.name] = min(generation, generations[topic].get(part.name, generation))
+
+
 class EpochPacer:
     """The barriers of one worker. ``plans`` and ``partitions`` are by topic."""
 
@@ -105,22 +115,19 @@ class EpochPacer:
         for progress in list_progress(stage for stage in stages if stage.is_backlog):
             # Its barrier is behind that backlog. Each further one would cost every pair of tasks a record.
             self._paces[_Run.of(progress)].advanced_at = request.now
-        due = {
-            view: own
-            for view, own in by_view.items()
-            if self._is_due(self._paces[view], own, request, earliest_ms, wall_ms)
-        }
+        due = {}
+        for view, own in by_view.items():
+            with isolated(view.view):
+                if self._is_due(self._paces[view], own, request, earliest_ms, wall_ms):
+                    due[view] = own
         if not due:
             return []
         epoch = self._choose_epoch(due, request.now, earliest_ms, wall_ms)
         generations = defaultdict[str, dict[str, int]](dict)
         for view, (progress, *_) in due.items():
             self._paces[view].start(epoch, request.now)
-            for part in progress.view.parts:
-                for topic in part.table_topics.values():
-                    # A former version may need its own generation, and a new one accepts any.
-                    generation = progress.generations[part.name]
-                    generations[topic][part.name] = min(generation, generations[topic].get(part.name, generation))
+            with isolated(view.view):
+                _add_generations(generations, progress)
         return [self._encode(topic, views, epoch) for topic, views in generations.items()]
 
     def _choose_epoch(

@@ -27,7 +27,6 @@ from fluvial.stream_apps.worker import Worker
 from fluvial.transport.app import VIEW_COMMIT_BURST, FetchOptions
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS
-from fluvial.transport.triggers import Trigger
 
 # At the end of a bounded run, each repartition of a view waits for the records of the one before.
 BOUNDED_LINGER_MS = 5
@@ -42,6 +41,8 @@ BATCH_DELAY_SECONDS = 0.15
 FLUSH_SECONDS = 0.18
 # How often views are flushed without spare time.
 BUSY_FLUSH_SECONDS = 1.0
+_NO_MARKS = "views are not refreshed, or events do not expire"
+_UNKNOWN_COPIER = "views with now() wait until the progress of the copier is known"
 
 
 class ViewTasks(WorkerExtension):
@@ -52,7 +53,7 @@ class ViewTasks(WorkerExtension):
         self._flusher = worker.flusher
         self._publish_and_wait = worker.publishers.publish_and_wait
         self._has_views = any(plan.views for plan in context.factory.plans.values())
-        self._early_flush = Trigger(self._flush_early, FLUSH_SECONDS)
+        self._early_flush = context.tasks.add_trigger("early-marks", FLUSH_SECONDS, self._flush_early, _NO_MARKS)
         self._pacer = EpochPacer(context.plans, context.partitions)
         self._expiry_pacer = ExpiryPacer()
         self._copiers = CopierWatch(context.kafka, context.clients.wall_clock)
@@ -66,10 +67,9 @@ class ViewTasks(WorkerExtension):
         if any(plan.erasing_steps for plan in context.plans.values()):  # `fluvial apply` may add the first view
             from fluvial.stream_apps.views.scheduling.cache_tasks import CacheTasks  # loads DuckDB and Arrow
 
-            worker.app.task(self._early_flush.serve)
-            worker.app.timer(BUSY_FLUSH_SECONDS, name="fluvial.marks")(self._write_marks)
+            context.tasks.repeat("marks", BUSY_FLUSH_SECONDS, self._write_marks, _NO_MARKS)
             if not context.clients.is_simulated:  # the simulation has no copiers
-                worker.app.timer(POLL_SECONDS, name="fluvial.copiers")(self._poll_copiers)
+                context.tasks.repeat("copiers", POLL_SECONDS, self._poll_copiers, _UNKNOWN_COPIER)
             self._cache_tasks = CacheTasks(worker)
             worker.app.standby_hint = "raise worker.parallelism and run `fluvial apply`"
             worker.app.early_commit.burst = VIEW_COMMIT_BURST

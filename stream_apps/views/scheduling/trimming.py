@@ -5,13 +5,12 @@ mark to them. So workers apply ``kafka.retention_hours`` themselves, and never b
 """
 
 import asyncio
-import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
 from fluvial.declare.durations import HOUR_MS
-from fluvial.diagnostics.housekeeping import Housekeeping
+from fluvial.diagnostics.housekeeping import isolated
 from fluvial.formats.division import ROUTER_INFIX, is_task_topic
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -25,9 +24,8 @@ from fluvial.transport.group_kinds import SHARE_PROTOCOL
 from fluvial.transport.groups import CommittedOffsets
 from fluvial.transport.offsets import PartitionId
 
-log = logging.getLogger(__name__)
-
 TRIM_SECONDS = 3_600.0
+_CONSEQUENCE = "old records of changing tables stay (docs/reference/deployment.md#retention-of-topics)"
 
 
 class TopicTrimmer(WorkerExtension):
@@ -36,18 +34,16 @@ class TopicTrimmer(WorkerExtension):
     def __init__(self, worker: Worker, settings: Settings) -> None:
         self._context = worker.context
         self._settings = settings
-        self._housekeeping = Housekeeping(
-            log, "old records of changing tables stay (docs/reference/deployment.md#retention-of-topics)"
-        )
         if not self._context.clients.is_simulated:
-            worker.app.timer(TRIM_SECONDS, name="fluvial.trimming")(self._trim)
+            self._context.tasks.repeat("trimming", TRIM_SECONDS, self._trim, _CONSEQUENCE)
 
     async def _trim(self) -> None:
         plans = [stage.plan for stage in self._context.stages.values() if stage.partition == 0]
-        changing = [plan for plan in plans if any(step.table.primary_key for step in plan.tables)]
-        topics = list(dict.fromkeys(topic for plan in changing for topic in (plan.topic, plan.origin_topic)))
-        with self._housekeeping.attempt():
-            await asyncio.to_thread(trim_topics, self._settings, topics, int(1000 * self._context.clients.wall_clock()))
+        now_ms = int(1000 * self._context.clients.wall_clock())
+        for plan in (plan for plan in plans if any(step.table.primary_key for step in plan.tables)):
+            topics = list(dict.fromkeys([plan.topic, plan.origin_topic]))
+            with isolated(plan.origin_topic):
+                await asyncio.to_thread(trim_topics, self._settings, topics, now_ms)
 
 
 def trim_topics(settings: Settings, topics: Collection[str], now_ms: int) -> None:

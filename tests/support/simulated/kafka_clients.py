@@ -17,6 +17,7 @@ from fluvial.formats.avro.registry import COMPATIBILITY
 from fluvial.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import Group, Log, SimulatedKafka
+from fluvial.transport.commit_notes import append_notes
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.group_members import GroupDescription
 from fluvial.transport.groups import add_revision
@@ -209,7 +210,11 @@ class SimulatedConsumer:
         offsets = self._brokers.group(self._group).committed
         partitions = [TP(place.topic, place.partition) for place in places]
         revisions = self._brokers.group(self._group).revisions
-        metadata = {tp: add_revision("", revisions.get(tp, 0)).rstrip("\0") for tp in partitions}
+        notes = self._brokers.group(self._group).notes
+        metadata = {
+            tp: add_revision(append_notes("", notes.get(tp, "")), revisions.get(tp, 0)).rstrip("\0")
+            for tp in partitions
+        }
         return [TopicPartition(*tp, offsets.get(tp, OFFSET_INVALID), metadata[tp]) for tp in partitions]
 
     def commit(self, offsets, asynchronous):

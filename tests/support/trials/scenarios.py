@@ -124,18 +124,13 @@ def process_bad_records(t: PipelineTrial) -> None:
 def publish_only_bad_records(t: PipelineTrial) -> None:
     """Publish only bad records from some time on, as after a faulty deployment.
 
-    The workers must stop, and continue after their limits for dead letters are raised.
+    The workers must pause, and continue after their limits for dead letters are raised.
     """
-    for name in t.workers:
-        t.allow_exit(name)
-    stopped = t.wait_until(lambda: not any(t.processes.is_running(n) for n in t.workers), 60)
-    if not stopped:
+    if not t.wait_until(lambda: all("is paused" in t.processes.last_log_lines(name) for name in t.workers), 60):
         t.add_violation("I6: a worker continues although all records are bad")
         return
     for name in t.workers:
-        log = t.processes.last_log_lines(name)
-        if "bad" not in log:
-            t.add_violation(f"I6: {name} does not log why it stopped: {log}")
+        t.kill(name)
         t.start(name, FLUVIAL_WORKER__DEAD_LETTER_RATIO="1", FLUVIAL_WORKER__DEAD_LETTER_RUN="1000000000")
 
 

@@ -12,7 +12,7 @@ NAMES = [f"view_{number}" for number in range(TABLES_PER_CHECK + 1)]
 
 
 def test_tables_take_turns_after_a_check_of_all():
-    check = mock.Mock(list_names=lambda: NAMES, find_losses=mock.Mock(return_value=[]))
+    check = mock.Mock(failed_names=set(), list_names=lambda: NAMES, find_losses=mock.Mock(return_value=[]))
     watch = StoreWatch(check)
     watch.check()
     for _ in range(3):
@@ -22,7 +22,9 @@ def test_tables_take_turns_after_a_check_of_all():
 
 def test_loss_is_reported_until_the_next_turn_of_its_table():
     loss = Loss(NAMES[0], "table lost", "it was emptied", 0, stops_services=False)
-    watch = StoreWatch(mock.Mock(list_names=lambda: NAMES, find_losses=mock.Mock(side_effect=[[loss], [], []])))
+    watch = StoreWatch(
+        mock.Mock(failed_names=set(), list_names=lambda: NAMES, find_losses=mock.Mock(side_effect=[[loss], [], []]))
+    )
     for count in (1, 1, 0):
         watch.check_next_tables()
         assert list(watch.collect()) == [metrics.MetricFamily(metrics.SINK_LOSSES, {(): count})]

@@ -315,6 +315,29 @@ tests:
               do: "Read the worker's log. Repairs need Kafka, Cassandra and, if it is set, the archive."
 
   - interval: 30s
+    name: bad input, and a task that keeps failing
+    input_series:
+      - {series: 'fluvial_paused_input_partitions{group="w", topic="sales"}', values: '_ _ 2x60'}
+      - {series: 'fluvial_task_failing_seconds{group="w", task="checkpoints", subject=""}', values: '0+30x60'}
+    alert_rule_test:
+      - {eval_time: 30s, alertname: FluvialInputPaused}
+      - {eval_time: 4m, alertname: FluvialTaskFailing}
+      - eval_time: 2m
+        alertname: FluvialInputPaused
+        exp_alerts:
+          - exp_labels: {severity: critical, topic: sales}
+            exp_annotations:
+              summary: "sales is paused, because too many of its records are bad."
+              do: "fluvial status shows the range and the first error. Correct the cause, or run fluvial dead-letters discard sales --bad-range."
+      - eval_time: 6m
+        alertname: FluvialTaskFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, group: w, task: checkpoints}
+            exp_annotations:
+              summary: "The task checkpoints of w has been failing for 6m 0s."
+              do: "fluvial status shows the error and its consequence."
+
+  - interval: 30s
     name: a sink that pauses, retries, is slow
     input_series:
       - {series: 'fluvial_sink_paused_seconds{instance="s:9464"}', values: '0 0 60x60'}

@@ -1,4 +1,4 @@
-"""Bad records of result topics become dead letters, and stop the sink if nearly all are bad."""
+"""Bad records of result topics become dead letters, unless nearly all are bad."""
 
 from types import SimpleNamespace
 from typing import Any, cast
@@ -17,6 +17,7 @@ from fluvial.run.sink import DeadLetterWriter, build_sink
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import CassandraError
 from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.transport.dead_letter_limit import DeadLetterLimits
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.offset_bitmaps import OffsetBitmaps
 
@@ -37,7 +38,7 @@ def errors(*rows: int) -> list[RowError]:
 
 
 def test_dead_letter_has_the_unchanged_value_and_the_reason() -> None:
-    [letter] = DeadLetterWriter(DatumWriter(SCHEMA, 7), ratio=0.5, run=10)(records(20), errors(4))
+    [letter] = DeadLetterWriter(DatumWriter(SCHEMA, 7), DeadLetterLimits(ratio=0.5, run=10))(records(20), errors(4))
     assert letter.key == b"value-4"
     assert letter.value is not None
     fields = read_datum(letter.value, SCHEMA)
@@ -51,16 +52,16 @@ def test_dead_letter_has_the_unchanged_value_and_the_reason() -> None:
 
 
 def test_good_batch_makes_no_dead_letters_and_ends_a_run_of_bad_records() -> None:
-    write_dead_letters = DeadLetterWriter(DatumWriter(SCHEMA, 7), ratio=1.0, run=10)
+    write_dead_letters = DeadLetterWriter(DatumWriter(SCHEMA, 7), DeadLetterLimits(ratio=1.0, run=10))
     for _ in range(3):
         assert len(write_dead_letters(records(6), errors(*range(6)))) == 6
         assert write_dead_letters(records(6), []) == []
 
 
-def test_long_run_of_bad_records_stops_the_sink() -> None:
-    write_dead_letters = DeadLetterWriter(DatumWriter(SCHEMA, 7), ratio=1.0, run=10)
+def test_long_run_of_bad_records_is_refused() -> None:
+    write_dead_letters = DeadLetterWriter(DatumWriter(SCHEMA, 7), DeadLetterLimits(ratio=1.0, run=10))
     write_dead_letters(records(6), errors(*range(6)))
-    with pytest.raises(DeadLetterLimitError, match=r"fluvial.t\[3\]: 12 bad records in a row"):
+    with pytest.raises(DeadLetterLimitError, match=r"12 bad records in a row, from fluvial.t\[3\]"):
         write_dead_letters(records(6), errors(*range(6)))
 
 

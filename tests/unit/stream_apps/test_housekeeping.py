@@ -1,60 +1,80 @@
-"""No error of a housekeeping task reaches its timer, where it would end the service."""
+"""No error of a background task reaches its timer, where it would end the service. One that lasts is reported."""
 
 import asyncio
 import logging
-from unittest.mock import AsyncMock, MagicMock, Mock
+import re
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from fluvial.diagnostics.housekeeping import REPEAT_WARNING_SECONDS, Housekeeping
+from fluvial.diagnostics.housekeeping import LASTING_SECONDS, REPEAT_WARNING_SECONDS, Housekeeping, isolated
 from fluvial.errors import TransportError
-from fluvial.operations.stores.watch import StoreWatch
 from fluvial.run import lifecycle
-from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
-from fluvial.stream_apps.views.scheduling import cache_tasks, copier_watch, trimming
+from fluvial.settings import Settings
+from fluvial.transport.background import BackgroundTasks
+
+ROOT = Path(__file__).parents[3]
 
 
-async def trim(fail, monkeypatch):
-    monkeypatch.setattr(trimming, "trim_topics", fail)
-    await trimming.TopicTrimmer(MagicMock(), Settings())._trim()
-
-
-async def poll_copiers(fail, monkeypatch):
-    monkeypatch.setattr(copier_watch, "GroupProgress", fail)
-    copier_watch.CopierWatch(KafkaSettings(), lambda: 0.0).poll({"copy": "source"})
-
-
-async def clean_cache(fail, monkeypatch):
-    monkeypatch.setattr(cache_tasks, "open_workspace", lambda *_: Mock(cache=Mock(evict=fail)))
-    await cache_tasks.CacheTasks(Mock()).clean()
-
-
-async def tend_files(fail, monkeypatch):
-    store = Mock(find_unlinked=fail)
-    context = Mock(app=Mock(failure=None), list_states=lambda: [Mock()])
-    await CheckpointWriter(context, store, AsyncMock()).tend_files()
-
-
-async def check_stores(fail, monkeypatch):
+def register(work, clock=lambda: 0.0):
+    """Return the tasks of an app, and the function that its timer calls."""
     timers = []
-    StoreWatch(Mock(list_names=fail)).repeat_in(Mock(timer=lambda *_, **__: timers.append))
-    await timers[0]()
+    app = Mock(timer=lambda *_, **__: timers.append, conf=Mock(id="workers"))
+    tasks = BackgroundTasks(app, clock)
+    tasks.repeat("saving", 1.0, work, "rows are not saved")
+    return tasks, timers[0]
 
 
-async def watch_certificates(fail, monkeypatch):
-    monkeypatch.setattr(lifecycle, "ROTATION_SECONDS", 0)
-    monkeypatch.setattr(lifecycle, "digest_files", Mock(side_effect=[b"old", fail.side_effect, b"new", b"new"]))
-    assert "has changed" in await lifecycle.watch_rotation(Settings())()
-
-
-@pytest.mark.parametrize("error_class", [TransportError, PermissionError, ValueError])
-@pytest.mark.parametrize("task", [trim, poll_copiers, clean_cache, tend_files, check_stores, watch_certificates])
-async def test_failure_is_only_logged(task, error_class, monkeypatch, caplog):
-    await task(Mock(side_effect=error_class("the cause")), monkeypatch)
+@pytest.mark.parametrize("error_class", [TransportError, PermissionError, IndexError])
+async def test_failure_is_only_logged(error_class, caplog):
+    _, timer = register(Mock(side_effect=error_class("the cause")))
+    await timer()
     [record] = caplog.records
-    assert "the cause" in record.getMessage()
-    assert bool(record.exc_info) == (error_class is ValueError)
+    assert re.fullmatch("rows are not saved: .*the cause", record.getMessage())
+    assert bool(record.exc_info) == (error_class is IndexError)
+
+
+async def test_failure_for_one_view_spares_the_others_and_is_reported_while_it_lasts():
+    broken_views = {"second"}
+    saved_views = []
+
+    def save(view):
+        with isolated(view):
+            if view in broken_views:
+                raise IndexError("no route")
+            saved_views.append(view)
+
+    async def save_all():
+        for view in ("first", "second", "third"):
+            await asyncio.to_thread(save, view)
+
+    clock = Mock(return_value=0.0)
+    tasks, timer = register(save_all, clock)
+    await timer()
+    assert saved_views == ["first", "third"]
+    clock.return_value = LASTING_SECONDS
+    assert tasks.list_failures() == []  # it has not been repeated
+    await timer()
+    assert [(one.subject, one.error) for one in tasks.list_failures()] == [("second", "IndexError: no route")]
+    assert [family.samples for family in tasks.collect()] == [{("workers", "saving", "second"): LASTING_SECONDS}]
+    broken_views.clear()
+    await timer()
+    assert tasks.list_failures() == []
+
+
+def test_all_timers_and_tasks_of_apps_are_registered_with_the_guard():
+    folders = ("src", "stream_apps", "sinks", "producers")
+    paths = [path for folder in folders for path in (ROOT / folder).rglob("*.py")]
+    registering = {path.name for path in paths if re.search(r"app\.(timer|task|crontab)\(", path.read_text())}
+    assert registering == {"background.py", "app.py"}  # a failure of the latter's commits must stop the service
+
+
+async def test_failure_to_read_certificates_is_only_logged(monkeypatch, caplog):
+    monkeypatch.setattr(lifecycle, "ROTATION_SECONDS", 0)
+    monkeypatch.setattr(lifecycle, "digest_files", Mock(side_effect=[b"old", OSError("the cause"), b"new", b"new"]))
+    assert "has changed" in await lifecycle.watch_rotation(Settings())()
+    assert "the cause" in caplog.text
 
 
 def test_lasting_failure_is_logged_again_after_a_while(caplog):

@@ -120,8 +120,10 @@ async def test_warning_is_repeated_hourly_and_ends_with_the_metric(caplog: pytes
 
 
 @pytest.mark.parametrize("error", [TransportError("Kafka does not answer"), KeyError("keys")])
-async def test_failed_check_is_logged_and_repeated(error: Exception, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failed_check_is_repeated_at_once(error: Exception, caplog: pytest.LogCaptureFixture) -> None:
     checks = Checks()
     checks.result = error
-    assert [await checks.at(now) for now in (0, 1, PAUSE_SECONDS)] == [1, 1, 2]
+    await checks.watch.check_now()
     assert "cannot check whether keys have events in several partitions" in caplog.text
+    with pytest.raises(type(error)):  # for the guard of its timer
+        await checks.at(1)

@@ -13,7 +13,7 @@ from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from support.shipped import SENSOR_HOUR, SENSOR_MINUTE
 
 SCHEMA = load_schema("fluvial.iot.SensorReading")

@@ -14,7 +14,7 @@ from numba.core.registry import CPUDispatcher
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.plan.graph import Catalog
 from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.formats.columnar.records import RecordColumns
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import EncodedColumns

@@ -163,7 +163,7 @@ async def test_costly_checkpoint_does_not_hold_up_the_end_of_a_rebuild(is_backlo
     )
     writer.write_if_due = partial(CheckpointWriter.write_if_due, writer)
     writer.context.factory.deployment = DeploymentRecord(rebuilds={"totals": Rebuild("", 1, is_held=True)})
-    writer.context.stages = {0: SimpleNamespace(is_backlog=is_backlog)}
+    writer.context.list_unpaused_states = lambda: [SimpleNamespace(stage=SimpleNamespace(is_backlog=is_backlog))]
     await CheckpointWriter._write_during_rebuilds(writer)
     assert writer.write_each.await_count == checkpoints
 

@@ -24,6 +24,7 @@ from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTabl
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.commit_notes import NO_CHECKPOINT
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress
 from fluvial.transport.ranges import read_range
@@ -33,6 +34,8 @@ log = logging.getLogger(__name__)
 # How long running workers get for a checkpoint, beyond their interval. A sorted backlog postpones it by up to three minutes.
 CHECKPOINT_WAIT_SECONDS = 300.0
 POLL_SECONDS = 0.5
+# So often, a wait says what it waits for, and asks whether the workers can write checkpoints.
+REPORT_SECONDS = 10.0
 # Under traffic, some records are always unprocessed. Older ones mean that the workers are down or far behind.
 MAX_UNPROCESSED_SECONDS = 3_600.0
 
@@ -78,7 +81,7 @@ class TableProgress:
         self._topic_ids = self._admin.topic_ids({position.topic for position in positions})
 
     def wait_for_checkpoints(self) -> None:
-        """Give running workers the time to store what they had processed."""
+        """Give running workers the time to store what they had processed, unless they say that they cannot."""
         worker = self._settings.worker
         topic = self._store.topic
         places = {partition: self._locate(position) for partition, position in self.positions.items()}
@@ -95,10 +98,25 @@ class TableProgress:
             return False
 
         deadline = time.monotonic() + worker.checkpoint_seconds + CHECKPOINT_WAIT_SECONDS
+        report_at = time.monotonic() + REPORT_SECONDS
         while self._admin.describe_group(worker.group).members and are_checkpoints_behind():
             if time.monotonic() > deadline:
                 return
+            if time.monotonic() >= report_at:
+                if error := self._find_checkpoint_error():
+                    log.warning("the workers cannot store the newest records: %s", error)
+                    return
+                log.warning("waiting up to %.0f s for the workers' next checkpoints", deadline - time.monotonic())
+                report_at += REPORT_SECONDS
             time.sleep(POLL_SECONDS)
+
+    def _find_checkpoint_error(self) -> str | None:
+        group = self._settings.worker.group
+        assignments = self._admin.describe_group(group).assignments.values()
+        topics = {topic for places in assignments for topic, _ in places}
+        positions = GroupProgress(self._settings.kafka).positions(group, topics)
+        failures = (failure for position in positions for failure in position.notes.failures)
+        return next((failure.error for failure in failures if failure.consequence == NO_CHECKPOINT), None)
 
     def find_lag(self, partition: TablePartition, table: ListedTable | None) -> Lag | None:
         """Return what the state of a partition lacks, if anything. ``table`` is None if nothing is stored."""
@@ -151,6 +169,8 @@ class TableProgress:
                 return Lag(
                     f"it is stored up to offset {next_offset:,}, but workers have reached {position.committed:,}"
                 )
+            if bad_range := position.notes.bad_range:
+                return Lag(f"it is paused, and its newer records wait in Kafka: {bad_range.problem}", is_stale=False)
             arrival = datetime.fromtimestamp(record.timestamp / 1_000, UTC)
             return Lag(
                 f"workers have not processed the {end - record.offset:,} offsets since {arrival:%Y-%m-%dT%H:%M:%SZ}",

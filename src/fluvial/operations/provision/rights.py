@@ -188,6 +188,7 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
     retained_topics = [spec.name for spec in specs if spec.required_retention]
     copied = catalog.external_topics(settings.worker.pipelines)
     sources, copiers = [t.source.topic for t in copied if t.source], [copier_id(kafka, t.name) for t in copied]
+    positions = [position_topic(topic.name) for topic in copied]
     copier_progress = (_topics(sources, "Describe"), _groups(copiers, "Describe"))
     observed = (
         _topics(provisioned, "Read", "DescribeConfigs"),
@@ -301,7 +302,9 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
             (
                 _topics(names.keys() - lookups, "Read", "Write", "DescribeConfigs"),
                 _topics([handled], "Read", "Write", "DescribeConfigs"),
-                _topics([erased], "Read"),
+                # For `discard --bad-range`.
+                _topics([erased], "Read", "Write"),
+                *((_topics(sources, "Describe"), _topics(positions, "Read")) if copied else ()),
                 _groups([readers["topics"]], "Describe"),
                 Acl("transactional-id", (kafka.id(DEAD_LETTERS_TRANSACTION),), ("Write", "Describe")),
             ),

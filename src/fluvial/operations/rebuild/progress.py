@@ -1,5 +1,6 @@
 """Follow the workers' checkpoints until they have caught up with a rebuild."""
 
+import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -21,9 +22,13 @@ from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.routing.positions import count_unrouted
-from fluvial.transport.admin import partition_counts
+from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.groups import GroupProgress
+from fluvial.transport.pause_watch import PauseWatch
+
+# While a backlog stands still, the commits of the workers are searched for a bad range at this interval.
+PAUSE_CHECK_SECONDS = 5.0
 
 AwaitedStep = Step | TableStep | PlannedView
 
@@ -91,13 +96,40 @@ class RebuildProgress:
         self._late_events: int | None = None
         # The partitions in which the operator has caught up and has published all of its rows.
         self._complete: set[int] = set()
+        self._pause_watch = PauseWatch(settings.kafka)
+        self._last_backlog: Backlog | None = None
+        self._next_pause_check = 0.0
 
     def poll(self) -> Backlog | None:
         """Return what is left; None if all steps have caught up.
 
         Raises:
             CheckpointError, TransportError: Kafka does not answer.
+            BadRangeError: running workers have paused a topic that it waits for.
         """
+        backlog = self._find_backlog()
+        if backlog is not None:
+            self._require_no_pause(backlog)
+        return backlog
+
+    def _require_no_pause(self, backlog: Backlog) -> None:
+        last = self._last_backlog
+        self._last_backlog = backlog
+        has_advanced = last is None or (last.operator, last.done) != (backlog.operator, backlog.done)
+        if not has_advanced and time.monotonic() < self._next_pause_check:
+            return
+        self._next_pause_check = time.monotonic() + PAUSE_CHECK_SECONDS
+        if has_advanced:
+            return
+        kafka, group = self._settings.kafka, self._settings.worker.group
+        positions = GroupProgress(kafka).positions(group, {awaited.topic for awaited in self._rounds[0]})
+        # Without workers, the notes are those of the last ones, which may have had other declarations.
+        is_current = (
+            any(at.notes.bad_range for at in positions) and KafkaAdmin.connect(kafka).describe_group(group).members
+        )
+        self._pause_watch.require_no_pause(positions if is_current else ())
+
+    def _find_backlog(self) -> Backlog | None:
         deployed = Deployed(self._deployment, {}, self._follower.poll())
         while self._rounds:
             if (unrouted := self._poll_routers(deployed)) is not None:

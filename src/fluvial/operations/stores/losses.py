@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, Literal
 
+from fluvial.diagnostics.housekeeping import isolated
 from fluvial.errors import FluvialError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.registry import Registry
@@ -78,14 +79,16 @@ class StoreLostError(FluvialError):
     """The rows in Cassandra were computed from another log than the one that Kafka has now."""
 
 
-def find_losses(settings: Settings, catalog: Catalog) -> list[Loss]:
+def find_losses(settings: Settings, catalog: Catalog, trusted_names: Collection[str] = ()) -> list[Loss]:
     """Return the losses of the configured pipelines. Blocking; changes nothing. Missing topics and tables are no losses.
+
+    See `StoreCheck.find_losses` for ``trusted_names``.
 
     Raises:
         CassandraError, TransportError: a server does not answer, or denies access.
     """
     with _new_check(settings, catalog, read_deployment(settings)) as check:
-        return check.find_losses()
+        return check.find_losses(trusted_names=trusted_names)
 
 
 def find_topic_losses(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> list[Loss]:
@@ -160,6 +163,8 @@ class StoreCheck:
         # A backup of the keyspace brings back older marks, which fit its rows.
         self._last_written: dict[str, WrittenMark] = {}
         self._marks: dict[str, Marks] = {}
+        #: Those whose part of the last `find_losses` has failed. Only a background task goes on after that.
+        self.failed_names: set[str] = set()
         # Of the result topics in the running check.
         self._committed_offsets: dict[PartitionId, int] = {}
         self._first_offsets: dict[PartitionId, int] = {}
@@ -203,6 +208,7 @@ class StoreCheck:
         The rows of ``trusted_names`` are only sampled if their marks are missing, or show a loss.
         """
         self._marks = {}
+        self.failed_names = set()
         if not self.is_provisioned:
             return []
         with cassandra_errors():
@@ -222,11 +228,19 @@ class StoreCheck:
                 for p in intact
                 if p.name not in trusted_names or _is_doubtful(stored.get(p.name), p.result_topic, current)
             ]
-            check = partial(self._check_pipeline, stored, current)
+            check = partial(self._try_checking, stored, current)
             with ThreadPoolExecutor(THREADS, "fluvial-stores") as pool:
                 for own in pool.map(check, intact) if len(intact) >= MANY_TABLES else map(check, intact):
                     losses += own
             return self._drop_rebuilt(losses) if any(loss.stops_services for loss in losses) else losses
+
+    def _try_checking(
+        self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark], pipeline: ResultTable
+    ) -> list[Loss]:
+        with isolated(pipeline.name), cassandra_errors():
+            return self._check_pipeline(stored, current, pipeline)
+        self.failed_names.add(pipeline.name)
+        return []
 
     def _check_pipeline(
         self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark], pipeline: ResultTable

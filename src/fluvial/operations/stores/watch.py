@@ -6,12 +6,12 @@ import threading
 from collections.abc import Callable, Iterator
 
 from fluvial.diagnostics import metrics
-from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError
 from fluvial.operations.stores.losses import Loss, StoreCheck, StoreLostError, describe_losses, require_same_log
 from fluvial.storage.cassandra.names import MARKS_TABLE
 from fluvial.transport.app import BatchApp
+from fluvial.transport.background import BackgroundTasks
 from fluvial.transport.deployment import APPLY_HINT
 
 log = logging.getLogger(__name__)
@@ -38,31 +38,37 @@ class StoreWatch:
         Raises:
             StoreLostError: a loss stops services.
         """
-        self._check_tables(lambda: None)
+        self._try_checking(lambda: None)
 
     def check_next_tables(self) -> None:
-        """Like `check`, for the tables whose turn it is."""
+        """Like `check`, for the tables whose turn it is. It raises any error."""
         self._check_tables(self._take_turn)
 
     def _take_turn(self) -> list[str]:
         names = self._unchecked_names or self._check.list_names()
         self._unchecked_names = names[TABLES_PER_CHECK:]
-        return names[:TABLES_PER_CHECK]
+        # A failure is only reported if the next turn repeats it.
+        return [*names[:TABLES_PER_CHECK], *sorted(self._check.failed_names)[: TABLES_PER_CHECK // 2]]
+
+    def _try_checking(self, choose_names: Callable[[], list[str] | None]) -> None:
+        try:
+            self._check_tables(choose_names)
+        except StoreLostError:
+            raise
+        except FluvialError as e:
+            self._warn(str(e))
 
     def _check_tables(self, choose_names: Callable[[], list[str] | None]) -> None:
         with self._checking:
-            try:
-                names = choose_names()
-                losses = self._check.find_losses(names)
-                self._check.store_marks()
-            except FluvialError as e:
-                self._warn(str(e))
-                return
+            names = choose_names()
+            losses = self._check.find_losses(names)
+            self._check.store_marks()
             self._warn("" if self._check.is_provisioned else f"there is no table {MARKS_TABLE}; run `fluvial init`")
             require_same_log(losses)
             for cause in describe_losses([loss for loss in losses if loss not in self._losses]):
                 log.error("%s; %s", cause, APPLY_HINT)
-            other_losses = [loss for loss in self._losses if names is not None and loss.pipeline not in names]
+            checked_names = set(self._check.list_names() if names is None else names) - self._check.failed_names
+            other_losses = [loss for loss in self._losses if loss.pipeline not in checked_names]
             self._losses = losses + other_losses
 
     def replace_check(self, check: StoreCheck) -> None:
@@ -74,20 +80,18 @@ class StoreWatch:
             former = self._check
             former.close()
             self._check = check
-        self._check_tables(lambda: [*check.take_over(former), *(loss.pipeline for loss in self._losses)])
+        self._try_checking(lambda: [*check.take_over(former), *(loss.pipeline for loss in self._losses)])
 
-    def repeat_in(self, app: BatchApp) -> None:
+    def repeat_in(self, app: BatchApp, tasks: BackgroundTasks) -> None:
         """Check regularly while an app runs."""
-        housekeeping = Housekeeping(log, _CONSEQUENCE)
 
         async def check_or_stop() -> None:
-            with housekeeping.attempt():
-                try:
-                    await asyncio.to_thread(self.check_next_tables)
-                except StoreLostError as e:
-                    await app.fail_stop(e)
+            try:
+                await asyncio.to_thread(self.check_next_tables)
+            except StoreLostError as e:
+                await app.fail_stop(e)
 
-        app.timer(CHECK_SECONDS, name="fluvial.sink.stores")(check_or_stop)
+        tasks.repeat("stores", CHECK_SECONDS, check_or_stop, _CONSEQUENCE)
 
     def collect(self) -> Iterator[MetricFamily]:
         """Return the metrics."""

@@ -29,7 +29,7 @@ from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps, with_depende
 from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.deployment import DeploymentRecord, Horizon, Rebuild, pack_deployment, unpack_deployment
 from support.stages import Stages, fetch
 

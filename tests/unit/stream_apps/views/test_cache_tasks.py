@@ -13,6 +13,7 @@ from fluvial.stream_apps.tasks import file_retries
 from fluvial.stream_apps.views.scheduling import cache_tasks
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.transport import background
 
 OUTAGE = StorageUnavailableError("no answer")
 
@@ -20,7 +21,6 @@ OUTAGE = StorageUnavailableError("no answer")
 @pytest.fixture
 def app(monkeypatch):
     monkeypatch.setattr(file_retries, "RETRY_SECONDS", 0)
-    monkeypatch.setattr(cache_tasks, "RETRY_SECONDS", 0)
     return mock.MagicMock(failure=None, should_stop=False)
 
 
@@ -50,8 +50,10 @@ async def test_batches_wait_for_one_checkpoint_even_if_it_frees_nothing(app, mon
     worker.checkpoints.write_each = mock.AsyncMock(side_effect=[OUTAGE, None])
     worker.context.factory.settings = WorkerSettings()
     app.flow_control.is_active.return_value = not is_rebalancing
+    monkeypatch.setattr(background, "TRIGGER_RETRY_SECONDS", 0)
+    worker.context.tasks = background.BackgroundTasks(app, lambda: 0.0)
     tasks = cache_tasks.CacheTasks(worker)
-    serving = asyncio.create_task(app.task.call_args.args[0]())
+    serving = asyncio.create_task(app.task.call_args_list[0].args[0]())
     segment = Segment(workspace, serialize_rows(pa.table({"n": [1]})))
 
     await asyncio.wait_for(tasks.wait_for_room(), 60)

@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.messages.marks import refresh_mark
 from fluvial.stream_apps.views.rebuild.live_changes import can_reload
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
 
 SQL = """

@@ -1,27 +1,22 @@
 """The worker's background task that answers the requests for corrections of alerts."""
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager
 from itertools import islice
 from typing import Protocol
 
 from fluvial.diagnostics import failpoints
-from fluvial.errors import FluvialError
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.evaluation import AlertHistory, compute_answers
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import message_record
 from fluvial.stream_apps.pipelines.operators.alerts.operator import AlertOperator
 from fluvial.stream_apps.stage import Branch, PartitionStage
 from fluvial.transport.app import BatchApp
+from fluvial.transport.background import BackgroundTasks
 from fluvial.transport.publisher import Publisher
-from fluvial.transport.triggers import Trigger
-
-log = logging.getLogger(__name__)
 
 # Requests are collected for this long between two rounds.
 PAUSE_SECONDS = 1.0
-RETRY_SECONDS = 5.0
 # These keys of a rule and partition share one wait for the sink, and one read of the stored alerts.
 KEYS_PER_JOB = 500
 
@@ -63,6 +58,7 @@ class AlertCorrector:
     def __init__(
         self,
         app: BatchApp,
+        tasks: BackgroundTasks,
         history: AlertHistory,
         partitions: Callable[[], Iterable[AssignedPartition]],
         publisher: Callable[[], Awaitable[Publisher]],
@@ -73,8 +69,7 @@ class AlertCorrector:
         self._publisher = publisher
         self._reading = asyncio.Lock()
         self._is_open = False
-        self._trigger = Trigger(self._answer_pending, PAUSE_SECONDS)
-        app.task(self._trigger.serve)
+        self._trigger = tasks.add_trigger("alerts", PAUSE_SECONDS, self._answer_pending, "cannot correct alerts yet")
 
     def wake_for(self, stage: PartitionStage) -> None:
         """Start a round if a stage has pending keys. Call it whenever the stage has changed."""
@@ -82,7 +77,7 @@ class AlertCorrector:
             self._trigger.fire()
 
     async def _answer_pending(self) -> None:
-        """Publish answers for some pending keys of each rule and partition. Failures are logged."""
+        """Publish answers for some pending keys of each rule and partition. One that fails does not keep the others back."""
         work = [
             self._answer(partition, branch, operator)
             for partition in self._partitions()
@@ -92,13 +87,8 @@ class AlertCorrector:
             self._is_open = True
             await self._app.add_async_context(_closing(self._history))
         # Together, so that they wait for the sink at the same time.
-        errors = [error for error in await asyncio.gather(*work, return_exceptions=True) if error is not None]
-        for error in errors:
-            if not isinstance(error, FluvialError):
-                raise error
-        if errors:
-            log.warning("cannot correct alerts yet: %s; retrying in %.0f s", errors[0], RETRY_SECONDS)
-            await asyncio.sleep(RETRY_SECONDS)
+        for error in filter(None, await asyncio.gather(*work, return_exceptions=True)):
+            raise error
         for partition in self._partitions():
             self.wake_for(partition.stage)
 

@@ -39,7 +39,7 @@ from fluvial.stream_apps.pipelines.replay.drivers.task import ReplayTask
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import Deployment, encoded
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
 from support import sql
 from support.engine import batch_of, rows_of

@@ -27,7 +27,7 @@ from fluvial.stream_apps.pipelines.oracle.oracle import run
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from support import large_stages
 from support.alert_rules import bounded, changes_of, evaluate, row_rules, silence_records, z_scores
 from support.logs import FIELDS, batchings, cut, logs, pipelines

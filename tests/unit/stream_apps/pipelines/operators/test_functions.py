@@ -24,7 +24,7 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.plan.result_table import table_spec
 from fluvial.stream_apps.pipelines.plan.row_schemas import result_schema
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.dead_letter_limit import DeadLetterLimit
 from support.engine import rows_of, to_list
 
 NULLABLE = {"type": ["null", "string"], "default": None}

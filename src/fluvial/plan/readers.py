@@ -1,0 +1,12 @@
+"""Which tables, views and pipelines depend directly on the records of a topic."""
+
+from fluvial.declare.topics import SOURCE_SUFFIX
+from fluvial.formats.division import remove_division_number
+from fluvial.plan.graph import Catalog
+
+
+def list_readers(catalog: Catalog, topic: str) -> list[str]:
+    """Return the owners of the steps that read a topic of any division. ``TOPIC.source`` stands for the copy ``TOPIC``."""
+    origin = remove_division_number(topic.removesuffix(SOURCE_SUFFIX))
+    plans = (plan for plan in catalog.plans().values() if remove_division_number(plan.origin_topic) == origin)
+    return list(dict.fromkeys(step.owner for plan in plans for step in plan.steps))

@@ -1,0 +1,59 @@
+"""A *bad range* has so many invalid records that its partition is paused, until they are valid or an operator passes them."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from fluvial.errors import DeadLetterLimitError
+
+
+class RecordPlace(NamedTuple):
+    """Where its producer has written a record, and its timestamp in epoch ms."""
+
+    partition: int
+    offset: int
+    timestamp: int
+
+
+@dataclass(frozen=True, slots=True)
+class BadRange:
+    """The part of a bad range that a service has read.
+
+    Attributes:
+        topic: as in dead letters. That of a table even if tasks read its records, and ``TOPIC.source`` for an external one.
+        first: the first record with the most frequent error. The pause lasts for as long as this one is bad.
+        last: the last bad record that was read. Further ones may follow.
+        excess: says which limit is exceeded.
+        error: that of ``first``.
+        read_offset: where the service reads ``first``. In a task topic, that is the offset of its pack.
+        limits: the ratio and the run that were in force. With others, a service judges the range again.
+    """
+
+    topic: str
+    first: RecordPlace
+    last: RecordPlace
+    excess: str
+    error: str
+    read_offset: int
+    limits: tuple[float, int]
+
+    @property
+    def problem(self) -> str:
+        """Names the records and their error."""
+        first, last = (f"{self.topic}[{place.partition}]@{place.offset}" for place in (self.first, self.last))
+        return f"{self.excess}, from {first} to at least {last}; the first fails with {self.error}"
+
+    @property
+    def remedy(self) -> str:
+        """Names the next steps."""
+        return (
+            "correct the cause, such as a missing schema or the declaration; or keep the good records, and turn the "
+            f"bad ones into dead letters: `fluvial dead-letters discard {self.topic} --bad-range`"
+        )
+
+
+class BadRangeError(DeadLetterLimitError):
+    """A batch belongs to a bad range. Nothing of it was processed or counted."""
+
+    def __init__(self, bad_range: BadRange) -> None:
+        super().__init__(f"{bad_range.topic} is paused: {bad_range.problem}", hint=bad_range.remedy)
+        self.bad_range = bad_range

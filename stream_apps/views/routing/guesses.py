@@ -1,0 +1,31 @@
+"""A router that lacks the schema of a record guesses its task. If the task has that schema later, it checks the guess."""
+
+from dataclasses import replace
+
+import numpy as np
+
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.columnar.records import I64, EventColumns, RowError, take_records
+from fluvial.formats.division import SLOT_BITS
+from fluvial.formats.packs import PackedRecords
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.routing.keys import TaskChooser
+from fluvial.transport.truncations import find_truncations
+
+MISROUTED = "Misrouted"
+
+
+def refuse_misrouted(
+    table: SqlTable, decoder: Decoder, packed: PackedRecords, events: EventColumns, pack_offsets: I64
+) -> EventColumns:
+    """Return the events of a task with an error for those in some packs that belong to another. They would split their keys."""
+    records = packed.records
+    is_guessed = np.isin(records.offset >> SLOT_BITS, pack_offsets) & ~find_truncations(records.key)
+    rows = np.flatnonzero(is_guessed & events.ok)
+    chooser = TaskChooser(table, decoder.reader_schema, table.division.tasks)
+    misrouted = rows[chooser.for_records(take_records(records, rows), decoder.source) != records.partition]
+    is_ok = events.ok.copy()
+    is_ok[misrouted] = False
+    message = f"it was routed while its schema was unknown; `fluvial apply --rebuild {table.name}` routes it again"
+    errors = [RowError(row, "decode", MISROUTED, message) for row in misrouted.tolist()]
+    return replace(events, ok=is_ok, errors=(*events.errors, *errors))
