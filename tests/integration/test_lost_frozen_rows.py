@@ -8,7 +8,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial.errors import FluvialError
-from fluvial.operations.monitoring.doctor.state import check_stores, check_views
+from fluvial.operations.monitoring.doctor import list_problems
+from fluvial.operations.monitoring.doctor.state import check_saved_rows
 from fluvial.stream_apps.views.rebuild import refill
 from fluvial.stream_apps.views.saved import saving
 from fluvial.stream_apps.views.scheduling import expiry_pacing as pacing
@@ -73,8 +74,8 @@ def restore_table(views, backup):
 
 
 def list_advice(views):
-    findings = [*check_stores(views.settings, views.catalog), *check_views(views.settings, views.catalog)]
-    return "\n".join(advice.what for advice in findings)
+    findings = [*check_saved_rows(views.settings, views.catalog), *list_problems(views.settings, views.catalog)]
+    return "\n".join(advice.what for advice in findings if advice.area in ("stores", "views"))
 
 
 def test_without_storage_rows_come_from_the_topic_or_the_loss_is_named(cluster_settings, tmp_path):

@@ -12,7 +12,7 @@ from fluvial import Fluvial
 from fluvial.declare.durations import DAY_MS
 from fluvial.diagnostics import failpoints
 from fluvial.formats.avro.registry import Registry
-from fluvial.operations.monitoring.doctor.state import check_views
+from fluvial.operations.monitoring.doctor import list_problems
 from fluvial.operations.rebuild import ChangeError, UnfinishedError
 from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.run.applying import Application
@@ -108,7 +108,7 @@ def test_losses_are_counted_and_need_consent_while_other_edits_keep_all_values(c
 
         editor.path.write_text(re.sub("CREATE TABLE accounts.*", "", editor.path.read_text()))
         assert "Table accounts is no longer declared" in editor.run("plan").out
-        [advice] = check_views(views.settings, load_catalog(views.settings))
+        [advice] = (one for one in list_problems(views.settings, load_catalog(views.settings)) if one.area == "views")
         assert advice.what == "table accounts is no longer declared"
 
 

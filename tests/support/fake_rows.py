@@ -233,7 +233,8 @@ def pipeline_view() -> Row:
             {"name": "registry", "ok": True, "told": "14 subjects"},
             {"name": "cassandra", "ok": True, "told": "3 of 3 nodes up"},
         ],
-        "problems": [], "views": [], "freshness": [], "view_costs": [],
+        "problems": [], "views": [], "freshness": [], "view_costs": [], "paused_inputs": [],
+        "open_dead_letters": {"iot.readings": 3},
         "ways": pipelines,
         "topics": topics,
         "groups": [

@@ -139,7 +139,6 @@ def status(
     from fluvial.cli.status_view import (
         SqlStatus,
         pipeline_as_text,
-        read_sql_status,
         repairs_of,
         status_as_json,
         status_as_text,
@@ -156,8 +155,8 @@ def status(
     settings = settings_for({})
     check_local_cluster(settings)
     report = read_status(settings)
+    overview = read_overview(settings, report, [server.name for server in servers if not server.running])
     if output == "text":
-        overview = read_overview(settings, report, [server.name for server in servers if not server.running])
         verdict, _, rest = format_summary(overview, UNLIMITED if everything else None).partition("\n")
         typer.secho(verdict, fg="red" if overview.problems else "green", bold=True)
         typer.echo(rest)
@@ -165,7 +164,7 @@ def status(
             details = status_as_text(servers, report, repairs_of(settings, report), SqlStatus.from_overview(overview))
             typer.echo(f"\n{details}")
     else:
-        typer.echo(status_as_json(servers, report, repairs_of(settings, report), read_sql_status(settings, report)))
+        typer.echo(status_as_json(servers, report, repairs_of(settings, report), overview))
     if not report.ok or not all(s.running for s in servers):
         hint = "`fluvial up` starts servers on this machine; `fluvial config` shows the configured addresses."
         typer.echo(f"\n{hint}", err=True)

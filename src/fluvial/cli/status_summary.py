@@ -4,13 +4,12 @@ import os
 import shutil
 import sys
 import textwrap
-from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from fluvial.diagnostics.counts import count_of
 from fluvial.formats.parsing.timestamps import datetime_from_ms
 from fluvial.operations.monitoring.observations import PipelineView, ViewHealth
-from fluvial.operations.monitoring.problems import format_age, name_topic
+from fluvial.operations.monitoring.problems import count_open_letters, format_age, name_topic
 from fluvial.serving.output.text_tables import aligned_lines
 
 UNLIMITED = os.terminal_size((sys.maxsize, sys.maxsize))
@@ -68,10 +67,7 @@ def _list_facts(status: PipelineView) -> Iterator[tuple[str, list[str]]]:
     rates = {name_topic(status, topic.name): topic.per_second for topic in status.topics if topic.role == "events"}
     yield "Records/s", [f"{name} ({rate:,.0f})" for name, rate in rates.items() if rate is not None]
     yield "To repair", [f"{line.pipeline} ({line.repair_pending:,})" for line in status.ledger if line.repair_pending]
-    dead_letters = Counter[str]()
-    for side_topics in status.aside:
-        dead_letters[name_topic(status, side_topics.topic)] += side_topics.dead_letters
-    yield "Dead letters", [f"{name} ({count:,})" for name, count in dead_letters.most_common() if count]
+    yield "Dead letters", [f"{name} ({count:,})" for name, count in count_open_letters(status).most_common()]
 
 
 def _describe_service(status: PipelineView, role: str) -> str:

@@ -16,7 +16,6 @@ from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
 from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.operations.cluster import ServerStatus
-from fluvial.operations.monitoring.overview import has_stored_tables
 from fluvial.operations.monitoring.problems import format_age
 from fluvial.operations.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
 
@@ -32,6 +31,17 @@ if TYPE_CHECKING:
     from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 
 T = TypeVar("T")
+_OBSERVED_PARTS = (
+    "problems",
+    "paused_inputs",
+    "failing_tasks",
+    "open_dead_letters",
+    "incomplete_views",
+    "paused_views",
+    "view_costs",
+    "stored_tables",
+    "freshness",
+)
 
 
 def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
@@ -68,48 +78,12 @@ class SqlStatus:
 _WITHOUT_SQL = SqlStatus()
 
 
-def read_sql_status(settings: "Settings", status: Status) -> SqlStatus:
-    """Return the state of tables and views. Loading the declarations takes a while, so only if tables are deployed."""
-    if not has_stored_tables(settings, status):
-        return _WITHOUT_SQL
-    from fluvial.operations.monitoring.paused_views import find_paused_views
-    from fluvial.operations.monitoring.stored_tables import summarize_tables
-    from fluvial.operations.monitoring.view_costs import find_view_costs
-    from fluvial.serving.freshness import read_freshness
-    from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
-    from fluvial.stream_apps.loading import load_catalog
-    from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
-    from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
-
-    try:
-        catalog = load_catalog(settings)
-        incomplete_views = find_incomplete_views(settings, read_deployed_catalog(settings, catalog).views)
-        manifests = read_newest_manifests(settings)
-        return SqlStatus(
-            incomplete_views,
-            summarize_tables(settings, catalog),
-            read_freshness(settings, catalog),
-            find_paused_views(manifests),
-            find_view_costs(manifests, [view.name for view in catalog.views]),
-        )
-    except FluvialError as e:
-        sys.stderr.write(f"Tables and views are not shown: {e.message}\n")
-        return _WITHOUT_SQL
-
-
 def status_as_json(
-    servers: Sequence[ServerStatus],
-    status: Status,
-    repairs: "Sequence[RepairCounts]" = (),
-    sql: SqlStatus = _WITHOUT_SQL,
+    servers: Sequence[ServerStatus], status: Status, repairs: "Sequence[RepairCounts]", overview: "PipelineView"
 ) -> str:
     """Format everything as one JSON object; an unavailable server is ``{"reason": …}``."""
     parts = {"servers": [asdict(s) for s in servers], **asdict(status), "repairs": [asdict(r) for r in repairs]}
-    parts["incomplete_views"] = [asdict(view) for view in sql.incomplete_views]
-    parts["paused_views"] = [asdict(view) for view in sql.paused_views]
-    parts["view_costs"] = [asdict(cost) for cost in sql.view_costs]
-    parts["stored_tables"] = [asdict(table) for table in sql.stored_tables]
-    parts["freshness"] = [asdict(one) | {"complete_through": _format_complete_through(one)} for one in sql.freshness]
+    parts |= {name: value for name, value in overview.as_dict().items() if name in _OBSERVED_PARTS}
     return json.dumps(parts, indent=2, default=str)
 
 

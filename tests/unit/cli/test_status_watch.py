@@ -80,10 +80,10 @@ def test_text_shows_problems_in_capitals() -> None:
 def test_problems_are_listed_first_with_the_next_step() -> None:
     assert [problem.text for problem in VIEW.problems] == [
         "cassandra is not healthy (no answer): run fluvial doctor",
+        "kafka lacks replicas of 1 partition: check its brokers",
         "the ledger of m does not add up: run fluvial audit",
         "no sink is running: start fluvial run or fluvial sink",
         "the worker is 1 d 1 h behind in iot.readings: start more workers if that grows",
-        "kafka lacks replicas of 1 partition: check its brokers",
     ]
     assert pipeline_as_text(VIEW).startswith("5 PROBLEMS   2026-05-28 20:26:40 UTC\n! cassandra is not healthy")
 

@@ -24,6 +24,7 @@ from fluvial.transport.ranges import read_range
 
 SUFFIX = ".dead-letter"
 BATCH_BYTES = 4 << 20
+REPORT_ERRORS = (EXPRESSION_ERROR, ROW_TOO_LARGE)
 TOO_LARGE_TO_KEEP = "the payload was too large for the dead-letter topic"
 # Headers of every record that was sent again. They remain on it if it fails again.
 FROM_HEADER = "fluvial-redriven-from"
@@ -73,7 +74,7 @@ class StoredDeadLetter:
     @property
     def is_report(self) -> bool:
         """Whether it describes a row that a view leaves out. Then its payload is JSON, and not the record."""
-        return self.error_type in (EXPRESSION_ERROR, ROW_TOO_LARGE)
+        return self.error_type in REPORT_ERRORS
 
     @property
     def identity(self) -> tuple[RecordId, str]:

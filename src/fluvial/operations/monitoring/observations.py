@@ -1,12 +1,14 @@
 """What is observed of a deployment, as plain frozen values. Their JSON is that of ``/v1/pipeline``."""
 
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
 from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.operations.audit.ledger_counts import LedgerCounts
 
 if TYPE_CHECKING:
+    from fluvial.operations.monitoring.paused_inputs import FailingTask, PausedInput
     from fluvial.operations.monitoring.paused_views import PausedView
     from fluvial.operations.monitoring.stored_tables import StoredTableStatus
     from fluvial.operations.monitoring.view_costs import ViewCost
@@ -40,10 +42,35 @@ class ServerView:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Something that needs attention, with the next step."""
+    """Something that needs attention, and what to do. `fluvial doctor` adds why, and shows any ``details`` in its place."""
 
-    text: str
+    what: str
+    do: str = ""
+    why: str = ""
+    area: str = "status"
     level: Literal["error", "warning"] = "warning"
+    details: "tuple[Problem, ...]" = ()
+
+    @property
+    def text(self) -> str:
+        """The line of `fluvial status` and of the page."""
+        return f"{self.what}: {self.do}" if self.do else self.what
+
+    def as_dict(self) -> dict[str, str]:
+        """Convert it to plain data for JSON."""
+        return {"text": self.text, "level": self.level}
+
+
+@dataclass(frozen=True, slots=True)
+class Inspection:
+    """The results of the slower checks. ``missing_parts`` are the problems that declarations have until they are deployed.
+
+    ``open_dead_letters`` are counted by the topic of their records, if there are any.
+    """
+
+    problems: tuple[Problem, ...] = ()
+    missing_parts: tuple[Problem, ...] = ()
+    open_dead_letters: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,12 +150,16 @@ class GroupView:
 
 @dataclass(frozen=True, slots=True)
 class WatermarkView:
-    """The watermark of a source partition (epoch ms) at its newest checkpoint; None before the first event."""
+    """The watermark of a source partition (epoch ms) at its newest checkpoint; None before the first event.
+
+    If it ``needs_ticks``, a ticker should keep it close to the clock.
+    """
 
     topic: str
     partition: int
     watermark: int | None
     lag_seconds: float | None
+    needs_ticks: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +208,9 @@ class PipelineView:
     freshness: "tuple[ViewFreshness, ...]" = ()
     paused_views: "tuple[PausedView, ...]" = ()
     view_costs: "tuple[ViewCost, ...]" = ()
+    paused_inputs: "tuple[PausedInput, ...]" = ()
+    failing_tasks: "tuple[FailingTask, ...]" = ()
+    inspection: Inspection = field(default_factory=Inspection)
     views: tuple[ViewHealth, ...] = ()
     problems: tuple[Problem, ...] = ()
 
@@ -192,7 +226,11 @@ class PipelineView:
 
     def as_dict(self) -> dict[str, Any]:
         """Convert it to plain data for JSON, with times in RFC 3339."""
-        return {"ok": self.ok, "adds_up": self.adds_up, **_plain(asdict(self))}
+        values = {"ok": self.ok, "adds_up": self.adds_up, **_plain(asdict(self))}
+        del values["inspection"]
+        values["open_dead_letters"] = dict(self.inspection.open_dead_letters)
+        values["problems"] = [problem.as_dict() for problem in self.problems]
+        return values
 
 
 def _plain(value: Any) -> Any:

@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from fluvial.errors import FluvialError
 from fluvial.operations.monitoring.observations import PipelineView, Problem, ServerView
@@ -18,46 +19,39 @@ from fluvial.operations.monitoring.servers import (
 )
 from fluvial.settings import Settings
 
+if TYPE_CHECKING:
+    from fluvial.plan.graph import Catalog
+
+# With more tables, only `fluvial doctor` and the sinks look for lost rows, and `fluvial status` shows what sinks have found.
+MAX_SAMPLED_TABLES = 12
+
 
 def read_overview(settings: Settings, status: Status, stopped_servers: Sequence[str]) -> PipelineView:
     """Return the assessed state. ``stopped_servers`` are processes of the local cluster. Blocking."""
     view = PipelineView(time.time_ns() // 1_000_000, None, (), (), (), (), (), (), (), ())
-    warnings: list[str] = []
+    failures = []
     if not isinstance(status.kafka, NotAnswering):
+        from fluvial.stream_apps.loading import load_catalog  # a report of stopped servers should not wait for numba
+
         try:
-            view, warnings = _read_deployment(settings, status)
+            view = observe_deployment(settings, load_catalog(settings), MAX_SAMPLED_TABLES)
         except FluvialError as error:
-            warnings = [f"tables and views are not shown: {error}"]
+            failures = [Problem("tables and views are not shown", str(error))]
     view = assess(replace(view, servers=tuple(_describe_servers(status))))
-    problems = [*view.problems, *map(Problem, warnings)]
+    problems = [*view.problems, *failures]
     if stopped_servers:
-        problems.insert(0, Problem(f"stopped on this machine: {join_names(stopped_servers)}; run fluvial up", "error"))
+        problems.insert(
+            0, Problem(f"stopped on this machine: {join_names(stopped_servers)}; run fluvial up", level="error")
+        )
     return replace(view, problems=tuple(problems))
 
 
-def has_stored_tables(settings: Settings, status: Status) -> bool:
-    """Return whether SQL tables are deployed, without loading declarations."""
-    topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
-    segments = settings.kafka.topic(f"{settings.worker.group}.checkpoints.segments")
-    return any(topic.name == segments for topic in topics)
+def observe_deployment(settings: Settings, catalog: "Catalog", max_sampled_tables: int) -> PipelineView:
+    """See `PipelineObserver.observe_once`."""
+    from fluvial.operations.monitoring.pipeline import PipelineObserver  # loads numba
 
-
-def _read_deployment(settings: Settings, status: Status) -> tuple[PipelineView, list[str]]:
-    """Return the state of what is declared, and warnings about what is not."""
-    # These load numba, which a report of stopped servers should not wait for.
-    from fluvial.operations.monitoring.pipeline import PipelineObserver
-    from fluvial.operations.monitoring.stored_tables import read_left_out_tables
-    from fluvial.stream_apps.loading import load_catalog
-
-    catalog = load_catalog(settings)
     with closing(PipelineObserver(settings, catalog, timeout_seconds=TIMEOUT_SECONDS)) as observer:
-        view = observer.observe_once()
-    if has_stored_tables(settings, status) and (tables := read_left_out_tables(settings, catalog)):
-        remedy = "check worker.declarations, or run fluvial apply --drop-removed"
-        return view, [f"some stored tables are not declared ({join_names(tables)}): {remedy}"]
-    if not view.groups and not view.freshness:
-        return view, ["nothing is deployed: run fluvial up FILE.sql, or fluvial init"]
-    return view, []
+        return observer.observe_once(max_sampled_tables)
 
 
 def _describe_servers(status: Status) -> Iterator[ServerView]:

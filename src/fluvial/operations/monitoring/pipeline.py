@@ -8,7 +8,7 @@ rates.
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from fluvial.declare.alerts import ALERTS_TOPIC
@@ -19,6 +19,7 @@ from fluvial.errors import TransportError
 from fluvial.formats.division import remove_division_number
 from fluvial.operations.audit.ledger import LedgerLine
 from fluvial.operations.audit.ledger_counts import LedgerCounts
+from fluvial.operations.monitoring.inspection import Inspector
 from fluvial.operations.monitoring.observations import (
     GroupView,
     LedgerView,
@@ -31,6 +32,7 @@ from fluvial.operations.monitoring.observations import (
     TopicView,
     WatermarkView,
 )
+from fluvial.operations.monitoring.paused_inputs import ServiceNotes, find_failing_tasks, find_paused_inputs
 from fluvial.operations.monitoring.paused_views import find_paused_views
 from fluvial.operations.monitoring.problems import assess
 from fluvial.operations.monitoring.server_requests import ServerRequests
@@ -51,9 +53,11 @@ from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_ca
 from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.transport.admin import KafkaAdmin, KafkaRequestError
+from fluvial.transport.commit_notes import CommitNotes, read_notes
 from fluvial.transport.group_members import MISSING_GROUP
 from fluvial.transport.groups import CommittedOffsets
 from fluvial.transport.offsets import PartitionId
+from fluvial.transport.passed_ranges import PassedRanges
 from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
 
 TIMEOUT_SECONDS = 4.0
@@ -68,6 +72,7 @@ class GroupState:
     state: str
     members: int
     committed: Mapping[PartitionId, int]
+    notes: Mapping[PartitionId, CommitNotes] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,14 +137,16 @@ class KafkaObserver:
     def _read_group(self, name: str, places: list[PartitionId]) -> GroupState:
         if name not in self._committed:
             self._committed[name] = CommittedOffsets(self._kafka, name)
-        committed = self._committed[name].read(places, self._timeout_seconds)
+        commits = self._committed[name].read_commits(places, self._timeout_seconds)
+        committed = {place: offset for place, (offset, _) in commits.items()}
+        notes = {place: read_notes(metadata) for place, (_, metadata) in sorted(commits.items())}
         try:
             group = self._admin.describe_group(name)
         except TransportError as error:
             if isinstance(error, KafkaRequestError) and error.is_timeout:
                 raise  # its services would be shown as stopped
             group = MISSING_GROUP
-        return GroupState(group.state, len(group.members), committed)
+        return GroupState(group.state, len(group.members), committed, notes)
 
     def _read_ages(self, state: KafkaState, groups: Mapping[str, Sequence[str]]) -> dict[tuple[str, str, int], float]:
         """Return the age in seconds of each group's oldest uncommitted records, without those not received in time."""
@@ -196,6 +203,8 @@ class PipelineObserver:
         self._session: Any = None
         self._tables: tuple[TableView, ...] = ()
         self._requests = ServerRequests(settings)
+        self._inspector = Inspector(settings)
+        self._passed = PassedRanges(settings.kafka)
         self._latest: PipelineView | None = None
         self._before: tuple[float, KafkaState] | None = None
 
@@ -256,16 +265,19 @@ class PipelineObserver:
         view = self._latest
         if view is None or servers[0].state == "down":
             view = PipelineView(self._wall_ms(), None, (), self._routes, (), (), (), (), (), ())
+        else:
+            view = replace(view, inspection=self._inspector.read_latest(self._catalog, self._kept))
         return assess(replace(view, servers=servers, tables=self._tables))
 
-    def observe_once(self) -> PipelineView:
-        """Return what Kafka knows, not yet assessed. Takes some seconds if a view may be behind.
+    def observe_once(self, max_sampled_tables: int) -> PipelineView:
+        """Return the state without that of the servers, not yet assessed. Takes some seconds if a view may be behind.
 
         Raises:
             FluvialError: Kafka does not answer, or refuses a request.
         """
         view = self._view(self._read_kafka())
         deadline = time.monotonic() + SETTLE_SECONDS
+        view = replace(view, inspection=self._inspector.inspect(self._catalog, self._kept, max_sampled_tables))
         while is_undecided(view):
             is_last = time.monotonic() >= deadline
             time.sleep(POLL_SECONDS)
@@ -277,6 +289,7 @@ class PipelineObserver:
     def close(self) -> None:
         """Close every connection."""
         self._requests.close()
+        self._inspector.close()
         self._kafka.close()
         if self._session is not None:
             from fluvial.storage.cassandra import close
@@ -347,6 +360,7 @@ class PipelineObserver:
         rates = PipelineRates(before[1], seconds) if before and seconds else None
         ends = dict(facts.ends)
         watermarks = self._watermarks(at)
+        running_groups = [group for group in self._group_roles if self._find_members(facts, group).members]
         return PipelineView(
             at, seconds, (), self._routes,
             tuple(self._topic(facts, name, rates) for name in self._roles if facts.topic(name)),
@@ -355,7 +369,18 @@ class PipelineObserver:
             tuple(summarize_table(step, self._kept, ends) for plan in self._plans.values() for step in plan.tables),
             self._freshness, find_paused_views(self._kept),
             find_view_costs(self._kept, [view.name for view in self._views]),
+            find_paused_inputs(self._catalog, self._list_notes(facts, self._group_roles), self._passed),
+            find_failing_tasks(self._list_notes(facts, running_groups)),
         )  # fmt: skip
+
+    def _find_members(self, facts: KafkaState, group: str) -> GroupState:
+        """The group of a router only stores offsets. Workers run it."""
+        return facts.groups[self._settings.worker.group if self._group_roles[group] == "worker" else group]
+
+    def _list_notes(self, facts: KafkaState, groups: Iterable[str]) -> Iterator[ServiceNotes]:
+        for group in groups:
+            for (topic, _), notes in facts.groups[group].notes.items():
+                yield ServiceNotes(self._group_roles[group], topic, notes)
 
     def _topic(self, facts: KafkaState, name: str, rates: "PipelineRates | None") -> TopicView:
         places = facts.topic(name)
@@ -377,7 +402,7 @@ class PipelineObserver:
                 behind[w.topic] = max(behind.get(w.topic, 0.0), w.lag_seconds)
         found = []
         for group, role in self._group_roles.items():
-            g = facts.groups[self._settings.worker.group if role == "worker" else group]
+            g = self._find_members(facts, group)
             for topic in self._reads[group]:
                 parts = tuple(partition_lag(facts, group, place) for place in facts.topic(topic))
                 if not parts:
@@ -396,10 +421,13 @@ class PipelineObserver:
 
     def _watermarks(self, now_ms: int) -> tuple[WatermarkView, ...]:
         found = []
+        copies = {topic.name for topic in self._catalog.external_topics()}
         for place, manifest in sorted(self._kept.items(), key=lambda item: (item[0].topic, item[0].partition)):
             newest = manifest.values.get(NEWEST_MS)
             lag = None if newest is None else max(0.0, (now_ms - newest) / 1000)
-            found.append(WatermarkView(place.topic, place.partition, newest, lag))
+            plan = self._plans.get(place.topic)
+            needs_ticks = plan is not None and plan.needs_ticks and plan.origin_topic not in copies
+            found.append(WatermarkView(place.topic, place.partition, newest, lag, needs_ticks))
         return tuple(found)
 
 

@@ -40,9 +40,10 @@ def _choose_state(status: PipelineView, freshness: ViewFreshness) -> ViewState:
     has_settled = freshness.waited_seconds >= SETTLE_SECONDS
     has_stopped_worker = any(group.role == "worker" and not group.members for group in status.groups)
     has_stopped_service = any(not group.members for group in status.groups)
+    has_paused_input = any(name in one.readers for one in status.paused_inputs)
     is_late = (freshness.waited_seconds if delay is None else delay) > LATE_SECONDS
     conditions: dict[ViewState, bool] = {
-        "paused": any(one.view == name for one in status.paused_views),
+        "paused": any(one.view == name for one in status.paused_views) or has_paused_input,
         "incomplete": any(one.view == name for one in status.incomplete_views),
         "not deployed": freshness.cause == MISSING_APPLY,
         "building": freshness.cause == UNFINISHED_APPLY,

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from fluvial.operations.monitoring import doctor, pipeline, server_requests, servers
-from fluvial.operations.monitoring.observations import ServerView
+from fluvial.operations.monitoring.observations import Inspection, ServerView
 from fluvial.operations.monitoring.pipeline import GroupState, KafkaState, PipelineObserver
 from fluvial.operations.monitoring.servers import Unreachable
 from fluvial.settings import Settings
@@ -54,6 +54,7 @@ def test_the_last_lag_stays_while_kafka_is_slow(monkeypatch, missing, max_silenc
     facts = KafkaState(1, {("iot.readings", 0): 0}, {("iot.readings", 0): 7}, {}, groups, {})
     may_answer = Event()
     monkeypatch.setattr(pipeline, "KafkaObserver", mock.Mock())
+    monkeypatch.setattr(pipeline.Inspector, "inspect", lambda *_, **__: Inspection())
     monkeypatch.setattr(PipelineObserver, "_read_kafka", lambda _: may_answer.wait(60) and facts)
     for name in ("registry", "cassandra"):
         monkeypatch.setattr(PipelineObserver, f"_query_{name}", mock.Mock(return_value=ServerView(name, True, "")))

@@ -1,5 +1,6 @@
 """``fluvial doctor``: examine settings, packages and servers, compare them with the declarations, and recommend fixes."""
 
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -11,7 +12,9 @@ from fluvial.operations.monitoring.doctor.configuration import check_settings
 from fluvial.operations.monitoring.doctor.kafka import check_kafka
 from fluvial.operations.monitoring.doctor.machine import check_disk, check_keys, check_packages
 from fluvial.operations.monitoring.doctor.registry import check_registry
-from fluvial.operations.monitoring.doctor.state import check_functions, check_storage, check_stores, check_views
+from fluvial.operations.monitoring.doctor.state import check_functions, check_saved_rows, check_storage
+from fluvial.operations.monitoring.overview import observe_deployment
+from fluvial.operations.monitoring.problems import assess
 from fluvial.operations.monitoring.servers import (
     SERVER_NAMES,
     SLOW_HINT,
@@ -36,19 +39,27 @@ def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -
     found += [Advice("error", m.server, f"cannot reach {m}", "most commands need it", next_step([m])) for m in missing]
     for area, check in (
         ("kafka", lambda: list(check_kafka(settings, catalog))),
-        ("registry", lambda: list(check_registry(settings, catalog))),
+        ("registry", lambda: list(check_registry(settings))),
         ("cassandra", lambda: list(check_cassandra(settings, catalog))),
         ("disk", lambda: list(check_disk(cluster) if cluster else ())),
     ):
         if area not in {m.server for m in missing}:
             found += _check_server(area, check)
+    if "kafka" not in {m.server for m in missing}:
+        found += _check_server("status", lambda: list_problems(settings, catalog))
     if not missing:
-        found += _check_server("stores", lambda: list(check_stores(settings, catalog)))
+        found += _check_server("stores", lambda: list(check_saved_rows(settings, catalog)))
         found += _check_server("functions", lambda: list(check_functions(settings, catalog)))
     if (catalog.tables or catalog.views) and "kafka" not in {m.server for m in missing}:
-        found += _check_server("views", lambda: list(check_views(settings, catalog)))
         found += _check_server("storage", lambda: list(check_storage(settings)))
     return found
+
+
+def list_problems(settings: Settings, catalog: Catalog) -> list[Advice]:
+    """Return the problems that `fluvial status` shows, except those of the servers. Blocking; raises `FluvialError`."""
+    summaries = assess(observe_deployment(settings, catalog, max_sampled_tables=sys.maxsize)).problems
+    problems = (problem for summary in summaries for problem in summary.details or [summary])
+    return [Advice(one.level, one.area, one.what, one.why, one.do) for one in problems]
 
 
 def _check_server(area: str, check: Callable[[], list[Advice]]) -> list[Advice]:

@@ -5,9 +5,9 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from fluvial.operations.monitoring.doctor.advice import Advice, check_skew, convert_findings, list_names
-from fluvial.operations.provision.deployment import declared_migrations
-from fluvial.operations.provision.tables import TableDefinitions, ensure_keyspace, missing_tables, verify_table
+from fluvial.operations.monitoring.doctor.advice import Advice, check_skew, convert_findings
+from fluvial.operations.monitoring.servers import table_sizes
+from fluvial.operations.provision.tables import TableDefinitions, ensure_keyspace, verify_table
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import PSEUDONYM, pseudonym_keys
 from fluvial.serving.query import describe_table, describe_tables, known_keys
@@ -46,10 +46,7 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
         query = "SELECT replication FROM system_schema.keyspaces WHERE keyspace_name = %s"
         row = session.execute(query, (keyspace,)).one()
         if row is None:
-            yield Advice(
-                "error", "cassandra", f"keyspace {keyspace} does not exist", "rows cannot be written", "fluvial init"
-            )
-            return
+            return  # the list of problems has its tables
         replication = int(dict(row.replication).get(settings.cassandra.local_datacenter, 0) or 0)
         yield from check_consistency(
             settings.cassandra.write_consistency, settings.cassandra.read_consistency, max(replication, 1)
@@ -60,17 +57,10 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
                 "error", "cassandra", f"keyspace {keyspace} needs {replication} replicas, there are {nodes} nodes",
                 "quorums cannot be reached", "add nodes, or lower the replication factor",
             )  # fmt: skip
-        written = {p.table.name for p in catalog.pipelines} | ({"alerts"} if catalog.alert_sources else set())
-        written |= {"sensor_readings"} if settings.sink.raw_readings else set()
-        missing = missing_tables(session, keyspace, declared_migrations(catalog)) & written
-        if missing:
-            yield Advice(
-                "error", "tables", f"{list_names('table', sorted(missing))}: missing", "a sink does not start without its tables",
-                "`fluvial init` creates them; `fluvial replay` recomputes the rows",
-            )  # fmt: skip
-        present = [p for p in catalog.pipelines if p.table.name not in missing]
+        existing = table_sizes(session, keyspace)
+        present = [p for p in catalog.pipelines if p.table.name in existing]
         specs = [catalog.results[p.name].spec for p in present]
-        specs += [catalog.results[view.name].spec for view in catalog.views]
+        specs += [catalog.results[view.name].spec for view in catalog.views if view.name in existing]
         tables = TableDefinitions(session, keyspace)
         comparisons = [ensure_keyspace(session, settings.cassandra)]
         comparisons += [verify_table(tables, spec) for spec in specs]

@@ -4,7 +4,6 @@ import time
 from collections.abc import Iterator, Mapping
 
 from fluvial.diagnostics.counts import count_of
-from fluvial.errors import FluvialError
 from fluvial.formats.division import MAX_TASKS_PER_WORKER, Division
 from fluvial.formats.versions import MARK
 from fluvial.operations.monitoring.doctor.advice import (
@@ -41,31 +40,14 @@ def check_kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     yield from check_permissions(settings, catalog, admin)
     catalog = read_deployed_catalog(settings, catalog)
     specs = topic_specs(catalog, settings.kafka, settings.worker.group)
-    missing = [s.name for s in specs if s.name not in known.topics]
-    if missing:
-        more = f" ({len(missing) - 1} more like it)" if len(missing) > 1 else ""
-        reason = admin.explain_missing(missing[0])
-        yield Advice("error", "topics", f"{reason.message}{more}", "services cannot read or write it", reason.hint)
     present = [s for s in specs if s.name in known.topics]
     yield from convert_findings("topics", ensure_topics(admin.client, present, TIMEOUT_SECONDS))
     for short in find_short_retentions(admin, required_retentions(catalog, settings.kafka, settings.worker.group)):
         yield Advice("warning", "topics", f"topic {short.topic}: {short.problem}", short.risk, short.hint)
-    lacking = [
-        name
-        for name in (s.name for s in present)
-        if any(len(p.isrs) < len(p.replicas) for p in known.topics[name].partitions.values())
-    ]
-    if lacking:
-        yield Advice(
-            "error", "topics", f"{', '.join(lacking[:3])}: partitions lack in-sync replicas",
-            "losing another broker may lose acknowledged events", "check that all brokers run and catch up",
-        )  # fmt: skip
     yield from check_groups(settings, admin)
-    if not missing:
-        yield from check_partitioning(settings, catalog)
-        if catalog.tables:
-            counts = {spec.name: len(known.topics[spec.name].partitions) for spec in specs}
-            yield from check_tasks(settings, catalog, counts, count_workers(settings, admin))
+    if catalog.tables and len(present) == len(specs):
+        counts = {spec.name: len(known.topics[spec.name].partitions) for spec in specs}
+        yield from check_tasks(settings, catalog, counts, count_workers(settings, admin))
     yield from _check_timestamps(
         settings, admin, [t.name for t in catalog.topics if t.role == "events" and t.name in known.topics]
     )
@@ -115,19 +97,6 @@ def check_tasks(settings: Settings, catalog: Catalog, partitions: Mapping[str, i
         yield Advice("note", "tasks", what, "the other workers run no views", remedy)
 
 
-def check_partitioning(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
-    """Return the topics whose keys have events in several partitions, as of the workers' checkpoints. Blocking."""
-    from fluvial.operations.audit.split_keys import find_split_topics  # loads numba
-
-    try:
-        split_topics = find_split_topics(settings, catalog)
-    except FluvialError as e:
-        yield Advice("warning", "partitions", e.message, "it is unknown whether producers agree on partitions", e.hint)
-        return
-    for split in split_topics:
-        yield Advice("error", "partitions", split.problem, split.cause, split.remedy)
-
-
 def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:
     """Return findings about the consumer groups of workers and sinks. Blocking."""
     for role, group in (("worker", settings.worker.group), ("sink", settings.sink.group)):
@@ -144,17 +113,9 @@ def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:
         yield from _check_releases(role, description)
         state = description.state
         members = len(description.members)
-        if state in ("missing", "empty"):
-            yield Advice(
-                "note",
-                "groups",
-                f"no {role} is running (group {group})",
-                "events wait in Kafka",
-                f"fluvial {role}, or fluvial run",
-            )
-        elif state == "stable":
+        if state == "stable":
             yield Advice("ok", "groups", f"{group}: {members} {role}{'s' if members > 1 else ''}, stable")
-        else:
+        elif state not in ("missing", "empty"):
             yield Advice(
                 "warning", "groups", f"{group} is {state.replace('_', ' ')}", "records wait during a rebalance",
                 "check again in a minute; if it continues, a member restarts repeatedly: see its log",

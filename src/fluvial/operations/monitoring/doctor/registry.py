@@ -4,36 +4,24 @@ import time
 from collections.abc import Iterator
 from email.utils import parsedate_to_datetime
 
+from fluvial.diagnostics.counts import count_of
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.operations.monitoring.doctor.advice import Advice, check_skew
 from fluvial.operations.monitoring.servers import (
     TIMEOUT_SECONDS,
 )
-from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 
 
-def check_registry(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
-    """Return findings about the declared schemas and the clock. Blocking."""
+def check_registry(settings: Settings) -> Iterator[Advice]:
+    """Return findings about its answer and its clock. Blocking."""
     import httpx
 
     from fluvial.formats.avro.registry import Registry
 
     with Registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
-        missing = [t.subject for t in catalog.topics if registry.registered_id(t.subject, dict(t.schema)) is None]
-    if missing:
-        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
-        yield Advice(
-            "error",
-            "registry",
-            f"{missing[0]}{more} not registered as declared",
-            "workers and sinks do not start",
-            "`fluvial init`, or `fluvial apply` if a declaration has changed",
-        )
-    else:
-        yield Advice(
-            "ok", "registry", f"{len(catalog.topics)} schemas as declared at {mask_credentials(settings.registry.url)}"
-        )
+        subjects = count_of(len(registry.subjects()), "subject")
+    yield Advice("ok", "registry", f"{subjects} at {mask_credentials(settings.registry.url)}")
     try:
         before = time.time()
         date = httpx.get(settings.registry.url, timeout=TIMEOUT_SECONDS).headers.get("date")

@@ -13,26 +13,18 @@ from fluvial.operations.monitoring.servers import (
 from fluvial.operations.snapshots.records import read_last_backup
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.deployment import APPLY_HINT, read_deployment
 
 
-def check_stores(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
-    """Return what was lost, recreated or restored since rows were written. Blocking."""
-    from fluvial.operations.stores.losses import describe_losses, find_losses  # loads numba
-    from fluvial.operations.stores.saved_views import SavedViews
+def check_saved_rows(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
+    """Return the views of whose frozen rows Cassandra has the only copy. Blocking."""
+    from fluvial.operations.stores.saved_views import SavedViews  # loads numba
 
     try:
-        saved_views = SavedViews(settings, catalog.select_views(settings.worker.pipelines))
-        losses = saved_views.add_losses(find_losses(settings, catalog))
-        gaps = saved_views.find_gaps()
+        gaps = SavedViews(settings, catalog.select_views(settings.worker.pipelines)).find_gaps()
     except FluvialError as e:
-        yield Advice("warning", "stores", e.message, "it is unknown whether Kafka and Cassandra fit together", e.hint)
+        yield Advice("warning", "stores", e.message, "it is unknown whether frozen rows are saved", e.hint)
         return
-    for stops_services, why in ((True, "new rows would be wrong, so services stop"), (False, "rows are missing")):
-        for cause in describe_losses([loss for loss in losses if loss.stops_services == stops_services]):
-            yield Advice("error", "stores", cause, why, APPLY_HINT)
     remedy = "run `fluvial apply`" if settings.storage.url else "set it for all services, then run `fluvial apply`"
     for gap in dict.fromkeys(gaps.values()):
         names = ", ".join(name for name in gaps if gaps[name] == gap)
@@ -53,26 +45,6 @@ def check_functions(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
             "releases up to 0.4 missed edits of these, so rows may be those of former code",
             "edit nothing until workers of this release have run. If you made such an edit before, "
             "then raise the function's `version`, or rebuild the pipeline",
-        )
-
-
-def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
-    """Return the views that are incomplete or paused, and the tables that are left out. Blocking."""
-    from fluvial.operations.monitoring.paused_views import read_paused_views
-    from fluvial.operations.monitoring.stored_tables import read_left_out_tables
-    from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views  # loads numba
-
-    if read_deployment(settings).is_sealed:
-        remedy = "run `fluvial apply`, unless it is running"
-        yield Advice("warning", "views", "a resize is not finished", "views get no new rows until then", remedy)
-    for view in find_incomplete_views(settings, read_deployed_catalog(settings, catalog).views):
-        yield Advice("warning", "views", view.problem, "its rows differ from its SELECT over all records", view.hint)
-    for paused in read_paused_views(settings) if catalog.views else ():
-        yield Advice("warning", "views", paused.problem, "it gets no new rows until a retry succeeds", paused.reason)
-    for table in read_left_out_tables(settings, catalog) if catalog.tables else ():
-        remedy = "declare it again, or drop it with `fluvial apply --drop-removed`"
-        yield Advice(
-            "warning", "views", f"table {table} is no longer declared", "its new records are not stored", remedy
         )
 
 

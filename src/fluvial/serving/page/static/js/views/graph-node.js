@@ -54,8 +54,11 @@ export function statusTags(node, status) {
   const lines = status.ledger.filter((line) => readsTopic(node, status, line.topic) && (node.kind === "join" || (hasTable(node) && line.pipeline === node.name)));
   const total = (name) => lines.reduce((sum, line) => sum + (line[name] ?? 0), 0);
   const pending = total("repair_pending");
-  const deadLetters = status.aside.find(({ topic }) => topic === node.topic)?.dead_letters;
+  const ownTopics = [node.topic, `${node.topic}.source`];
+  const deadLetters = ownTopics.reduce((sum, topic) => sum + (status.open_dead_letters[topic] ?? 0), 0);
+  const isPaused = node.kind !== "view" && status.paused_inputs.some(({ topic, readers }) => ownTopics.includes(topic) || readers.includes(node.name));
   return [
+    isPaused ? tag("bad", "paused") : null,
     total("unrepairable") ? tag("bad", `${short(total("unrepairable"))} unrepairable`) : null,
     pending ? tag("warning", `${short(pending)} ${pending === 1 ? "repair" : "repairs"} pending`) : null,
     status.topics.find(({ name }) => name === node.topic)?.under_replicated ? tag("warning", "under-replicated") : null,

@@ -96,9 +96,15 @@ export function mount(root) {
 
 /** A summary: all is well, or a list of problems. */
 function verdict(view) {
-  if (!view.problems.length) return h("p", { class: "verdict ok" }, "All servers respond, the ledger adds up, the lag is low.");
+  if (!view.problems.length) return h("p", { class: "verdict ok" }, "No problems");
   const hasError = view.problems.some(({ level }) => level === "error");
-  return h("ul", { class: `verdict ${hasError ? "bad" : "warn"}` }, view.problems.map(({ text }) => h("li", {}, text[0].toUpperCase() + text.slice(1))));
+  return h("ul", { class: `verdict ${hasError ? "bad" : "warn"}` }, view.problems.map(({ text }) => h("li", {}, sentence(text))));
+}
+
+/** Capitalizes a first word, unless it is part of a name. Backticks enclose commands. */
+function sentence(text) {
+  const parts = text.replace(/^[a-z]+ /, (word) => word[0].toUpperCase() + word.slice(1)).split("`");
+  return parts.map((part, index) => (index % 2 ? h("code", {}, part) : part));
 }
 
 function serverTag({ ok, is_slow: isSlow }) {
