@@ -6,14 +6,17 @@ from dataclasses import replace
 import pytest
 
 from fluvial.formats.avro.schema import read_datum
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.operations.rebuild.changes import PlanOptions
+from fluvial.testing.inputs import encode_rows
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import PARTITIONS, Fault
 from fluvial.transport.commit_notes import read_notes
 from fluvial.transport.messages import PlainRecord
+from fluvial.transport.partitioner import partition_for
 from fluvial.transport.passed_ranges import PassedRange, store_passed_ranges
 from support.deployment import configured
-from support.simulated.expiring_shop import TABLES, ExpiringShop, declare_views
+from support.simulated.expiring_shop import CUSTOMERS, TABLES, ExpiringShop, declare_views
 from support.simulated.stored_tables import _draw_plan
 from support.simulated.view_operations import declare
 
@@ -25,14 +28,16 @@ SELECTS = {
     "regions": "SELECT region, count(*) AS customers FROM customers GROUP BY region",
 }
 ADDED_SELECTS = {"initials": "SELECT region[1] AS initial, count(*) AS customers FROM customers GROUP BY ALL"}
+UNCHECKED = declare(TABLES).catalog
+LOST_SCHEMA_ID = 999
 
 
 class FloodedShop(ExpiringShop):
     """``flooded`` is a topic that only the view shops needs."""
 
-    def __init__(self, seed, flooded, parallelism):
+    def __init__(self, seed, flooded, parallelism, tables=TABLES):
         self.parallelism = parallelism
-        super().__init__(seed, TABLES + declare_views(SELECTS, {}), SELECTS | ADDED_SELECTS)
+        super().__init__(seed, tables + declare_views(SELECTS, {}), SELECTS | ADDED_SELECTS)
         faulty = _draw_plan(seed, 200)
         self.plan = replace(self.plan, faults=faulty.faults, duration=faulty.duration)
         self.settings = configured(self.settings, worker={"dead_letter_run": MAX_RUN})
@@ -95,3 +100,65 @@ def test_only_the_readers_of_bad_records_wait(seed, flooded, parallelism):
     print(shop.plan, *shop.trace.lines, sep="\n")
     assert shop._list_failures() == []
     assert shop.count_dead_letters() == shop.bad_count
+
+
+class MistakenShop(FloodedShop):
+    """Its orders are right, but a check or the registry refuses them at first."""
+
+    def __init__(self, seed, mistake, parallelism):
+        check = ", CHECK (cents < 2000))\nWITH" if mistake == "check" else ")\nWITH"
+        super().__init__(seed, "orders", parallelism, TABLES.replace(")\nWITH", check))
+        self._mistake = mistake
+        self._is_schema_known = False
+        find_schema = self.registry.by_id
+        self.registry.by_id = lambda schema_id: (
+            self.catalog.schema_of("orders")
+            if schema_id == LOST_SCHEMA_ID and self._is_schema_known
+            else find_schema(schema_id)
+        )
+
+    async def operate(self):
+        await self._send_traffic()
+        await self._wait_until_none(self._find_differences)
+        self._flood()
+        await self._wait_until_none(lambda: [] if self.list_pauses() else ["nothing is paused"])
+        await self._go_on_without_shops()
+        self._is_schema_known = True
+        if self._mistake == "check":
+            self._install(Deployment(declare(TABLES + declare_views(SELECTS, {})).catalog))
+            await self._run_apply(PlanOptions())
+        elif self._mistake == "schema and keys":
+            await self._wait_until_none(lambda: [] if "Misrouted" in str(self.list_pauses()) else ["no new advice"])
+            await self._run_apply(PlanOptions(rebuild=("orders",)))
+        await self._send_traffic()
+        await self._wait_until_none(self._find_differences)
+        await self._wait_until_none(self.list_pauses)
+
+    def _flood(self):
+        for number in range(100 * len(CUSTOMERS)):
+            customer = CUSTOMERS[number % len(CUSTOMERS)]
+            order = {
+                "id": 10_000 + number,
+                "customer": customer,
+                "shop": 0,
+                "placed": self.kafka.now_ms,
+                "cents": 5_000,
+            }
+            self._orders.append(order)
+            schema = UNCHECKED.schema_of("orders")
+            schema_id = self.registry.register("orders-value", schema) if self._mistake == "check" else LOST_SCHEMA_ID
+            [record] = encode_rows([order], "orders", schema, schema_id)
+            [partition] = partition_for(spans_from_strings([record.key]), PARTITIONS)
+            key = None if self._mistake == "schema and keys" else record.key
+            self.kafka.append("orders", int(partition), [PlainRecord(-1, self.kafka.now_ms, key, record.value, ())])
+
+
+@pytest.mark.parametrize(
+    ("mistake", "parallelism"),
+    [("check", None), ("check", 3), ("schema", None), ("schema", 3), ("schema and keys", 3)],
+)
+def test_a_corrected_cause_loses_nothing(seed, mistake, parallelism):
+    shop = MistakenShop(seed, mistake, parallelism)
+    shop.run()
+    print(shop.plan, *shop.trace.lines, sep="\n")
+    assert shop._list_failures() == []
