@@ -11,6 +11,7 @@ from fluvial.operations.monitoring.paused_views import read_paused_views
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.transport.connection import librdkafka_config
 from support.deployment import configured
+from support.metrics_port import free_port
 from support.task_watch import TaskWatch
 from support.transport import fresh_topic
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
@@ -66,8 +67,9 @@ def test_no_task_fails_for_any_kind_of_view(cluster_settings, tmp_path, monkeypa
         list_waiting_timers = watch.begin_round()
         until(lambda: not list_waiting_timers(), 120)
         with views.serving_api() as api:
-            states = {view["view"]: view["state"] for view in api.get("/v1/pipeline").json()["views"]}
-            assert states["failing"] == "paused"
+            status = api.get("/v1/pipeline").json()
+            assert any(problem["text"].startswith("view failing is paused") for problem in status["problems"])
+            assert status["inspection"]["open_dead_letters"] == {}
             assert "fluvial_view_complete_through_seconds" in api.get("/metrics").text
             assert api.post("/v1/sql", json={"sql": "FROM over_constant, clock", "wait": 60}).is_success
 
@@ -77,7 +79,8 @@ def test_no_task_fails_for_any_kind_of_view(cluster_settings, tmp_path, monkeypa
             await asyncio.to_thread(operate, views)
 
     (tmp_path / "counts.py").write_text(PIPELINE)
-    cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
+    api = {"url": f"http://127.0.0.1:{free_port()}"}
+    cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")}, api=api)
     with fresh_topic(cluster.kafka) as source:
         sql = SQL.format(source=source)
         with deployed_views(

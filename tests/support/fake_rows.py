@@ -234,7 +234,7 @@ def pipeline_view() -> Row:
             {"name": "cassandra", "ok": True, "told": "3 of 3 nodes up"},
         ],
         "problems": [], "views": [], "freshness": [], "view_costs": [], "paused_inputs": [],
-        "open_dead_letters": {"iot.readings": 3},
+        "inspection": {"open_dead_letters": {"iot.readings": 3}},
         "ways": pipelines,
         "topics": topics,
         "groups": [

@@ -24,7 +24,11 @@ _VIEW_TITLES = ("VIEW", "STATE", "BEHIND", "% OF A CORE", "CPU SECONDS", "STATE 
 
 
 def format_summary(status: PipelineView, screen: os.terminal_size | None = None) -> str:
-    """Format an assessed state for a screen, by default for the terminal. One line stays free for the prompt."""
+    """Format an assessed state for a screen, by default for the terminal. One line stays free for the prompt.
+
+    A file or pipe gets all problems.
+    """
+    has_end = screen is not None or sys.stdout.isatty()
     screen = screen or shutil.get_terminal_size(_WITHOUT_TERMINAL)
     width = max(screen.columns, _MIN_WIDTH)
     facts = [line for label, items in _list_facts(status) for line in _format_list(label, items, width)]
@@ -32,7 +36,8 @@ def format_summary(status: PipelineView, screen: os.terminal_size | None = None)
     footer = [] if screen == UNLIMITED else [_FOOTER]
     verdict = _format_verdict(status)
     free_lines = screen.lines - len([verdict, *facts, *footer]) - 1
-    problems = _format_problems(status, width, free_lines - (_MIN_VIEW_LINES if status.views else 0))
+    problem_lines = free_lines - (_MIN_VIEW_LINES if status.views else 0) if has_end else sys.maxsize
+    problems = _format_problems(status, width, problem_lines)
     views = _format_views(status, width, max(free_lines - len(problems), _MIN_VIEW_LINES))
     return "\n".join([verdict, *problems, *facts, *views, *footer]).rstrip()
 
@@ -51,7 +56,7 @@ def _format_problems(status: PipelineView, width: int, max_lines: int) -> list[s
     for shown, problem in enumerate(status.problems):
         wrapped = _wrap("! ", problem.text, width)
         if lines and len(lines) + len(wrapped) >= max_lines:
-            return [*lines, f"! and {len(status.problems) - shown} more"]
+            return [*lines, f"! and {len(status.problems) - shown} more: fluvial status --all"]
         lines += wrapped
     return lines
 

@@ -35,7 +35,6 @@ _OBSERVED_PARTS = (
     "problems",
     "paused_inputs",
     "failing_tasks",
-    "open_dead_letters",
     "incomplete_views",
     "paused_views",
     "view_costs",
@@ -84,6 +83,7 @@ def status_as_json(
     """Format everything as one JSON object; an unavailable server is ``{"reason": …}``."""
     parts = {"servers": [asdict(s) for s in servers], **asdict(status), "repairs": [asdict(r) for r in repairs]}
     parts |= {name: value for name, value in overview.as_dict().items() if name in _OBSERVED_PARTS}
+    parts["open_dead_letters"] = overview.inspection.open_dead_letters
     return json.dumps(parts, indent=2, default=str)
 
 

@@ -1,7 +1,7 @@
 """What is observed of a deployment, as plain frozen values. Their JSON is that of ``/v1/pipeline``."""
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
@@ -50,15 +50,11 @@ class Problem:
     area: str = "status"
     level: Literal["error", "warning"] = "warning"
     details: "tuple[Problem, ...]" = ()
+    #: The line of `fluvial status` and of the page.
+    text: str = field(init=False)
 
-    @property
-    def text(self) -> str:
-        """The line of `fluvial status` and of the page."""
-        return f"{self.what}: {self.do}" if self.do else self.what
-
-    def as_dict(self) -> dict[str, str]:
-        """Convert it to plain data for JSON."""
-        return {"text": self.text, "level": self.level}
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "text", f"{self.what}: {self.do}" if self.do else self.what)
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,11 +222,8 @@ class PipelineView:
 
     def as_dict(self) -> dict[str, Any]:
         """Convert it to plain data for JSON, with times in RFC 3339."""
-        values = {"ok": self.ok, "adds_up": self.adds_up, **_plain(asdict(self))}
-        del values["inspection"]
-        values["open_dead_letters"] = dict(self.inspection.open_dead_letters)
-        values["problems"] = [problem.as_dict() for problem in self.problems]
-        return values
+        values = {"ok": self.ok, "adds_up": self.adds_up, **_plain(asdict(replace(self, inspection=Inspection())))}
+        return values | {"inspection": asdict(self.inspection)}  # its keys may be the names of any topics
 
 
 def _plain(value: Any) -> Any:

@@ -55,7 +55,7 @@ export function statusTags(node, status) {
   const total = (name) => lines.reduce((sum, line) => sum + (line[name] ?? 0), 0);
   const pending = total("repair_pending");
   const ownTopics = [node.topic, `${node.topic}.source`];
-  const deadLetters = ownTopics.reduce((sum, topic) => sum + (status.open_dead_letters[topic] ?? 0), 0);
+  const deadLetters = ownTopics.reduce((sum, topic) => sum + (status.inspection.open_dead_letters[topic] ?? 0), 0);
   const isPaused = node.kind !== "view" && status.paused_inputs.some(({ topic, readers }) => ownTopics.includes(topic) || readers.includes(node.name));
   return [
     isPaused ? tag("bad", "paused") : null,
