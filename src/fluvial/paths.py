@@ -55,7 +55,7 @@ def object_url(place: object) -> str | None:
     if not rest or re.search(r"[?#@]", rest):
         raise SettingsError(
             f"{url[0]} URLs of archives consist of a bucket or host and a folder, without options and credentials",
-            hint="set credentials in the environment, for example AWS_ACCESS_KEY_ID",
+            hint="set the region, the account and the credentials in the environment: docs/reference/storage.md",
         )
     return f"{url[0].lower()}{rest}"
 

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from fluvial.errors import LostFileError, StorageUnavailableError
 from fluvial.formats.versions import STORAGE_FOLDER
 from fluvial.storage.archive.directory import DirectoryClient
-from fluvial.storage.archive.objects import FileClient
+from fluvial.storage.archive.objects import FileClient, VersioningClient
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 
 MARKER = "_deployment"
@@ -29,6 +29,10 @@ SHARED_HINT = (
 )
 LOST_HINT = "a view's file: run `fluvial apply --rebuild VIEW`; a table's file: run `fluvial storage restore BACKUP`"
 _PARTITION_FOLDER = re.compile(r".*/partition=(?P<partition>\d+)(?=/|$)")
+
+
+class DeletionRefusedError(StorageUnavailableError):
+    """A permission, a policy or a retention of the store forbids deleting a file."""
 
 
 def escape_name(name: str) -> str:
@@ -149,7 +153,10 @@ class FileStorage:
                 raise OSError("the upload was discarded")
 
     def overwrite(self, path: str, content: bytes) -> None:
-        """Write a file in place of any that has its path, and read it back."""
+        """Write a file in place of any that has its path, and read it back. It only deletes one that differs."""
+        self.put(path, content)
+        if self.get(path) == content:
+            return
         self.delete(path)
         self.put(path, content)
         if self.get(path) != content:
@@ -175,16 +182,22 @@ class FileStorage:
             return sorted(f"{folder}/{name}" for name in self._client.folders(folder))
 
     def delete(self, path: str) -> None:
-        """Delete a file, if it exists."""
+        """Delete a file, if it exists. Raises `DeletionRefusedError` if that is forbidden."""
         with self._translate_errors("delete", path), suppress(FileNotFoundError):
             self._client.delete(path)
+
+    def is_versioned(self, path: str) -> bool:
+        """Return whether the store is known to keep a file after its deletion, as a former version."""
+        with self._translate_errors("read", path):
+            return isinstance(self._client, VersioningClient) and self._client.is_versioned(path)
 
     @contextmanager
     def _translate_errors(self, action: str, path: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            raise StorageUnavailableError(
+            is_refusal = action == "delete" and isinstance(error, PermissionError)
+            raise (DeletionRefusedError if is_refusal else StorageUnavailableError)(
                 f"cannot {action} {self.url}/{path}: {error.strerror or error}",
                 hint="check the storage, its permissions, and the credentials in the environment; `fluvial doctor` tests them",
             ) from None

@@ -163,8 +163,13 @@ def rewrite_list(storage: FileStorage, table: ListedTable) -> None:
 
 def replace_lists(storage: FileStorage, table: ListedTable) -> None:
     """Make a list the only one of its partition, also if others have higher versions. Blocking."""
-    lists = f"{storage.table_folder(table.name, table.partition)}/{LISTS}"
     rewrite_list(storage, table)
+    delete_other_lists(storage, table)
+
+
+def delete_other_lists(storage: FileStorage, table: ListedTable) -> None:
+    """Delete the lists of a partition that have another version, the lowest first. Blocking."""
+    lists = f"{storage.table_folder(table.name, table.partition)}/{LISTS}"
     for path in sorted(storage.list_sizes(lists)):
         if not path.startswith(f"{lists}/{table.version}-"):
             storage.delete(path)

@@ -17,6 +17,8 @@ from email.utils import formatdate
 from threading import Thread
 from typing import Any
 
+from fluvial.storage.archive.profiles import select_variables
+
 NOWHERE = "http://127.0.0.1:9"
 # The emulator's documented account, which is the same everywhere.
 ACCOUNT = "devstoreaccount1"
@@ -31,6 +33,18 @@ class ObjectServer:
     environment: dict[str, str]
     create: Callable[[str], None]
 
+    def as_profile(self, url: str, **variables: str) -> dict[str, str]:
+        """Return its environment as the profile of a URL, with some variables replaced."""
+        own = select_variables(url, self.environment) | variables | {"URL": url}
+        unused = ("AWS_EC2_METADATA_DISABLED",)  # it is for boto3
+        return {f"FLUVIAL_STORE_OTHER__{name}": value for name, value in own.items() if name not in unused}
+
+    def enable_versioning(self, url: str) -> None:
+        """Let the bucket of an S3 URL keep deleted objects."""
+        body = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+        headers = {"Content-Length": str(len(body)), "Content-Type": "application/xml"}
+        _put(f"{self.environment['AWS_ENDPOINT']}/{url.split('/')[2]}?versioning", headers, body)
+
     def new_folder(self) -> str:
         """Create a bucket, and return the URL of a folder in it."""
         bucket = f"archive{uuid.uuid4().hex[:12]}"
@@ -38,12 +52,48 @@ class ObjectServer:
         return f"{self.url}{bucket}/some/folder"
 
 
+@dataclass
+class BucketRules:
+    """What Amazon enforces and the server in this process does not. ``region`` and ``key_id`` are those of all its buckets."""
+
+    region: str = "us-east-1"
+    key_id: str = "test"
+    # True as under Object Lock, and False as in servers that do not know the header.
+    needs_checksums: bool | None = None
+    allows_deletions: bool = True
+
+    def refuse(self, request: dict[str, Any]) -> tuple[str, str, str] | None:
+        """Return the status, the code and the message with which a request for an object fails."""
+        method = request["REQUEST_METHOD"]
+        authorization = request.get("HTTP_AUTHORIZATION")
+        if authorization is None:  # a test creates a bucket
+            return None
+        if f"Credential={self.key_id}/" not in authorization or "HTTP_X_AMZ_SECURITY_TOKEN" in request:
+            return "403 Forbidden", "InvalidAccessKeyId", "The key does not exist."
+        if f"/{self.region}/s3/" not in authorization:
+            return "301 Moved Permanently", "PermanentRedirect", "Use the endpoint of the bucket."
+        if method == "PUT" and self.needs_checksums not in (None, "HTTP_X_AMZ_CHECKSUM_SHA256" in request):
+            problem = "required with Object Lock" if self.needs_checksums else "not supported"
+            return "400 Bad Request", "InvalidRequest", f"A checksum header is {problem}."
+        if not self.allows_deletions and (method == "DELETE" or request["QUERY_STRING"].startswith("delete")):
+            return "403 Forbidden", "AccessDenied", "A policy denies deletions."
+        return None
+
+
 @contextmanager
-def s3_server(transfer_seconds: float = 0.0) -> Iterator[ObjectServer]:
+def s3_server(transfer_seconds: float = 0.0, rules: BucketRules | None = None) -> Iterator[ObjectServer]:
     """Run an S3 server in this process. Uploads and downloads take ``transfer_seconds``, as on a slow line."""
     s3 = _s3_application()
 
     def application(request: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+        if refusal := rules and rules.refuse(request):
+            status, code, message = refusal
+            request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
+            start_response(status, [("Content-Type", "application/xml")])
+            # Like Amazon's, it repeats what the request was signed with.
+            details = f"{request['HTTP_AUTHORIZATION']} {request.get('HTTP_X_AMZ_SECURITY_TOKEN')}"
+            elements = f"<Code>{code}</Code><Message>{message}</Message><CanonicalRequest>{details}</CanonicalRequest>"
+            return [f'<?xml version="1.0" encoding="UTF-8"?>\n<Error>{elements}</Error>'.encode()]
         if request["REQUEST_METHOD"] in ("GET", "PUT") and "/" in request["PATH_INFO"].strip("/"):
             time.sleep(transfer_seconds)
         return s3(request, start_response)
@@ -79,6 +129,7 @@ def gcs_server() -> Iterator[ObjectServer]:
     with _served(application) as endpoint:
         # Without a key, or with GOOGLE_SKIP_SIGNATURE, the client would request a token from the metadata server to write.
         key = {"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": True}
+        key["gcs_base_url"] = endpoint  # obstore before 0.9 ignores GOOGLE_BASE_URL, and would ask Google
         nowhere = NOWHERE.removeprefix("http://")
         environment = {
             "GOOGLE_BASE_URL": endpoint, "GOOGLE_SERVICE_ACCOUNT_KEY": json.dumps(key), "GOOGLE_ALLOW_HTTP": "true",
@@ -151,7 +202,7 @@ def _listens(port: int) -> bool:
         return client.connect_ex(("127.0.0.1", port)) == 0
 
 
-def _put(url: str, headers: dict[str, str]) -> None:
-    request = urllib.request.Request(url, method="PUT", headers={"Content-Length": "0"} | headers)
+def _put(url: str, headers: dict[str, str], body: bytes | None = None) -> None:
+    request = urllib.request.Request(url, body, method="PUT", headers={"Content-Length": "0"} | headers)
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request):
         pass

@@ -14,7 +14,8 @@ from fluvial.cli.settings import settings_for
 from fluvial.errors import LostFileError, StorageError
 
 if TYPE_CHECKING:
-    from fluvial.operations.files.backup import CopiedPartition
+    from fluvial.operations.files.backup import Backup, CopiedPartition
+    from fluvial.operations.files.checking import FileChecker
     from fluvial.settings import Settings
 
 SourceArgument = Annotated[
@@ -41,19 +42,45 @@ def path() -> None:
     typer.echo(require_storage(open_checkpoints(settings_for({}))))
 
 
-def verify() -> None:
+def verify(source: SourceArgument = None) -> None:
     """Read all files, and name the missing and damaged ones.
 
     Example: fluvial storage verify
+
+    Example: fluvial storage verify s3://backups/fluvial
     """
     from fluvial.operations.files.checking import FileChecker
+
+    settings = settings_for({})
+    checker = FileChecker()
+    if source:
+        _verify_backup(source, checker)
+    else:
+        _verify_storage(settings, checker)
+    typer.echo(f"All files are intact: {sum(not problem for problem in checker.problems.values()):,}")
+
+
+def _verify_backup(location: str, checker: "FileChecker") -> None:
+    from fluvial.operations.files.backup import open_backup
+
+    folder = open_backup(location)
+    if not folder.has_marker():
+        raise StorageError(f"{folder} is no backup", hint="name a folder of `fluvial storage backup`")
+    lost_files = [*checker.find_lost_tables(folder), *checker.find_damaged_snapshots(folder)]
+    problems = [f"{lost.owner}: {lost.problem}" for lost in lost_files]
+    problems += checker.find_damaged_lists(folder).values()
+    if problems:
+        typer.echo("\n".join(problems))
+        hint = "run `fluvial storage backup` again: it replaces the damaged files that the deployment still has"
+        raise LostFileError("files of the backup are missing or damaged", hint=hint)
+
+
+def _verify_storage(settings: "Settings", checker: "FileChecker") -> None:
     from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
     from fluvial.stream_apps.checkpoints.storage import LOST_HINT
 
-    settings = settings_for({})
     store = open_checkpoints(settings)
     store.check_storage()
-    checker = FileChecker()
     with lease_files(settings):
         problems = [f"{lost.owner}: {lost.problem}" for lost in checker.find_lost_files(settings, store)]
         if store.storage is not None:
@@ -65,7 +92,6 @@ def verify() -> None:
     if problems:
         typer.echo("\n".join(problems))
         raise LostFileError("files are missing or damaged", hint=LOST_HINT)
-    typer.echo(f"All files are intact: {sum(not problem for problem in checker.problems.values()):,}")
 
 
 def backup(
@@ -87,12 +113,26 @@ def backup(
         has_unprocessed_records |= copied.lag is not None
     if run.erased_snapshots:
         typer.echo(f"Snapshots from before an erasure were removed: {run.erased_snapshots:,}")
+    for warning in _describe_leftovers(run):
+        typer.echo(f"Warning: {warning}", err=True)
     if run.summary is not None:
         typer.echo(f"Snapshot {run.summary.id}, complete through: {_format_time(run.summary.complete_through_ms)}")
     if has_unprocessed_records:
         typer.echo("The backup has all that workers have processed. The later records are only in Kafka.")
     else:
         typer.echo("The backup is complete.")
+
+
+def _describe_leftovers(run: "Backup") -> Iterator[str]:
+    if run.refusal:
+        yield f"old files stay in the backup until a later run may delete them: {run.refusal}"
+    if run.unerased_snapshots:
+        yield f"the backup still has erased data, in the snapshots {', '.join(run.unerased_snapshots)}"
+    if run.has_unerased_versions:
+        yield (
+            "the backup still has erased data, because its bucket keeps former versions of files. "
+            "Delete these, which Object Lock only allows when their retention has ended"
+        )
 
 
 def _describe_copy(copied: "CopiedPartition") -> Iterator[str]:

@@ -36,6 +36,8 @@ NOT_SETTINGS = {
     "FLUVIAL_TEST_DATA",
     "FLUVIAL_TEST_SERVERS",
 }
+# Followed by NAME__VARIABLE: a variable for some URLs of an object store; see `fluvial.storage.archive.profiles`.
+PROFILE_PREFIX = "FLUVIAL_STORE_"
 # Kubernetes describes each Service of a namespace to all its pods, in variables that begin with the Service's name.
 _SERVICE_VARIABLE_ENDS = r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)"
 
@@ -123,6 +125,7 @@ def merge_settings(
 def _environment_settings(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the settings among the variables, by dotted name. Those that Kubernetes adds for a Service are none."""
     names = [name for name in environ if name.startswith(ENV_PREFIX) and name not in NOT_SETTINGS]
+    names = [name for name in names if not re.fullmatch(rf"{PROFILE_PREFIX}\w+__\w+", name)]
     services = [name.removesuffix("_SERVICE_HOST") for name in names if name.endswith("_SERVICE_HOST")]
     return {
         name.removeprefix(ENV_PREFIX).lower().replace("__", "."): environ[name]

@@ -72,7 +72,7 @@ class SqlDeployment(SimulatedDeployment):
 
     def _list_replacements(self) -> dict[Any, Any]:
         return super()._list_replacements() | {
-            file_client_at: lambda url: self.store,
+            file_client_at: lambda *location: self.store,
             choose_grace_seconds: lambda settings: GRACE_SECONDS,
             open_workspace: self._open_workspace,
         }

@@ -4,8 +4,9 @@ It has the layout of a deployment's folder, with the lists of its newest tables,
 """
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -24,14 +25,16 @@ from fluvial.stream_apps.checkpoints.frozen_states import UNLISTED_VIEWS
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
 from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
-from fluvial.stream_apps.checkpoints.storage import LOST_HINT, FileStorage
+from fluvial.stream_apps.checkpoints.storage import LOST_HINT, DeletionRefusedError, FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import (
     TABLE_PREFIX,
     ListedTable,
+    delete_other_lists,
     drop_lists,
+    find_newest_list,
     read_list,
-    replace_lists,
+    rewrite_list,
     select_listed,
 )
 
@@ -74,7 +77,7 @@ def open_backup(location: str) -> FileStorage:
     parent, _, root = url.rpartition("/")
     if not root or parent.endswith(":/"):
         raise StorageError(f"{location} has no folder", hint="give the backup a folder of its own")
-    return FileStorage(parent, file_client_at(parent or "/"), root)
+    return FileStorage(parent, file_client_at(parent or "/", root), root)
 
 
 def require_storage(store: CheckpointStore) -> FileStorage:
@@ -110,11 +113,17 @@ class Backup:
     Attributes:
         summary: that of the new snapshot, when it exists.
         erased_snapshots: how many earlier ones were removed because of an erasure.
+        unerased_snapshots: the ids of those from before an erasure that could not be removed.
+        has_unerased_versions: whether the store keeps the files of the ``erased_snapshots`` as former versions.
+        refusal: the first deletion that the store has refused. The backup is valid nevertheless, and later runs try again.
     """
 
     def __init__(self, settings: Settings, target: FileStorage) -> None:
         self.summary: SnapshotSummary | None = None
         self.erased_snapshots = 0
+        self.unerased_snapshots: list[str] = []
+        self.has_unerased_versions = False
+        self.refusal = ""
         self._settings = settings
         self._store = open_checkpoints(settings)
         self._storage = require_storage(self._store)
@@ -145,7 +154,7 @@ class Backup:
                 yield from self._copy_snapshot(snapshot, progress)
             finally:
                 if self.summary is None:
-                    self._folder.delete([snapshot.summary.id])
+                    self._delete_snapshots({snapshot.summary.id})
         self._record(snapshot.summary)
 
     def _copy_snapshot(self, snapshot: Snapshot, progress: TableProgress) -> Iterator[CopiedPartition]:
@@ -164,7 +173,7 @@ class Backup:
             _require_complete(partitions, summary)
             # Only a complete snapshot replaces others.
             expired_ids = self._folder.list_expired(summary.taken_ms, self._settings.storage.snapshot_days)
-            self._folder.delete(expired_ids - {summary.id})
+            self._delete_snapshots(expired_ids - {summary.id})
         finally:
             self._remove_unwanted_files(snapshot)
 
@@ -185,8 +194,22 @@ class Backup:
         except LostFileError as error:
             failure = f"{error.message}; check storage.url, and run `fluvial storage verify`"
             return CopiedPartition(partition, failure=failure)
-        replace_lists(self._target, table)
+        try:
+            self._replace_lists(table)
+        except DeletionRefusedError as error:
+            return CopiedPartition(partition, failure=f"{error.message}; back up into a new folder")
         return CopiedPartition(partition, table, list(new_files.values()), len(new_files.keys() & self._earlier_paths))
+
+    def _replace_lists(self, table: ListedTable) -> None:
+        """Former lists may stay, unless they would hide the new one."""
+        rewrite_list(self._target, table)
+        try:
+            delete_other_lists(self._target, table)
+        except DeletionRefusedError as error:
+            folder = self._target.table_folder(table.name, table.partition)
+            if find_newest_list(self._target, folder)[1] != table.version:
+                raise
+            self.refusal = self.refusal or error.message
 
     def _is_ahead(self, partition: TablePartition, table: ListedTable | None) -> bool:
         try:
@@ -227,21 +250,43 @@ class Backup:
     def _remove_unwanted_files(self, snapshot: Snapshot) -> None:
         """Remove the snapshots from before an erasure, the lists of dropped tables, and then all files that nothing needs."""
         erased_ids = self._folder.list_before_erasure(snapshot.summary.erasure_number) - {snapshot.summary.id}
-        self.erased_snapshots = len(erased_ids)
-        self._folder.delete(erased_ids)
-        self._folder.delete_fragments()
+        self.unerased_snapshots = self._delete_snapshots(erased_ids)
+        self.erased_snapshots = len(erased_ids) - len(self.unerased_snapshots)
+        if self.erased_snapshots:
+            self.has_unerased_versions = self._folder.is_versioned(snapshot.summary.id)
+        with self._noting_refusal():
+            self._folder.delete_fragments()
         for name in snapshot.deployment.rebuilds:
             if name.startswith(TABLE_PREFIX) and snapshot.deployment.is_removed(name):
-                drop_lists(self._target, name.removeprefix(TABLE_PREFIX))
+                with self._noting_refusal():
+                    drop_lists(self._target, name.removeprefix(TABLE_PREFIX))
         for name, count in {table.name: table.partitions for table in snapshot.tables.values()}.items():
             if self.summary is not None and 0 < count == snapshot.deployment.division.tasks:
-                drop_lists(self._target, name, first_partition=count)  # a resize may have left fewer tasks
+                with self._noting_refusal():
+                    drop_lists(self._target, name, first_partition=count)  # a resize may have left fewer tasks
         # A concurrent run has begun its snapshot before it has copied any of these.
         paths = self._list_paths()
         for snapshot_id in self._folder.list_ids():
             paths.difference_update(file.name for file in self._folder.read_files(snapshot_id))
         for path in sorted(paths - select_listed(self._target, paths)):
-            self._target.delete(path)
+            with self._noting_refusal():
+                self._target.delete(path)
+
+    def _delete_snapshots(self, snapshot_ids: Set[str]) -> list[str]:
+        """Delete snapshots, and return the ids of those that must stay. These keep their files."""
+        remaining_ids = sorted(snapshot_ids)
+        for snapshot_id in sorted(snapshot_ids):
+            with self._noting_refusal():
+                self._folder.delete([snapshot_id])
+                remaining_ids.remove(snapshot_id)
+        return remaining_ids
+
+    @contextmanager
+    def _noting_refusal(self) -> Iterator[None]:
+        try:
+            yield
+        except DeletionRefusedError as error:
+            self.refusal = self.refusal or error.message
 
     def _list_paths(self) -> set[str]:
         target = self._target
@@ -258,7 +303,9 @@ class Backup:
             )
         write = target.overwrite if is_empty else target.put
         write(f"{target.root}/{SOURCE_FILE}", self._storage.root.encode())
-        target.delete(f"{target.root}/{RELEASED_SOURCE_FILE}")
+        if target.get(released_path := f"{target.root}/{RELEASED_SOURCE_FILE}") is not None:
+            with self._noting_refusal():
+                target.delete(released_path)
         target.mark()
 
     def _record(self, summary: SnapshotSummary) -> None:

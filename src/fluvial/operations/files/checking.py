@@ -1,6 +1,7 @@
 """Finds the files of the newest checkpoints and lists that are missing or damaged. All functions block."""
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,7 +13,7 @@ from fluvial.stream_apps.checkpoints.segments import DIRECTORY, RELEASED_DIRECTO
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile, list_segments
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.checkpoints.table_lists import read_list
+from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, read_list
 from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder, list_saved_views
 
 
@@ -81,6 +82,14 @@ class FileChecker:
             if table is not None and (found := list(filter(None, map(self.find_problem, table.recent_files)))):
                 problems[folder] = "; ".join(found)
         return problems
+
+    def find_lost_tables(self, storage: FileStorage) -> Iterator[LostFile]:
+        """Check the files that the newest lists name. Damaged lists are left to `find_damaged_lists`."""
+        for folder in storage.list_table_folders():
+            with suppress(LostFileError):
+                if table := read_list(storage, folder):
+                    problems = map(self.find_problem, table.files.values())
+                    yield from (LostFile(TABLE_PREFIX + table.name, problem) for problem in problems if problem)
 
     def find_lost_rows(self, storage: FileStorage) -> Iterator[LostFile]:
         """Check the saved rows of all views."""

@@ -155,6 +155,10 @@ class SnapshotFolder:
             for part in ("summary", "tails", "state"):
                 self.storage.delete(self._locate(snapshot_id, part))
 
+    def is_versioned(self, snapshot_id: str) -> bool:
+        """Return whether the store is known to keep the files of a snapshot that has begun, even after their deletion."""
+        return self.storage.is_versioned(self._locate(snapshot_id, "state"))
+
     def delete_fragments(self) -> None:
         """Delete what interrupted uploads have left. It may have rows."""
         for path in self.storage.list_sizes(self._folder):

@@ -6,7 +6,6 @@ files of the table.
 """
 
 import logging
-import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,6 +15,7 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.records import EVERY_PARTITION
 from fluvial.storage.archive.microseconds import milliseconds_error
+from fluvial.storage.archive.profiles import choose_profile
 from fluvial.storage.archive.reader import archived_files, open_file
 from fluvial.storage.archive.storage import ArchiveError, ArchiveFile, ArchiveStorage
 
@@ -40,6 +40,7 @@ PROPERTIES = {
 # Each commit writes the list of all snapshots again.
 KEPT_SNAPSHOTS = 500
 TRIES = 10
+_ACCOUNT_VARIABLE = "AZURE_STORAGE_ACCOUNT_NAME"
 
 
 class IcebergTables:
@@ -135,7 +136,9 @@ def _url(file: ArchiveFile) -> str:
         return f"file://{file.path.absolute()}"
     if not file.location.startswith("az://"):
         return file.location
-    if not (account := os.environ.get("AZURE_STORAGE_ACCOUNT_NAME")):
-        raise ArchiveError("Iceberg tables need the name of the storage account", hint="set AZURE_STORAGE_ACCOUNT_NAME")
+    profile = choose_profile(file.location)
+    if not (account := profile.variables.get(_ACCOUNT_VARIABLE)):
+        hint = f"set {profile.name_variable(_ACCOUNT_VARIABLE)}"
+        raise ArchiveError("Iceberg tables need the name of the storage account", hint=hint)
     container, _, path = file.location.removeprefix("az://").partition("/")
     return f"abfss://{container}@{account}.dfs.core.windows.net/{path}"

@@ -6,6 +6,7 @@ from fluvial.paths import local_path, object_url
 from fluvial.storage.archive.directory import DirectoryClient
 from fluvial.storage.archive.local import LocalStorage
 from fluvial.storage.archive.objects import FileClient, ObjectClient, ObjectStorage
+from fluvial.storage.archive.profiles import choose_profile
 from fluvial.storage.archive.storage import ArchiveStorage
 
 
@@ -19,21 +20,22 @@ def storage_at(location: str | Path | ArchiveStorage) -> ArchiveStorage:
     url = object_url(location)
     if not url:
         return LocalStorage(local_path(location)) if isinstance(location, str | Path) else location
-    return ObjectStorage(url, _open_client(url))
+    return ObjectStorage(url, _open_client(url, url))
 
 
-def file_client_at(location: str) -> FileClient:
-    """Return the client of a directory or URL; otherwise like `storage_at`."""
+def file_client_at(location: str, folder: str = "") -> FileClient:
+    """Return the client of a directory or URL; otherwise like `storage_at`. With ``folder``, it has the profile of that."""
     url = object_url(location)
-    return _open_client(url) if url else DirectoryClient(local_path(location).absolute())
+    return _open_client(url, f"{url}/{folder}") if url else DirectoryClient(local_path(location).absolute())
 
 
-def _open_client(url: str) -> ObjectClient:
+def _open_client(url: str, used_url: str) -> ObjectClient:
+    profile = choose_profile(used_url)
     # The clients are imported on demand: httpx is slow to import, and obstore is optional.
     if url.startswith("hdfs:"):
         from fluvial.storage.archive.webhdfs import HdfsClient
 
-        return HdfsClient(url)
+        return HdfsClient(url, profile.variables)
     from fluvial.storage.archive.cloud import CloudClient
 
-    return CloudClient(url)
+    return CloudClient(url, profile)

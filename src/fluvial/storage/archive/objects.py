@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import IO, Any, Protocol
+from typing import IO, Any, Protocol, runtime_checkable
 
 from fluvial.formats.columnar.records import EVERY_PARTITION
 from fluvial.storage.archive.storage import (
@@ -62,7 +62,15 @@ class FileClient(Protocol):
         """Create a file, which appears completely or not at all. Return False if it exists."""
 
     def delete(self, path: str) -> None:
-        """Delete a file."""
+        """Delete a file. Raises PermissionError if that is forbidden."""
+
+
+@runtime_checkable
+class VersioningClient(Protocol):
+    """A client of a store that may keep deleted files."""
+
+    def is_versioned(self, path: str) -> bool:
+        """Return whether the store is known to keep a file after its deletion."""
 
 
 class ObjectClient(FileClient, Protocol):

@@ -11,6 +11,7 @@ from fluvial.operations.monitoring.doctor.cassandra import check_cassandra
 from fluvial.operations.monitoring.doctor.configuration import check_settings
 from fluvial.operations.monitoring.doctor.kafka import check_kafka
 from fluvial.operations.monitoring.doctor.machine import check_disk, check_keys, check_packages
+from fluvial.operations.monitoring.doctor.profiles import check_profiles
 from fluvial.operations.monitoring.doctor.registry import check_registry
 from fluvial.operations.monitoring.doctor.state import check_functions, check_saved_rows, check_storage
 from fluvial.operations.monitoring.overview import observe_deployment
@@ -31,6 +32,7 @@ from fluvial.transport.deployment import read_deployment
 def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -> list[Advice]:
     """Return all findings. ``cluster`` is the local cluster's directory, if there is one. Blocking."""
     found = [*check_settings(settings), *check_packages(), *_check_server("keys", lambda: list(check_keys(settings)))]
+    found += _check_server("storage", lambda: list(check_profiles()))
     missing, slow_servers = retry_slow(settings, unreachable(settings, SERVER_NAMES))
     found += [Advice("warning", name, "it answers slowly", "commands may time out", SLOW_HINT) for name in slow_servers]
     if catalog.tables and "kafka" not in {m.server for m in missing}:
