@@ -24,6 +24,10 @@ class FakeRegistry:
         # As in Apicurio, the registration of a known schema then uses up an id too.
         self.wastes_ids = False
         self.wasted_ids = 0
+        self.first_id = 1
+        # None if it has no modes. With them, it imports like Confluent's registry, unless it ignores ids like Apicurio.
+        self.modes: dict[str, str] | None = None
+        self.ignores_ids = False
         self.requests: list[str] = []
         self.url = ""
 
@@ -41,9 +45,13 @@ class FakeRegistry:
             case ("GET", ["schemas", "guids", guid]) if self.has_guids:
                 found = next((s for s in self.schemas.values() if s.get("guid") == guid), None)
                 return (200, found) if found else (404, _error(40403, f"Schema {guid} not found"))
+            case (_, ["mode", subject]) if self.modes is not None:
+                return self._respond_about_mode(method, subject, body)
+            case ("POST", ["subjects", subject, "versions"]) if self._is_import(subject, body):
+                return self._import(subject, body)
             case ("POST", ["subjects", subject, "versions"]):
                 self.wasted_ids += self.wastes_ids and self._id_of(body) is not None
-                schema_id = self._id_of(body) or len(self.schemas) + self.wasted_ids + 1
+                schema_id = self._id_of(body) or self._choose_id()
                 self.schemas.setdefault(schema_id, {"schema": body["schema"]})
                 versions = self.subjects.setdefault(subject, [])
                 if schema_id not in versions:
@@ -77,6 +85,32 @@ class FakeRegistry:
                 return 200, body
         return 404, {"detail": "no such page"}
 
+    def _choose_id(self) -> int:
+        if self.modes is None or self.ignores_ids:
+            return len(self.schemas) + self.wasted_ids + self.first_id
+        return max(self.schemas, default=self.first_id - 1) + 1
+
+    def _respond_about_mode(self, method: str, subject: str, body: Any) -> tuple[int, Any]:
+        if method == "PUT":
+            self.modes[subject] = body["mode"]
+        if subject not in self.modes:
+            return 404, _error(40409, f"Subject '{subject}' has no mode of its own")
+        return 200, {"mode": self.modes.pop(subject) if method == "DELETE" else self.modes[subject]}
+
+    def _is_import(self, subject: str, body: Any) -> bool:
+        return not self.ignores_ids and ("id" in body or subject in (self.modes or ()))
+
+    def _import(self, subject: str, body: Any) -> tuple[int, Any]:
+        if "id" not in body or (self.modes or {}).get(subject) != "IMPORT":
+            return 422, _error(42205, f"The mode of subject {subject} does not allow this")
+        if body["id"] in self.schemas and self._id_of(body) != body["id"]:
+            return 422, _error(42205, f"Id {body['id']} has another schema")
+        versions = self.subjects.setdefault(subject, [])
+        assert body["version"] == len(versions) + 1
+        self.schemas[body["id"]] = {"schema": body["schema"]}
+        versions.append(body["id"])
+        return 200, {"id": body["id"]}
+
     def _id_of(self, body: Any) -> int | None:
         return next((i for i, s in self.schemas.items() if json.loads(s["schema"]) == json.loads(body["schema"])), None)
 
@@ -109,7 +143,7 @@ def fake_registry() -> Iterator[FakeRegistry]:
             self.end_headers()
             self.wfile.write(data)
 
-        do_GET = do_POST = do_PUT = _serve
+        do_GET = do_POST = do_PUT = do_DELETE = _serve
 
     with http_server(RegistryHandler) as registry.url:
         yield registry

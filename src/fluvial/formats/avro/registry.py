@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from threading import Lock
 from typing import Any
+from urllib.parse import quote
 from uuid import UUID
 
 from fluvial.diagnostics.logs import mask_credentials
@@ -21,6 +22,8 @@ _SUBJECT_NOT_FOUND, _SCHEMA_NOT_FOUND, _NO_CONFIG = 40401, 40403, 40408
 _INCOMPATIBLE = frozenset({409, 40901})
 # The HTTP statuses of a registry that is starting or stopping, and of a proxy without one.
 _OUTAGE_STATUSES = frozenset({500, 502, 503, 504})
+_IMPORT_MODE = "IMPORT"
+_NOT_IMPLEMENTED = 501
 _MAX_ID = (1 << 31) - 1
 # Without a limit in the request, Apicurio lists only its oldest 1,000 subjects.
 _MAX_SUBJECTS = 1_000_000
@@ -299,6 +302,51 @@ class Registry:
             self._change(f"subject {subject}", self._client.set_compatibility, subject, level)
         except SchemaRegistryError as e:
             raise self._unavailable(f"subject {subject}", e) from e
+
+    def begin_import(self, subject: str) -> bool:
+        """Put a subject into the mode in which its schemas can be given ids. Return False if the registry refuses that.
+
+        Raises:
+            RegistryUnavailableError: see `by_id`.
+        """
+        try:
+            self._request(f"subject {subject}", self._client.update_mode, subject, _IMPORT_MODE, True)
+        except SchemaRegistryError as e:
+            if 400 <= e.http_status_code < 500 or e.http_status_code == _NOT_IMPLEMENTED:
+                return False
+            raise self._unavailable(f"the mode of subject {subject}", e) from e
+        return True
+
+    def import_schema(self, subject: str, schema: Any, schema_id: int, version: int) -> int:
+        """Add a version to a subject, after `begin_import`. Return its id: Apicurio accepts the mode, but ignores ``schema_id``.
+
+        Raises:
+            SchemaError: the registry refuses it.
+            RegistryUnavailableError: see `by_id`.
+        """
+        body = {**_wire(schema).to_dict(), "id": schema_id, "version": version}
+        path = f"subjects/{quote(subject, safe='')}/versions"
+        try:
+            # The client has no public method that sends an id.
+            return int(self._request(f"subject {subject}", self._client._rest_client.post, path, body)["id"])
+        except SchemaRegistryError as e:
+            if e.http_status_code in (409, 422):
+                raise SchemaError(
+                    f"the registry refuses to import schema {schema_id} into subject {subject}: {e.error_message}",
+                    hint="repeat the command with an empty registry that nobody else writes",
+                ) from None
+            raise self._unavailable(f"subject {subject}", e) from e
+
+    def end_import(self, subject: str) -> None:
+        """Let a subject have the mode of the registry again.
+
+        Raises:
+            RegistryUnavailableError: see `by_id`.
+        """
+        try:
+            self._request(f"subject {subject}", self._client.delete_mode, subject)
+        except SchemaRegistryError as e:
+            raise self._unavailable(f"the mode of subject {subject}", e) from e
 
     def has_subject(self, subject: str) -> bool:
         """Return whether a subject exists, and this user may see it.

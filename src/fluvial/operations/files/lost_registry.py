@@ -1,12 +1,17 @@
 """Gives a new registry the schemas of a lost one, under their former ids.
 
-Not every registry can be told an id, but they number new schemas in turn. So the schemas are registered in the order of their
-ids, with *placeholders* between them. A record with the id of a placeholder becomes a dead letter, and is not misread.
+All schemas first go into one reserved subject. A registry gives a known schema the same id in every subject, so the subjects of
+the topics then need no special mode.
+
+The schemas are imported with their ids. A registry that cannot do that numbers new schemas in turn, so it also gets
+*placeholders* for the ids between them. So do the ids of schemas that were never recorded, in any registry. A record with the id
+of a placeholder becomes a dead letter, and is not misread.
 """
 
 import asyncio
+import itertools
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -29,9 +34,10 @@ from fluvial.storage.log.bounds import read_logs
 from fluvial.storage.log.sources import TopicSource
 from fluvial.transport.admin import KafkaAdmin
 
-# It has the placeholders, and the versions that were deleted from their own subjects.
 RESERVED_SUBJECT = "fluvial.reserved-ids"
-# Each id up to the greatest takes some requests.
+# The compatibility of that subject until a restore has ended.
+UNCHECKED = "NONE"
+# Without an import, each id up to the greatest takes a request.
 MAX_SCHEMA_ID = 10_000
 # A greater id than the recorded ones by this much is taken for a damaged record.
 MAX_UNRECORDED_IDS = 1_000
@@ -47,20 +53,25 @@ class LostRegistry:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         recorded = read_recorded_schemas(settings)
+        self._reserved_subject = settings.kafka.topic(RESERVED_SUBJECT)
         self._unreadable_topics = list_unreadable_topics(settings, recorded)
         self.topics = recorded if self._unreadable_topics or self._is_interrupted(recorded) else {}
         self._schemas = {schema_id: schema for one in self.topics.values() for schema_id, schema in one.schemas.items()}
         self._unknown_ids = {topic: asyncio.run(self._count_unknown_ids(topic)) for topic in self.topics}
-        self._free_ids = self._list_free_ids() if self.topics else []
+        self._missing_ids = self._list_missing_ids() if self.topics else []
+        self._free_ids = self._list_free_ids()
 
     def describe(self) -> Iterator[str]:
         """Yield what is lost, and what happens about it."""
         if not self.topics:
             return
-        schemas = count_of(len(self._schemas.keys() & self._free_ids), "schema")
+        schemas = count_of(len(self._schemas.keys() & self._missing_ids), "schema")
         yield f"The registry has lost {schemas}, which will get their former ids. Make sure that registry.url is right."
         if count := len(self._free_ids - self._schemas.keys()):
-            yield f"Placeholders will take {count_of(count, 'other id')}. Other applications cannot get these back."
+            yield (
+                f"Unless it can import schemas, placeholders will take {count_of(count, 'other id')}. "
+                "Other applications cannot get these back."
+            )
         for topic, counts in self._unknown_ids.items():
             if counts:
                 records = count_of(counts.total(), "record")
@@ -76,24 +87,57 @@ class LostRegistry:
                     f"services of the group {group} are running", hint="stop them, and repeat the restore"
                 )
         with Registry(self._settings.registry) as registry:
-            # At first each only once: Apicurio also uses up an id for a schema that it knows.
-            for schema_id in self._free_ids:
-                subjects = [f"{topic}-value" for topic, one in self.topics.items() if schema_id in one.version_ids]
-                self._register(registry, min(subjects, default=self._settings.kafka.topic(RESERVED_SUBJECT)), schema_id)
+            registry.set_compatibility(self._reserved_subject, UNCHECKED)  # a refused attempt might use up an id
+            if registry.begin_import(self._reserved_subject):
+                self._import_ids(registry)
+                registry.end_import(self._reserved_subject)
+            else:
+                self._register_in_turn(registry)
+            # Only now: Apicurio also uses up an id for a schema that it knows.
             for topic, recorded in self.topics.items():
-                for schema_id in sorted(set(recorded.version_ids).difference(registry.list_schema_ids(topic) or ())):
-                    self._register(registry, f"{topic}-value", schema_id)
+                self._add_versions(registry, topic, recorded.version_ids)
+            registry.set_compatibility(self._reserved_subject)
+
+    def _import_ids(self, registry: Registry) -> None:
+        """Apicurio pretends to import. So this keeps to the order of `_register_in_turn` until the registry has skipped an id."""
+        subject = self._reserved_subject
+        versions = itertools.count(next(registry.read_versions(subject), (0, None))[0] + 1)
+        missing_ids = set(self._missing_ids)
+        spare_id = max(missing_ids | self._schemas.keys()) + 1
+        has_skipped = self._read_present([spare_id])[spare_id] is not None
+        for schema_id in self._free_ids or self._missing_ids:
+            schema = self._build_schema(schema_id)
+            if schema_id in missing_ids:
+                self._require_same_id(registry.import_schema(subject, schema, schema_id, next(versions)), schema_id)
+            elif not has_skipped:
+                has_skipped = registry.import_schema(subject, schema, spare_id, next(versions)) != schema_id
+
+    def _register_in_turn(self, registry: Registry) -> None:
+        if self._missing_ids and not self._free_ids:
+            raise self._build_error(
+                f"the registry has lost schemas with ids up to {self._missing_ids[-1]:,}, and can only get these back "
+                f"if this user may set the mode IMPORT of subject {self._reserved_subject}"
+            )
+        for schema_id in self._free_ids:
+            self._require_same_id(registry.register(self._reserved_subject, self._build_schema(schema_id)), schema_id)
+
+    def _add_versions(self, registry: Registry, topic: str, schema_ids: Iterable[int]) -> None:
+        subject = f"{topic}-value"
+        if missing_ids := sorted(set(schema_ids).difference(registry.list_schema_ids(topic) or ())):
+            registry.set_compatibility(subject, UNCHECKED)
+            for schema_id in missing_ids:
+                self._require_same_id(registry.register(subject, self._build_schema(schema_id)), schema_id)
+        if registry.compatibility(subject) == UNCHECKED:
+            registry.set_compatibility(subject)
 
     def _is_interrupted(self, recorded: Mapping[str, TopicSchemas]) -> bool:
         """Topics share schemas, so a subject may be missing although all ids are back."""
         with Registry(self._settings.registry) as registry:
             has_subjects = [registry.has_subject(f"{topic}-value") for topic in recorded]
-        return any(has_subjects) and not all(has_subjects)
+            is_unfinished = bool(recorded) and registry.compatibility(self._reserved_subject) == UNCHECKED
+        return is_unfinished or (any(has_subjects) and not all(has_subjects))
 
-    def _register(self, registry: Registry, subject: str, schema_id: int) -> None:
-        registry.set_compatibility(subject, "NONE")  # a refused attempt might use up an id
-        new_id = registry.register(subject, self._build_schema(schema_id))
-        registry.set_compatibility(subject)
+    def _require_same_id(self, new_id: int, schema_id: int) -> None:
         if new_id != schema_id:
             raise self._build_error(f"the registry has given the id {new_id} to the schema that had {schema_id}")
 
@@ -108,21 +152,30 @@ class LostRegistry:
         # A producer may have registered it again with another text.
         return {**schema, RESTORED_ID: schema_id} if isinstance(schema, dict) and schema in earlier_schemas else schema
 
-    def _list_free_ids(self) -> list[int]:
-        unknown_ids = [schema_id for counts in self._unknown_ids.values() for schema_id in counts]
-        last_id = max([*self._schemas, *(one for one in unknown_ids if one <= max(self._schemas) + MAX_UNRECORDED_IDS)])
-        if last_id > MAX_SCHEMA_ID:
-            raise self._build_error(f"the registry has lost schemas with ids up to {last_id:,}, which are too high")
-        all_ids = range(1, last_id + 1)
-        with Registry(self._settings.registry) as registry:
-            if not registry.subjects():
-                return list(all_ids)
-            present = {schema_id: read_schema(registry, schema_id) for schema_id in all_ids}
-        last_used_id = max((schema_id for schema_id in all_ids if present[schema_id] is not None), default=0)
+    def _list_missing_ids(self) -> list[int]:
+        """Return the ids that records may have, and that the registry lacks."""
+        unknown_ids = {schema_id for counts in self._unknown_ids.values() for schema_id in counts}
+        max_id = max(self._schemas) + MAX_UNRECORDED_IDS
+        present = self._read_present(sorted({*self._schemas, *(one for one in unknown_ids if one <= max_id)}))
         for schema_id, schema in self._schemas.items():
-            if schema_id <= last_used_id and present[schema_id] != schema:
+            if present[schema_id] not in (None, schema):
                 raise self._build_error(f"the registry has lost schema {schema_id}, and that id is no longer free")
-        return list(all_ids[last_used_id:])
+        return [schema_id for schema_id, schema in present.items() if schema is None]
+
+    def _list_free_ids(self) -> list[int]:
+        """Return the ids that a registry would give in turn, through the last missing one; none if that would not restore all."""
+        last_id = max(self._missing_ids, default=0)
+        if not 0 < last_id <= MAX_SCHEMA_ID:
+            return []
+        present = self._read_present(range(1, last_id + 1))
+        last_used_id = max((schema_id for schema_id, schema in present.items() if schema is not None), default=0)
+        has_passed_one = any(one < last_used_id for one in self._schemas.keys() & self._missing_ids)
+        return [] if has_passed_one else list(range(last_used_id + 1, last_id + 1))
+
+    def _read_present(self, schema_ids: Iterable[int]) -> dict[int, Any]:
+        with Registry(self._settings.registry) as registry:
+            is_empty = not registry.subjects()
+            return {schema_id: None if is_empty else read_schema(registry, schema_id) for schema_id in schema_ids}
 
     async def _count_unknown_ids(self, topic: str) -> Counter[int]:
         """Count the records by the schemas that producers have registered since the last record of the schemas."""
