@@ -20,6 +20,8 @@ from cassandra.protocol import (
     TruncateError,
 )
 
+from fluvial.storage.cassandra.future_timestamps import FUTURE_TIMESTAMP, FUTURE_TIMESTAMP_HINT
+
 
 @dataclass(slots=True)
 class AdaptiveLimit:
@@ -187,7 +189,8 @@ def _action_for_invalid_request(message: str) -> FailureAction:
         return FailureAction.RETRY
     if guardrail := _GUARDRAIL.search(message):
         return FailureAction.INVALID if _ROW_GUARDRAILS.fullmatch(guardrail[1]) else FailureAction.REFUSED
-    return FailureAction.REFUSED if EXPIRY_LIMIT in message or _CONSISTENCY.search(message) else FailureAction.INVALID
+    concerns_all_rows = EXPIRY_LIMIT in message or FUTURE_TIMESTAMP in message or _CONSISTENCY.search(message)
+    return FailureAction.REFUSED if concerns_all_rows else FailureAction.INVALID
 
 
 def correction_for(error: BaseException) -> str:
@@ -195,6 +198,8 @@ def correction_for(error: BaseException) -> str:
     message = str(error)
     if EXPIRY_LIMIT in message:
         return EXPIRY_HINT
+    if FUTURE_TIMESTAMP in message:
+        return FUTURE_TIMESTAMP_HINT
     if _CONSISTENCY.search(message):
         return "set cassandra.write_consistency to a level that the cluster allows"
     if guardrail := _GUARDRAIL.search(message):

@@ -74,6 +74,7 @@ def init(
     """
     from fluvial.operations.provision.lease import hold_command_lease
     from fluvial.settings import merge_settings
+    from fluvial.storage.cassandra.future_timestamps import require_writable_generation
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
     settings = merge_settings()
@@ -87,6 +88,7 @@ def init(
         _print_rights(settings, needed, output)
         return
     try_user_code(catalog)
+    require_writable_generation(settings.cassandra, settings.worker.generation, "worker.generation")
     with hold_command_lease(settings, "fluvial init"):
         _provision(settings, catalog, needed, output, quiet)
 

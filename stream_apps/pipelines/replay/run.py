@@ -18,6 +18,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.serving.query import QueryTable, describe_table
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import close, connect
+from fluvial.storage.cassandra.future_timestamps import require_writable_generation
 from fluvial.storage.log.erased import erased_for
 from fluvial.storage.log.replays import DONE, PARTIAL, REFUSED, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.storage.log.sources import ArchiveSource, LogSource, TopicSource
@@ -136,6 +137,10 @@ class ReplayRun:
                 if self._side:
                     await asyncio.to_thread(self._make_side_table, session, table, resume)
                 if not resume:
+                    next_generation = await asyncio.to_thread(records.find_next_generation, record)
+                    await asyncio.to_thread(
+                        require_writable_generation, settings.cassandra, next_generation, "the replay"
+                    )
                     record = await asyncio.to_thread(records.allocate, record)
             spool = stack.enter_context(closing(RowSpool(pipeline)))
             try:

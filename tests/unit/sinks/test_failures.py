@@ -54,6 +54,10 @@ def test_failure_is_classified(error: BaseException, expected: FailureAction) ->
     ("text", "correction"),
     [
         (
+            "Cannot provide a timestamp more than 3 days into the future. If this was not intended, make sure",
+            "restrict_future_timestamp: false",
+        ),
+        (
             "Guardrail user_timestamps violated: User provided timestamps (USING TIMESTAMP) is not allowed",
             "user_timestamps",
         ),

@@ -85,10 +85,13 @@ class ReplayRecords:
         query = f"SELECT {', '.join(_COLUMNS)} FROM {self._table} WHERE pipeline = %s"  # noqa: S608 — own names
         return [_record(row) for row in self._run(query, (pipeline,))]
 
+    def find_next_generation(self, record: ReplayRecord) -> int:
+        """Return the generation of a new replay: above those of the worker and of the pipeline's replays."""
+        return max([record.worker_generation, *(run.generation for run in self.of(record.pipeline))]) + 1
+
     def allocate(self, record: ReplayRecord) -> ReplayRecord:
-        """Store a new replay under the next generation, above those of the worker and of the pipeline's replays."""
-        taken = [run.generation for run in self.of(record.pipeline)]
-        generation = max([record.worker_generation, *taken]) + 1
+        """Store a new replay under the next generation."""
+        generation = self.find_next_generation(record)
         marks = ", ".join("%s" for _ in _COLUMNS)
         query = f"INSERT INTO {self._table} ({', '.join(_COLUMNS)}) VALUES ({marks}) IF NOT EXISTS"  # noqa: S608
         while True:

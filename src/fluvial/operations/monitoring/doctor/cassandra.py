@@ -14,10 +14,12 @@ from fluvial.serving.query import describe_table, describe_tables, known_keys
 from fluvial.serving.query.tables import KNOWN_PARTITIONS, TOMBSTONES_HINT
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
+from fluvial.storage.cassandra.future_timestamps import require_writable_generation
 
 
 def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return findings about the nodes, the keyspace and its tables. Blocking."""
+    require_writable_generation(settings.cassandra, settings.worker.generation, "worker.generation")
     with connected(settings.cassandra, "read") as session:
         hosts = list(session.cluster.metadata.all_hosts())
         down = sorted(str(h.address) for h in hosts if not h.is_up)
