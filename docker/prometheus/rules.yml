@@ -74,15 +74,22 @@ groups:
         annotations:
           summary: "The router of {{ $labels.topic }} is falling behind: {{ $value }} records."
           do: "Further tasks do not speed it up. Give its worker more CPU time, or divide the table."
+      # In the topic of a task, Kafka's lag counts packs. So the workers' count of events replaces it.
       - alert: FluvialLagGrowing
         expr: |
-          sum by (group, topic) (max by (group, topic, partition) (kafka_consumergroup_group_lag)) > 10000
-          and deriv(sum by (group, topic) (max by (group, topic, partition) (kafka_consumergroup_group_lag))[10m:30s]) > 0
+          (
+            sum by (group, topic) (fluvial_task_lag)
+            or sum by (group, topic) (max by (group, topic, partition) (kafka_consumergroup_group_lag))
+          ) > 10000
+          and deriv((
+            sum by (group, topic) (fluvial_task_lag)
+            or sum by (group, topic) (max by (group, topic, partition) (kafka_consumergroup_group_lag))
+          )[10m:30s]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The lag of {{ $labels.group }} in {{ $labels.topic }} is growing: {{ $value }} records."
-          do: "Start more workers (up to the number of partitions) or, for a sink, check Cassandra."
+          do: "Start more workers (up to the number of tasks or partitions) or, for a sink, check Cassandra."
       - alert: FluvialLagOld
         expr: max by (group, topic) (kafka_consumergroup_group_lag_seconds) > 300
         for: 5m

@@ -49,6 +49,7 @@ from fluvial.stream_apps.views.rebuild.edits.required_columns import add_require
 from fluvial.stream_apps.views.rebuild.edits.unapplied import UnappliedEdits
 from fluvial.stream_apps.views.rebuild.plan_versions import settle_versions
 from fluvial.stream_apps.views.routing.extension import Routers
+from fluvial.stream_apps.views.routing.lag import TaskLag
 from fluvial.stream_apps.views.saved.task import RowSaver
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.views.scheduling.trimming import TopicTrimmer
@@ -150,7 +151,9 @@ def building_worker(
             warming_up.result()  # declarations that fail must not be recorded
             # Slow to import, and rarely needed.
             from fluvial.operations.rebuild.raised_generation import record_raised_generation
+            from fluvial.storage.cassandra.future_timestamps import require_writable_generation
 
+            require_writable_generation(settings.cassandra, generation, "worker.generation")
             deployment = record_raised_generation(settings, catalog, registry, deployment)
         require_deployed(settings, catalog, deployment)
         factory = build_factory(settings, catalog, registry, plans, partitions, deployment)
@@ -169,6 +172,7 @@ def building_worker(
             extensions=(
                 ViewTasks,
                 partial(Routers, settings=settings, registry=registry, gaps=from_available),
+                partial(TaskLag, settings=settings),
                 pipeline_tasks,
                 partial(TopicTrimmer, settings=settings),
                 partial(RowSaver, settings=settings),

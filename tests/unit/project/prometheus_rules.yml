@@ -108,6 +108,9 @@ tests:
     name: lag that grows
     input_series:
       - {series: 'kafka_consumergroup_group_lag{group="s", topic="fluvial.m", partition="0"}', values: '0+2000x80'}
+      - {series: 'kafka_consumergroup_group_lag{group="w", topic="orders.fluvial-tasks.1", partition="0"}', values: '0+1x80'}
+      - {series: 'fluvial_task_lag{group="w", topic="orders.fluvial-tasks.1", instance="a"}', values: '0+3000x80'}
+      - {series: 'fluvial_task_lag{group="w", topic="orders.fluvial-tasks.1", instance="b"}', values: '0+1000x80'}
     alert_rule_test:
       - eval_time: 10m
         alertname: FluvialLagGrowing
@@ -117,7 +120,11 @@ tests:
           - exp_labels: {severity: warning, group: s, topic: fluvial.m}
             exp_annotations:
               summary: "The lag of s in fluvial.m is growing: 120000 records."
-              do: "Start more workers (up to the number of partitions) or, for a sink, check Cassandra."
+              do: "Start more workers (up to the number of tasks or partitions) or, for a sink, check Cassandra."
+          - exp_labels: {severity: warning, group: w, topic: orders.fluvial-tasks.1}
+            exp_annotations:
+              summary: "The lag of w in orders.fluvial-tasks.1 is growing: 240000 records."
+              do: "Start more workers (up to the number of tasks or partitions) or, for a sink, check Cassandra."
 
   - interval: 30s
     name: services that are down, not ready, blocked; servers that are away
