@@ -15,6 +15,11 @@ storage:
   url: ""
   claim: ""
 
+# Buckets in another region or account, or on another server (docs/reference/storage.md#several-accounts-or-regions). A pod gets
+# only those that its arguments or settings name. `secret` is a Secret with further variables, under their standard names:
+#   backup: {url: "s3://backups", variables: {AWS_REGION: eu-west-1}, secret: backup-keys}
+stores: {}
+
 # The settings of fluvial.toml, for all services. Passwords belong into a Secret.
 settings:
   log_format: json
@@ -62,6 +67,12 @@ init:
   args: [init]
   variables: ""
 
+# Commands that run in pods of their own, by a `schedule` or by `kubectl create job NAME --from=cronjob/RELEASE-apply`.
+# They have the `variables` of `init`, and the `cache`, `resources` and `settings` of services.worker, unless they set their own.
+#   backup: {args: [storage, backup, "s3://backups/fluvial"], schedule: "17 3 * * *"}
+jobs:
+  apply: {args: [apply, --yes]}
+
 # Each service has:
 #   args          the arguments of `fluvial`
 #   stable        for consumers, whose pods keep their names
@@ -70,8 +81,8 @@ init:
 #   cache         for workers: the volume in which views cache their rows. It may be lost at any time. `gigabytes` is its size, of
 #                 which views use at most 90 %. With a `storageClass`, each pod claims a volume. Otherwise it is on the node's
 #                 disk, and the pod requests that size and 1 GiB more as ephemeral storage
-#   autoscale     starts more pods when the consumer lag per pod exceeds `lag`: up to kafka.partitions, and workers of views up to
-#                 worker.parallelism. It needs KEDA, names in kafka.brokers that resolve in KEDA's namespace, and a
+#   autoscale     starts more pods when the lag per pod exceeds `lag` events: up to kafka.partitions, and workers of views up to
+#                 worker.parallelism. It needs KEDA 2.19, names in kafka.brokers that resolve in KEDA's namespace, and a
 #                 TriggerAuthentication if Kafka requires a login or TLS
 services:
   worker:
@@ -121,3 +132,6 @@ services:
 network:
   # Kafka, with Amazon MSK's ports for TLS, SCRAM and IAM; the registry; HTTPS; Cassandra, and its separate port for TLS.
   egressPorts: [9092, 9093, 9094, 9096, 9098, 8081, 443, 9042, 9142]
+  # Whether the pods that use an object store may reach the cloud's metadata service, for the machine's role. With `auto`, only if
+  # they have no Secret with `variables`. `true` also allows it to all pods that have settings.kafka.oauth_token_provider.
+  metadataService: auto

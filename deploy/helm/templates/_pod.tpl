@@ -8,11 +8,11 @@ httpGet: {path: {{ index . 0 }}, port: http, scheme: {{ empty $server.tls_cert |
 {{- end }}
 {{- end }}
 
-{{- /* The template of a service's pods, or of the job `init`. Arguments: the root context, its name and its values. */}}
+{{- /* The template of a service's pods, or of a job's. Arguments: the root context, its name and its values. */}}
 {{- define "fluvial.pod" -}}
 {{- $name := index . 1 }}{{ $own := index . 2 }}{{ $values := (index . 0).Values }}{{ $release := (index . 0).Release.Name }}
-{{- $usesFiles := or (eq $name "init") (has (first $own.args) (list "worker" "run" "api")) }}
-{{- $claim := and $usesFiles ($values.storage | default dict).claim }}
+{{- $stores := include "fluvial.stores" . | fromJson }}
+{{- $claim := and (include "fluvial.usesFiles" .) ($values.storage | default dict).claim }}
 {{- $settings := include "fluvial.settings" . | fromJson -}}
 metadata:
   labels: {{- include "fluvial.labels" . | nindent 4 }}
@@ -28,7 +28,7 @@ spec:
   {{- with $values.imagePullSecret }}
   imagePullSecrets: [{name: {{ . }}}]
   {{- end }}
-  {{- if eq $name "init" }}
+  {{- if $own.isJob }}
   restartPolicy: Never
   {{- else }}
   terminationGracePeriodSeconds: {{ $own.graceSeconds }}
@@ -58,6 +58,11 @@ spec:
         {{- with $own.variables | default $values.secrets.variables }}
         - secretRef: {name: {{ . }}}
         {{- end }}
+        {{- range $store, $profile := $stores }}
+        {{- with $profile.secret }}
+        - {prefix: FLUVIAL_STORE_{{ upper $store }}__, secretRef: {name: {{ . }}}}
+        {{- end }}
+        {{- end }}
       env:
         - {name: TMPDIR, value: /home/fluvial} # the root is read-only
         {{- if $values.declarations }}
@@ -69,11 +74,16 @@ spec:
           value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
         {{- end }}
         {{- end }}
+        {{- range $store, $profile := $stores }}
+        {{- range $variable, $value := merge (dict "URL" $profile.url) ($profile.variables | default dict) }}
+        - {name: FLUVIAL_STORE_{{ upper $store }}__{{ $variable }}, value: {{ toString $value | quote }}}
+        {{- end }}
+        {{- end }}
         {{- if $own.stable }}
         - {name: FLUVIAL_WORKER__INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         - {name: FLUVIAL_SINK__INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         {{- end }}
-      {{- if ne $name "init" }}
+      {{- if not $own.isJob }}
       ports:
         {{- range $port, $number := include "fluvial.ports" . | fromJson }}
         - {name: {{ $port }}, containerPort: {{ $number }}}

@@ -36,6 +36,33 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- mergeOverwrite $defaults (deepCopy $values.settings) (deepCopy ((index . 2).settings | default dict)) | toJson }}
 {{- end }}
 
+{{- /* Not empty if it reads or writes the files of tables. */}}
+{{- define "fluvial.usesFiles" -}}
+{{- if or (index . 2).isJob (has (first (index . 2).args) (list "worker" "run" "api" "archive")) }}true{{ end }}
+{{- end }}
+
+{{- /* The URLs of object stores in its settings and arguments, as JSON. */}}
+{{- define "fluvial.objectUrls" -}}
+{{- $text := printf "%s %s" (include "fluvial.settings" .) (toJson (index . 2).args) }}
+{{- regexFindAll "\\b(s3|gs|az)://[^\"]+" $text -1 | default list | toJson }}
+{{- end }}
+
+{{- /* The `stores` that it names in its settings or arguments, as JSON. So only the jobs of a backup get the keys of that. */}}
+{{- define "fluvial.stores" -}}
+{{- $text := printf "%s %s" (include "fluvial.settings" .) (toJson (index . 2).args) }}
+{{- $isDoctor := eq (first (index . 2).args) "doctor" }}
+{{- $stores := dict }}
+{{- range $name, $store := include "fluvial.usesFiles" . | empty | ternary dict ((index . 0).Values.stores | default dict) }}
+{{- if not (and (regexMatch "^[a-zA-Z0-9]+$" $name) (regexMatch "^(s3|gs|az|hdfs)://" ($store.url | default ""))) }}
+{{- fail (printf "stores.%s needs a name of letters and digits, and a url with s3://, gs://, az:// or hdfs://" $name) }}
+{{- end }}
+{{- if or $isDoctor (regexMatch (printf "%s[/\"]" (trimSuffix "/" $store.url | regexQuoteMeta)) $text) }}
+{{- $_ := set $stores $name $store }}
+{{- end }}
+{{- end }}
+{{- toJson $stores }}
+{{- end }}
+
 {{- /* How many of its pods can have work, and what they share, as JSON. Pipelines are divided by partitions. */}}
 {{- define "fluvial.limit" -}}
 {{- $settings := include "fluvial.settings" . | fromJson }}{{ $worker := $settings.worker | default dict }}

@@ -52,27 +52,7 @@ spec:
   selector:
     matchLabels: {{- $labels | nindent 6 }}
 ---
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: {{ $full }}
-  labels: {{- $labels | nindent 4 }}
-spec:
-  podSelector:
-    matchLabels: {{- $labels | nindent 6 }}
-  policyTypes: [Ingress, Egress]
-  ingress:
-    - ports:
-        {{- range $port, $_ := $ports }}
-        - {port: {{ $port }}}
-        {{- end }}
-  egress:
-    - ports:
-        - {port: 53, protocol: UDP}
-        - {port: 53}
-        {{- range $.Values.network.egressPorts }}
-        - {port: {{ . }}}
-        {{- end }}
+{{ include "fluvial.networkPolicy" $service }}
 {{- if $scaled }}
 ---
 apiVersion: keda.sh/v1alpha1
@@ -94,6 +74,16 @@ spec:
       {{- with $own.autoscale.authentication }}
       authenticationRef: {name: {{ . }}}
       {{- end }}
+    {{- if has (first $own.args) (list "worker" "run") }}
+    - type: metrics-api # in the topics of tasks, Kafka's lag counts packs. The workers know the events
+      metadata:
+        url: http://{{ $full }}.{{ $.Release.Namespace }}.svc:{{ $ports.http }}/metrics
+        format: prometheus
+        valueLocation: fluvial_worker_task_lag
+        aggregateFromKubeServiceEndpoints: "true"
+        aggregationType: sum
+        targetValue: {{ $own.autoscale.lag | toJson | quote }}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

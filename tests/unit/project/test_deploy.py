@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 import yaml
 
+from fluvial.diagnostics import metrics
 from fluvial.errors import SettingsError
 from fluvial.settings import Settings, load_settings
+from fluvial.storage.archive.profiles import choose_profile
 from support.kubernetes import service_variables
 
 ROOT = Path(__file__).parents[3]
@@ -44,6 +46,8 @@ def settings_in(environ: Mapping[str, str]) -> Settings:
 
 
 def pod_of(objects: Mapping[tuple[str, str], Any], name: str) -> Any:
+    if ("CronJob", name) in objects:
+        return objects["CronJob", name]["spec"]["jobTemplate"]["spec"]["template"]
     [workload] = [objects[kind, name] for kind in ("Deployment", "StatefulSet", "Job") if (kind, name) in objects]
     return workload["spec"]["template"]
 
@@ -52,6 +56,10 @@ def container_of(objects: Mapping[tuple[str, str], Any], name: str) -> Any:
     return pod_of(objects, name)["spec"]["containers"][0]
 
 
+BACKUP = {
+    "stores": {"backup": {"url": "s3://backups", "variables": {"AWS_REGION": "eu-west-1"}, "secret": "backup-keys"}},
+    "jobs": {"backup": {"args": ["storage", "backup", "s3://backups/fluvial"], "schedule": "17 3 * * *"}},
+}
 SCALED = {"enabled": True, "lag": 2_000_000, "authentication": "kafka-login"}
 
 
@@ -64,6 +72,8 @@ SCALED = {"enabled": True, "lag": 2_000_000, "authentication": "kafka-login"}
             "init": {"variables": "admin"},
             "storage": {"claim": "tables"},
             "imagePullSecret": "registry-login",
+            "network": {"metadataService": True},
+            **BACKUP,
             "declarations": {"energy.py": "DECLARATION = None"},
             "settings": {"kafka": {"max_request_bytes": 8_388_608}, "gateway": {"tls_cert": "/etc/fluvial/tls.pem"}},
             "services": {
@@ -97,10 +107,18 @@ def test_chart_scales_up_to_the_number_of_partitions(tmp_path: Path) -> None:
     assert "replicas" not in objects["StatefulSet", "worker"]["spec"]
     scaled = objects["ScaledObject", "worker"]["spec"]
     assert (scaled["minReplicaCount"], scaled["maxReplicaCount"]) == (2, 12)
-    [trigger] = scaled["triggers"]
+    trigger, of_tasks = scaled["triggers"]
     assert (trigger["metadata"]["consumerGroup"], trigger["metadata"]["lagThreshold"]) == ("mine", "2000000")
     assert trigger["metadata"]["excludePersistentLag"] == "true"
     assert trigger["authenticationRef"] == {"name": "kafka-login"}
+    assert of_tasks["metadata"] == {
+        "url": "http://x-worker.default.svc:9464/metrics",
+        "format": "prometheus",
+        "valueLocation": metrics.WORKER_TASK_LAG.name,
+        "aggregateFromKubeServiceEndpoints": "true",
+        "aggregationType": "sum",
+        "targetValue": "2000000",
+    }
 
 
 @pytest.mark.parametrize("group", ["mine", "team-mine"])
@@ -208,6 +226,100 @@ def test_workers_request_the_disk_of_their_cache(worker: dict[str, Any], disk: s
 def test_pods_may_reach_the_secured_ports_of_managed_brokers(tmp_path: Path) -> None:
     policy = next(content for (kind, _), content in render(tmp_path, {}).items() if kind == "NetworkPolicy")
     assert {9094, 9096, 9098} <= {entry["port"] for rule in policy["spec"]["egress"] for entry in rule["ports"]}
+
+
+def list_metadata_addresses(objects: Mapping[tuple[str, str], Any]) -> dict[str, set[str]]:
+    """Return the single addresses that pods may reach, by their names. All pods have the same other rule."""
+    policies = {name: content["spec"] for (kind, name), content in objects.items() if kind == "NetworkPolicy"}
+    assert {"init", "apply", "worker", "gateway"} <= policies.keys()
+    addresses = {}
+    for name, policy in policies.items():
+        assert policy["podSelector"]["matchLabels"] == pod_of(objects, name)["metadata"]["labels"]
+        general_rule, *rules = policy["egress"]
+        assert general_rule == policies["worker"]["egress"][0]
+        assert {"port": 80} not in general_rule["ports"]
+        if rules:
+            addresses[name] = {f"{rule['to'][0]['ipBlock']['cidr']}:{rule['ports'][0]['port']}" for rule in rules}
+    return addresses
+
+
+AZURE_ROLE = {"169.254.169.254/32:80"}
+AWS_ROLE = AZURE_ROLE | {"169.254.170.23/32:80"}
+GOOGLE_ROLE = AZURE_ROLE | {"169.254.169.252/32:988"}
+FILE_USERS = ("init", "apply", "worker", "api")
+IN_S3 = {"storage": {"url": "s3://bucket/tables"}}
+WITH_SECRET = {"secrets": {"variables": "passwords"}}
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({"network": {"metadataService": True}}, {}),
+        ({"storage": {"url": "hdfs://namenode/tables"}}, {}),
+        (IN_S3, dict.fromkeys(FILE_USERS, AWS_ROLE)),
+        ({"storage": {"url": "az://container/tables"}}, dict.fromkeys(FILE_USERS, AZURE_ROLE)),
+        ({"storage": {"url": "gs://bucket/tables"}}, dict.fromkeys(FILE_USERS, GOOGLE_ROLE)),
+        (IN_S3 | {"network": {"metadataService": False}}, {}),
+        (IN_S3 | WITH_SECRET, {}),
+        (IN_S3 | WITH_SECRET | {"network": {"metadataService": True}}, dict.fromkeys(FILE_USERS, AWS_ROLE)),
+        (BACKUP, {}),
+        ({"jobs": BACKUP["jobs"]}, {"backup": AWS_ROLE}),
+        (
+            {"settings": {"kafka": {"oauth_token_provider": "msk.py:token"}}, "network": {"metadataService": True}},
+            dict.fromkeys((*FILE_USERS, "sink", "ticker", "gateway"), AWS_ROLE),
+        ),
+    ],
+)
+def test_only_pods_that_need_the_machines_role_may_reach_it(values: Any, expected: Any, tmp_path: Path) -> None:
+    assert list_metadata_addresses(render(tmp_path, values)) == expected
+
+
+def test_policy_of_init_exists_before_that_job(tmp_path: Path) -> None:
+    objects = render(tmp_path, {})
+    policy, job = (objects[kind, "init"]["metadata"]["annotations"] for kind in ("NetworkPolicy", "Job"))
+    assert policy["helm.sh/hook"] == job["helm.sh/hook"]
+    assert int(policy["helm.sh/hook-weight"]) < int(job.get("helm.sh/hook-weight", 0))
+
+
+def test_apply_runs_in_a_job_with_a_cache_of_its_own(tmp_path: Path) -> None:
+    values = {
+        "init": {"args": ["apply", "--no-wait", "--yes"], "variables": "admin"},
+        "storage": {"claim": "tables"},
+        "settings": {"worker": {"parallelism": 8}},
+        "jobs": {"apply": {"cache": {"gigabytes": 40}}},
+    }
+    objects = render(tmp_path, values)
+    assert objects["CronJob", "apply"]["spec"]["suspend"] is True
+    for name, gigabytes in (("apply", 40), ("init", 9), ("worker", 9)):
+        pod = pod_of(objects, name)
+        settings = settings_in(variables(pod))
+        assert (settings.worker.view_disk_mb, settings.worker.parallelism) == (900 * gigabytes, 8)
+        assert settings.storage.url == "/storage"
+        assert {"name": "cache", "emptyDir": {"sizeLimit": f"{gigabytes}Gi"}} in pod["spec"]["volumes"]
+        assert container_of(objects, name)["resources"]["requests"]["ephemeral-storage"] == f"{gigabytes + 1}Gi"
+    container = container_of(objects, "apply")
+    assert (container["args"], container["envFrom"]) == (["apply", "--yes"], [{"secretRef": {"name": "admin"}}])
+    assert container["resources"]["limits"] == container_of(objects, "worker")["resources"]["limits"]
+    assert "has the name of a service" in render(tmp_path, {"jobs": {"sink": {"args": ["doctor"]}}}, code=1)
+
+
+def test_only_pods_that_name_a_store_get_its_variables(tmp_path: Path) -> None:
+    stores = BACKUP["stores"] | {"old": {"url": "s3://back", "variables": {"AWS_ALLOW_HTTP": True}}}
+    jobs = BACKUP["jobs"] | {"doctor": {"args": ["doctor"]}}
+    objects = render(tmp_path, {"stores": stores, "jobs": jobs, "settings": {"worker": {"archive": "s3://back"}}})
+
+    def list_stores(name: str) -> list[str]:
+        return re.findall(r"FLUVIAL_STORE_(\w+)__URL", " ".join(variables(pod_of(objects, name))))
+
+    assert list(map(list_stores, ("gateway", "worker", "backup", "doctor"))) == [[], ["OLD"], *[["BACKUP", "OLD"]] * 2]
+    environ = variables(pod_of(objects, "backup"))
+    assert settings_in(environ).worker.archive == "s3://back"
+    assert choose_profile("s3://backups/fluvial", environ).own == {"AWS_REGION": "eu-west-1"}
+    assert choose_profile("s3://back", environ).own == {"AWS_ALLOW_HTTP": "true"}
+    secret = {"prefix": "FLUVIAL_STORE_BACKUP__", "secretRef": {"name": "backup-keys"}}
+    assert (container_of(objects, "backup")["envFrom"], container_of(objects, "worker")["envFrom"]) == ([secret], None)
+    schedule = objects["CronJob", "backup"]["spec"]
+    assert (schedule["schedule"], schedule["suspend"]) == ("17 3 * * *", False)
 
 
 def test_storage_is_an_object_store_or_a_shared_volume(tmp_path: Path) -> None:
