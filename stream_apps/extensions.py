@@ -10,6 +10,7 @@ from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.app import FetchOptions
 from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.offsets import PartitionId
 
 
 class PublisherLimits(NamedTuple):
@@ -44,6 +45,10 @@ class WorkerExtension:
 
     def on_skipped(self, state: PartitionState) -> None:
         """Note that a partition has passed over deleted records."""
+
+    def list_open_transactions(self) -> dict[PartitionId, int]:
+        """Return the first offsets of the open transactions that hold back what it reads of tables."""
+        return {}
 
     def adjust_publisher(self, limits: PublisherLimits) -> PublisherLimits:
         """Return the limits with which the publisher of results opens."""

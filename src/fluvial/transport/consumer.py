@@ -373,6 +373,11 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
             tp: PartitionStatus(prefix.position, ends.get(tp), tp in paused) for tp, prefix in self.prefixes.items()
         }
 
+    def find_open_transaction(self, tp: TP) -> int | None:
+        """Return the first offset of a partition's oldest open transaction, as of the last fetch."""
+        offset: int | None = self._thread.find_open_transaction(tp)
+        return offset
+
     def verify_event_path(self, now: float, tp: TP) -> None:
         """Skip Faust's search for stalled agents in batch topics, whose lag is monitored instead.
 

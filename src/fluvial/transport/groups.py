@@ -129,6 +129,11 @@ class GroupProgress:
         ends = self._admin.last_stable_offsets((at.topic, at.partition) for at in positions)
         return [replace(at, end=min(at.end, ends[at.topic, at.partition])) for at in positions]
 
+    def list_open_transactions(self, positions: Sequence[GroupPosition]) -> set[str]:
+        """Return the topics in which an open transaction hides records before the ends of some positions. Blocking."""
+        ends = self._admin.last_stable_offsets((at.topic, at.partition) for at in positions) if positions else {}
+        return {at.topic for at in positions if ends[at.topic, at.partition] < at.end}
+
     def lag(self, group: str, topics: Iterable[str]) -> int:
         """Return the number of records in the topics that the group has not committed. Blocking."""
         return sum(position.lag for position in self.positions(group, topics))

@@ -48,6 +48,8 @@ class OffsetGoneError(TransportError):
 class LogReader:
     """Reads the committed records of topics from any offsets, in one event loop."""
 
+    isolation_level = "read_committed"
+
     def __init__(
         self, kafka: KafkaSettings, topics: Iterable[str], *, partition_bytes: int = 4 << 20, wait_ms: int = 100
     ) -> None:
@@ -69,7 +71,7 @@ class LogReader:
             group_id=None,
             enable_auto_commit=False,
             auto_offset_reset="none",
-            isolation_level="read_committed",
+            isolation_level=self.isolation_level,
             max_partition_fetch_bytes=self._partition_bytes,
             fetch_max_bytes=64 << 20,
             fetch_max_wait_ms=self._wait_ms,
@@ -145,6 +147,12 @@ class LogReader:
     def _open(self) -> AIOKafkaConsumer:
         assert self._consumer is not None, "used outside its `async with`"
         return self._consumer
+
+
+class UncommittedReader(LogReader):
+    """Also reads the records of open and aborted transactions."""
+
+    isolation_level = "read_uncommitted"
 
 
 async def read_batches(

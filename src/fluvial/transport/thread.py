@@ -348,6 +348,14 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         asking = asyncio.run_coroutine_threadsafe(self._highwaters(list(tps)), self.thread_loop)
         return {ensure_TP(tp): end for tp, end in (await asyncio.wrap_future(asking)).items()}
 
+    def find_open_transaction(self, tp: TP) -> int | None:
+        """Return the first offset of a partition's oldest open transaction, as of the last fetch."""
+        assignment = self._ensure_consumer()._subscription.subscription.assignment
+        state = assignment and assignment.state_value(tp)
+        if state is None or state.lso is None or state.highwater is None:
+            return None
+        return int(state.lso) if 0 <= state.lso < state.highwater else None
+
     def highwater(self, tp: TP) -> int:
         """Return the end of the readable records: the last stable offset."""
         end: int = self._ensure_consumer().last_stable_offset(tp)

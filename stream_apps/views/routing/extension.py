@@ -29,6 +29,7 @@ from fluvial.stream_apps.worker import Worker
 from fluvial.transport.admin import KafkaRequestError
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, MissingOffsetsError
 from fluvial.transport.groups import CommittedOffsets
+from fluvial.transport.offsets import PartitionId
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.reading import is_topic_denied
 
@@ -97,6 +98,10 @@ class Routers(WorkerExtension):
     def on_barriers(self) -> None:
         for running in self._running.values():
             running.router.is_urgent.set()
+
+    def list_open_transactions(self) -> dict[PartitionId, int]:
+        routers = self._list_routers().values()
+        return {place: offset for router in routers for place, offset in router.open_transactions.items()}
 
     def collect_metrics(self) -> Iterable[MetricFamily]:
         routers = {(topic,): router for topic, router in self._list_routers().items()}

@@ -3,6 +3,9 @@
 A record may leave once no partition can still have an earlier one. For an idle partition, only its end offset shows that:
 whatever is appended after the ends were read is later than all that was fetched before. So no clock is needed.
 
+An open transaction hides the rest of its partition. Only records that are earlier than its first one may leave meanwhile:
+the tasks cut their epochs by time, so an earlier record must never follow a later one.
+
 A copier writes each truncation into all partitions. These copies leave together, after all that precedes any of them.
 """
 
@@ -57,6 +60,10 @@ class _Piece:
         return self.records.value.buffer.nbytes * (self.end - self.begin) / len(self.records)
 
     @property
+    def first_ms(self) -> int:
+        return int(self.times[self.begin])
+
+    @property
     def offset_count(self) -> int:
         return int(self.records.offset[self.end - 1] + 1 - self.records.offset[self.begin])
 
@@ -66,6 +73,14 @@ class _Queue:
     fetched_offset: int
     end_offset: int = 0
     pieces: deque[_Piece] = field(default_factory=deque)
+    #: The time of the record at ``fetched_offset``, while that is known to begin an open transaction.
+    transaction_ms: float | None = None
+
+    @property
+    def complete_through_ms(self) -> float:
+        """The time before which it has fetched all records, unless it is at its end."""
+        fetched_ms = self.pieces[-1].times[-1] if self.pieces else -math.inf
+        return fetched_ms if self.transaction_ms is None else max(fetched_ms, self.transaction_ms - 1)
 
     @property
     def next_offset(self) -> int:
@@ -107,8 +122,36 @@ class Merge:
         """The offsets before which all records have left."""
         return np.array([queue.next_offset for queue in self._queues], np.int64)
 
+    @property
+    def open_transactions(self) -> dict[int, int]:
+        """The first offsets of the open transactions that it knows, by partition."""
+        queues = enumerate(self._queues)
+        return {partition: queue.fetched_offset for partition, queue in queues if queue.transaction_ms is not None}
+
+    @property
+    def awaits_transaction(self) -> bool:
+        """Whether no further record can leave before an open transaction ends."""
+        limits = [queue.complete_through_ms for queue in self._queues if queue.transaction_ms is not None]
+        if not limits or self._is_truncation_due:
+            return False
+        for queue in self._queues:
+            if not queue.pieces and queue.transaction_ms is None and queue.fetched_offset < queue.end_offset:
+                return False
+            if queue.pieces and not queue.is_at_truncation and queue.pieces[0].first_ms <= min(limits):
+                return False
+        return True
+
+    def note_transaction(self, partition: int, first_ms: float) -> None:
+        """Note that the next record of a partition is the first of an open transaction, and has this time."""
+        self._queues[partition].transaction_ms = first_ms
+
     def count_backlog(self) -> int:
-        """Return `count_unfetched`, plus the records that it holds although they need no newer ends."""
+        """Return `count_unfetched`, plus the records that it holds although they need no newer ends.
+
+        What waits for a transaction is no backlog: tasks would put off their work for records that do not come.
+        """
+        if self.awaits_transaction:
+            return 0
         pieces = (piece for queue in self._queues for piece in queue.pieces)
         return self.count_unfetched() + sum(piece.offset_count for piece in pieces if piece.is_confirmed)
 
@@ -138,7 +181,9 @@ class Merge:
         self._add_partitions(records.partition + 1)
         queue = self._queues[records.partition]
         begin = int(records.offset.searchsorted(queue.fetched_offset))
-        queue.fetched_offset = max(queue.fetched_offset, records.next_offset)
+        if records.next_offset > queue.fetched_offset:
+            queue.fetched_offset = records.next_offset
+            queue.transaction_ms = None
         # No record has arrived after its successor. One that says so would hold back its partition.
         times = np.minimum.accumulate(records.timestamp[::-1])[::-1]
         if batch_tasks is None:
@@ -180,7 +225,7 @@ class Merge:
         pieces = (piece for queue in self._queues for piece in queue.pieces)
         limits = [max((piece.times[piece.end - 1] for piece in pieces if piece.is_confirmed), default=-math.inf)]
         limits += [
-            queue.pieces[-1].times[-1] if queue.pieces else -math.inf
+            queue.complete_through_ms
             for queue in self._queues
             if queue.fetched_offset < queue.end_offset and not any(piece.is_truncation for piece in queue.pieces)
         ]

@@ -1,6 +1,7 @@
 """Fetches the batches that a `Merge` needs."""
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 
@@ -8,8 +9,10 @@ from fluvial.errors import TransportError
 from fluvial.formats.columnar.records import I64, RecordColumns, before_offset
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.routing.merging import Merge, Merged
+from fluvial.stream_apps.views.scheduling.open_transactions import OpenTransactions
 from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.reading import POLL_SECONDS, SILENCE_SECONDS, LogReader
+from fluvial.transport.offsets import PartitionId
+from fluvial.transport.reading import POLL_SECONDS, SILENCE_SECONDS, LogReader, UncommittedReader, read_batches
 
 # Of all partitions together, before decompression.
 FETCH_BYTES = 4 << 20
@@ -33,6 +36,7 @@ class MergeReader:
         first_offsets: Sequence[int],
         prepare: Callable[[RecordColumns], RecordColumns],
     ) -> None:
+        self._kafka = kafka
         self._topic = topic
         self._prepare = prepare
         self._assigned_count = 0
@@ -40,6 +44,11 @@ class MergeReader:
         self.merge = Merge(topic, first_offsets)
         partition_bytes = max(FETCH_BYTES // max(len(first_offsets), 2), MIN_PARTITION_BYTES)
         self.log = LogReader(kafka, {topic}, partition_bytes=partition_bytes, wait_ms=FETCH_WAIT_MS)
+
+    @property
+    def open_transactions(self) -> dict[PartitionId, int]:
+        """The first offsets of the open transactions that it has reached."""
+        return {(self._topic, partition): offset for partition, offset in self.merge.open_transactions.items()}
 
     async def fetch(self, partitions: Iterable[int], seconds: float) -> bool:
         """Wait for the next batches of some partitions, and return whether any has come."""
@@ -60,16 +69,37 @@ class MergeReader:
         return True
 
     async def fill(self) -> None:
-        """Fetch until records can leave the merge, or all partitions are at their ends."""
+        """Fetch until records can leave the merge, or all partitions are at their ends or at open transactions."""
+        merge = self.merge
         advanced_at = time.monotonic()
-        while partitions := self.merge.list_needed_partitions():
+        while partitions := merge.list_needed_partitions():
+            if merge.open_transactions.keys() >= set(partitions) and not merge.awaits_transaction:
+                return
             if await self.fetch(partitions, POLL_SECONDS):
                 advanced_at = time.monotonic()
+            elif not (silent_partitions := await self._note_transactions(partitions)):
+                return
             elif time.monotonic() - advanced_at > SILENCE_SECONDS:
                 raise TransportError(
-                    f"no records of {self._topic}[{partitions[0]}] received for {SILENCE_SECONDS:.0f} s",
-                    hint="check Kafka with `fluvial status`, and whether a producer has an open transaction",
+                    f"no records of {self._topic}[{silent_partitions[0]}] received for {SILENCE_SECONDS:.0f} s",
+                    hint="check Kafka with `fluvial status`",
                 )
+
+    async def _note_transactions(self, partitions: Sequence[int]) -> list[int]:
+        """Tell the merge which of some partitions before their ends are at open transactions, and return the others."""
+        offsets = self.merge.fetched_offsets
+        bounds = await self.log.bounds((self._topic, partition) for partition in partitions)
+        blocked = {partition for (_, partition), (_, stable_end) in bounds.items() if stable_end == offsets[partition]}
+        first_records = {
+            partition: (offsets[partition], offsets[partition] + 1)
+            for partition in blocked - self.merge.open_transactions.keys()
+        }
+        if first_records:
+            async with UncommittedReader(self._kafka, {self._topic}, partition_bytes=MIN_PARTITION_BYTES) as reader:
+                async for batch in read_batches(reader, self._topic, first_records):
+                    times = batch.columns().timestamp
+                    self.merge.note_transaction(batch.partition, int(times.min()) if len(times) else -math.inf)
+        return [partition for partition in partitions if partition not in blocked]
 
 
 def _parse_records(batch: FetchedBatch) -> tuple[RecordColumns, None]:
@@ -87,9 +117,11 @@ async def read_merged(
     reader = MergeReader(kafka, topic, first_offsets, lambda batch: before_offset(batch, end_offsets[batch.partition]))
     merge = reader.merge
     merge.set_ends(end_offsets)
+    transactions = OpenTransactions()
     async with reader.log:
         while True:
             await reader.fill()
+            transactions.update(reader.open_transactions, time.monotonic())
             merge.set_ends(end_offsets)
             yield merge.take()
             if not merge and not merge.count_unfetched():

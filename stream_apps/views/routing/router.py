@@ -31,6 +31,7 @@ from fluvial.transport.admin import KafkaAdmin, TopicShape, partitions_of
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.gaps import Gap, GapPolicy
 from fluvial.transport.groups import GroupProgress
+from fluvial.transport.offsets import PartitionId
 from fluvial.transport.publisher import ProducerRecord
 
 log = logging.getLogger(__name__)
@@ -69,6 +70,7 @@ class Router:
         is_urgent: set it to end the pause between two rounds.
         has_spare_time: tells whether its process has CPU time to spare.
         unrouted: how many offsets it was behind in its last round.
+        open_transactions: the first offsets of those that it had reached then.
         round_ended_at: when that has ended, or it was created, in epoch seconds.
     """
 
@@ -86,6 +88,7 @@ class Router:
         self.is_urgent = asyncio.Event()
         self.has_spare_time: Callable[[], bool] = lambda: True
         self.unrouted = 0
+        self.open_transactions: Mapping[PartitionId, int] = {}
         self.round_ended_at = time.time()
 
     async def run(self) -> None:
@@ -109,13 +112,15 @@ class Router:
         async with reader.log:
             while True:
                 await self._run_round(reader)
+                self.open_transactions = reader.open_transactions
                 self.round_ended_at = time.time()
 
     async def _run_round(self, reader: MergeReader) -> None:
         self.is_urgent.clear()
         if not await self._fetch_first_records(reader):
             return
-        records = await self._collect_round(reader)
+        if not (records := await self._collect_round(reader)):
+            return
         await self._publish(records)
         failpoints.hit("worker.between-publish-and-ack")
         self._note_position()
@@ -132,7 +137,9 @@ class Router:
         return not self._is_idle(reader.merge)
 
     def _is_idle(self, merge: Merge) -> bool:
-        return not self._marks and np.array_equal(merge.fetched_offsets, self._packer.next_offsets)
+        # Marks behind a transaction need the ends of their time, so it must keep reading these.
+        is_waiting = self._marks or merge.open_transactions
+        return not is_waiting and np.array_equal(merge.fetched_offsets, self._packer.next_offsets)
 
     async def _rest(self, max_seconds: float) -> None:
         """Let records collect for `ROUND_SECONDS`, or for longer while the process is busy."""
@@ -157,14 +164,17 @@ class Router:
             packs += new_packs
             free_bytes -= sum(len(pack.value or b"") for pack in new_packs)
             marks = self._marks.take_due(self._packer.next_offsets.tolist())
-            is_done = not (self.unrouted or self._marks)
+            is_done = not (self.unrouted or self._marks) or reader.merge.awaits_transaction
             if marks or is_done or free_bytes <= 0 or clock() >= deadline:
                 # So the packs of a task arrive together.
                 return [*sorted(packs, key=attrgetter("partition")), *marks]
 
     def _pack_next(self, merge: Merge) -> list[ProducerRecord]:
         merged = merge.take()
+        has_news = self.unrouted or not np.array_equal(merged.next_offsets, self._packer.next_offsets)
         self.unrouted = merge.count_backlog()
+        if merge.awaits_transaction and not has_news:
+            return []
         return self._packer.pack_merged(merged, self.unrouted)
 
     async def _read_to_ends(self, reader: MergeReader) -> None:

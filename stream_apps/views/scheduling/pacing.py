@@ -64,6 +64,11 @@ class _Pace:
         self.started_at = self.advanced_at = now
         self.finished_at = None
 
+    def follow(self, own: Sequence[ViewProgress], now: float) -> None:
+        """Take over a later epoch that another worker has begun."""
+        if (newest := max(progress.newest_epoch for progress in own)) > self.epoch:
+            self.start(newest, now)
+
     def must_set_back(self, own: Sequence[ViewProgress], now: float, wall_ms: float) -> bool:
         """Return whether the epoch is in the future, by the worker's clock and by the timestamp of its barrier."""
         if time_of(self.epoch) <= wall_ms + MAX_AHEAD_MS or now < self.set_back_at + SET_BACK_PAUSE_SECONDS:
@@ -120,14 +125,28 @@ class EpochPacer:
             with isolated(view.view):
                 if self._is_due(self._paces[view], own, request, earliest_ms, wall_ms):
                     due[view] = own
+        return self._start_epoch(due, request.now, earliest_ms, wall_ms)
+
+    def list_advance_barriers(
+        self, progresses: Iterable[ViewProgress], now: float, earliest_ms: int, wall_ms: float
+    ) -> list[EncodedRecords]:
+        """Like `list_barriers`, for some views whether or not they are due; see `open_transactions`."""
+        by_view = defaultdict[_Run, list[ViewProgress]](list)
+        for progress in progresses:
+            by_view[_Run.of(progress)].append(progress)
+        for run, own in by_view.items():
+            self._paces[run].follow(own, now)
+        return self._start_epoch(by_view, now, earliest_ms, wall_ms)
+
+    def _start_epoch(
+        self, due: Mapping[_Run, Sequence[ViewProgress]], now: float, earliest_ms: int, wall_ms: float
+    ) -> list[EncodedRecords]:
         if not due:
             return []
-        epoch = self._choose_epoch(due, request.now, earliest_ms, wall_ms)
-        generations = defaultdict[str, dict[str, int]](dict)
-        for view, (progress, *_) in due.items():
-            self._paces[view].start(epoch, request.now)
-            with isolated(view.view):
-                _add_generations(generations, progress)
+        epoch = self._choose_epoch(due, now, earliest_ms, wall_ms)
+        for view in due:
+            self._paces[view].start(epoch, now)
+        generations = collect_generations(own[0] for own in due.values())
         return [self._encode(topic, views, epoch) for topic, views in generations.items()]
 
     def _choose_epoch(
@@ -180,8 +199,7 @@ class EpochPacer:
         self, pace: _Pace, own: Sequence[ViewProgress], request: Flush, earliest_ms: int, wall_ms: float
     ) -> bool:
         now = request.now
-        if (newest := max(progress.newest_epoch for progress in own)) > pace.epoch:
-            pace.start(newest, now)
+        pace.follow(own, now)
         if (refreshes := sum(progress.refreshes for progress in own)) != pace.refreshes:
             pace.refreshes = refreshes
             pace.advanced_at = now
@@ -215,3 +233,12 @@ class EpochPacer:
         plan = self._plans[topic]
         marks = [refresh_mark(plan, partition, generations, epoch) for partition in range(self._partitions[topic])]
         return via_router(plan, marks)
+
+
+def collect_generations(progresses: Iterable[ViewProgress]) -> dict[str, dict[str, int]]:
+    """Return what the marks for some views say in the topic of each table: the generations of their parts, by name."""
+    generations = defaultdict[str, dict[str, int]](dict)
+    for progress in progresses:
+        with isolated(progress.view.name):
+            _add_generations(generations, progress)
+    return generations

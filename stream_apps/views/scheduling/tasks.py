@@ -1,7 +1,7 @@
 """What views add to a worker: they write barriers and early marks, need quicker fetches, and have a disk cache."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator, Set
 from functools import partial
 
 from faust.types import TP
@@ -21,12 +21,14 @@ from fluvial.stream_apps.views.runtime.progress import list_positions, list_prog
 from fluvial.stream_apps.views.scheduling.broker_clock import CLOCK_SKEW_SECONDS, BrokerClock
 from fluvial.stream_apps.views.scheduling.copier_watch import POLL_SECONDS, CopierWatch, list_clock_sources
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
-from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
+from fluvial.stream_apps.views.scheduling.open_transactions import OpenTransactions
+from fluvial.stream_apps.views.scheduling.pacing import EpochPacer, collect_generations
 from fluvial.stream_apps.views.scheduling.rounds import Round
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.app import VIEW_COMMIT_BURST, FetchOptions
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS
+from fluvial.transport.offsets import PartitionId
 
 # At the end of a bounded run, each repartition of a view waits for the records of the one before.
 BOUNDED_LINGER_MS = 5
@@ -42,6 +44,7 @@ FLUSH_SECONDS = 0.18
 # How often views are flushed without spare time.
 BUSY_FLUSH_SECONDS = 1.0
 _NO_MARKS = "views are not refreshed, or events do not expire"
+_LATE_COMMITS = "the events of a transaction may appear one commit late"
 _UNKNOWN_COPIER = "views with now() wait until the progress of the copier is known"
 
 
@@ -59,6 +62,7 @@ class ViewTasks(WorkerExtension):
         self._copiers = CopierWatch(context.kafka, context.clients.wall_clock)
         self._started_ms = int(1000 * context.clients.wall_clock())
         self._broker_clock = BrokerClock(context.clients.clock, context.clients.wall_clock)
+        self._transactions = OpenTransactions()
         self._round = Round()
         self._is_round_overdue = False
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
@@ -68,7 +72,8 @@ class ViewTasks(WorkerExtension):
             from fluvial.stream_apps.views.scheduling.cache_tasks import CacheTasks  # loads DuckDB and Arrow
 
             context.tasks.repeat("marks", BUSY_FLUSH_SECONDS, self._write_marks, _NO_MARKS)
-            if not context.clients.is_simulated:  # the simulation has no copiers
+            if not context.clients.is_simulated:  # the simulation has neither copiers nor transactions
+                context.tasks.repeat("transactions", BUSY_FLUSH_SECONDS, self._mark_in_advance, _LATE_COMMITS)
                 context.tasks.repeat("copiers", POLL_SECONDS, self._poll_copiers, _UNKNOWN_COPIER)
             self._cache_tasks = CacheTasks(worker)
             worker.app.standby_hint = "raise worker.parallelism and run `fluvial apply`"
@@ -224,6 +229,50 @@ class ViewTasks(WorkerExtension):
         expiry_marks = self._expiry_pacer.list_marks(stages, self._context.partitions, earliest_ms)
         barriers = self._pacer.list_barriers(stages, request, earliest_ms, waiting_views, 1000 * clients.wall_clock())
         return [*expiry_marks, *barriers]
+
+    def list_open_transactions(self) -> dict[PartitionId, int]:
+        context = self._context
+        tps = [
+            state.tp for state in context.list_states() if state.stage.plan.tables and not state.stage.plan.is_routed
+        ]
+        offsets = {(tp.topic, tp.partition): context.app.consumer.find_open_transaction(tp) for tp in tps}
+        return {place: offset for place, offset in offsets.items() if offset is not None}
+
+    async def _mark_in_advance(self) -> None:
+        """Write the marks that the events of open transactions will need; see `open_transactions`."""
+        context = self._context
+        if not context.is_following:
+            return
+        now = context.clients.clock()
+        first_offsets = dict(item for one in context.extensions for item in one.list_open_transactions().items())
+        self._transactions.update(first_offsets, now)
+        if not (topics := self._transactions.take_due_topics(now)):
+            return
+        places = [place for place in first_offsets if place[0] in topics]
+        if marks := [*self._list_advance_barriers(topics, now), *self._list_local_marks(places)]:
+            context.start_visit(context.list_states()[0], lambda _: self._publish(marks))
+
+    def _list_advance_barriers(self, topics: Set[str], now: float) -> list[EncodedRecords]:
+        waiting_views = self._copiers.list_waiting_views(self._list_clock_views())
+        progresses = [
+            progress
+            for progress in list_progress(self._context.stages.values())
+            if progress.has_barriers and progress.view.name not in waiting_views
+            if any(table.topic in topics for part in progress.view.parts for table in part.tables.values())
+        ]
+        wall_ms = 1000 * self._context.clients.wall_clock()
+        return self._pacer.list_advance_barriers(progresses, now, self._broker_clock.read_ms(), wall_ms)
+
+    def _list_local_marks(self, places: Collection[PartitionId]) -> Iterator[EncodedRecords]:
+        """Yield those for the views without barriers. In a task topic, no transaction hides their marks."""
+        from fluvial.stream_apps.views.messages.marks import refresh_mark  # loads Arrow
+
+        for stage in self._context.stages.values():
+            plan = stage.plan
+            local_views = [progress for progress in list_progress([stage]) if not progress.has_barriers]
+            if local_views and (plan.topic, stage.partition) in places:
+                generations = collect_generations(local_views)[plan.topic]
+                yield EncodedRecords(plan.topic, [refresh_mark(plan, stage.partition, generations)])
 
     def _list_clock_views(self) -> set[PlannedView]:
         return {view for plan in self._context.plans.values() for view in plan.views if view.has_clock}

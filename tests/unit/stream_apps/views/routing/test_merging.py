@@ -45,6 +45,36 @@ def test_records_leave_by_time_while_partitions_grow_and_are_added(number, monke
     assert merge.next_offsets.tolist() == list(map(len, logs))
 
 
+@pytest.mark.parametrize("number", range(10))
+def test_exactly_the_records_before_the_oldest_open_transaction_leave(number, monkeypatch):
+    monkeypatch.setattr(merging, "ROUND_RECORDS", 7)
+    monkeypatch.setattr(merging, "BUFFER_BYTES", 100)
+    rng = random.Random(number)
+    logs = [[], [], [], []]
+    for now_ms in range(200):
+        rng.choices(logs, [20, 5, 1, 1])[0].append(now_ms)
+    merge = Merge("t", [0] * len(logs))
+    stable_ends = [0] * len(logs)
+    times = []
+    while len(times) < 200:
+        partition = rng.randrange(len(logs))
+        stable_ends[partition] = min(stable_ends[partition] + rng.randint(1, 40), len(logs[partition]))
+        while True:
+            merge.set_ends(list(map(len, logs)))
+            for partition in merge.list_needed_partitions():
+                offset = merge.fetched_offsets[partition]
+                if offset == stable_ends[partition]:
+                    merge.note_transaction(partition, logs[partition][offset])
+                else:
+                    add(merge, partition, *logs[partition][offset : stable_ends[partition]][: rng.randint(1, 6)])
+            times += take_times(merge)
+            if merge.awaits_transaction or len(times) == 200:
+                break
+        assert merge.count_backlog() == 0
+        oldest_ms = min((log[end] for log, end in zip(logs, stable_ends, strict=True) if end < len(log)), default=200)
+        assert times == list(range(oldest_ms))
+
+
 def test_full_partition_is_not_fetched_while_another_is_behind(monkeypatch):
     monkeypatch.setattr(merging, "BUFFER_BYTES", 100)
     merge = Merge("t", [0, 0])
