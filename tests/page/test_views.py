@@ -151,7 +151,7 @@ def test_pipeline_shows_the_graph_with_repairs_and_the_ledger(opened: OpenedPage
     expect(opened.page.locator("[data-name=trending_hour]")).to_contain_text("reads hashtag_minute")
     expect(opened.page.locator("[data-name='iot.readings'] .tag").first).to_have_text("3 dead letters")
     expect(opened.page.locator(".ledger tbody tr").first).to_contain_text("588,655")
-    expect(opened.page.locator(".verdict")).to_contain_text("the ledger adds up")
+    expect(opened.page.locator(".verdict")).to_have_text("No problems")
 
 
 def test_pipeline_problems_have_one_line_each(opened: OpenedPage) -> None:
