@@ -18,6 +18,7 @@ from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import awaits_identity, identify_from
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
+from fluvial.stream_apps.tasks.first_checkpoints import list_new_steps
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
 from fluvial.stream_apps.usage import USAGE
 from fluvial.stream_apps.worker_context import WorkerContext
@@ -182,6 +183,7 @@ class Assignment:
         self.context.states[tp] = PartitionState(
             stage, self._topic_id(tp), checkpointed=checkpointed, flushed_at=self.context.clients.clock()
         )
+        self.context.states[tp].new_steps = list_new_steps(stage, snapshot)
         if snapshot is not None:  # commands take an outdated checkpoint for that of an outdated worker
             self.context.states[tp].postponed_since = float("-inf")
         self.context.metrics.assigned(stage)

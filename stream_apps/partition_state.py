@@ -27,6 +27,8 @@ class PartitionState:
     checkpointing: asyncio.Lock = field(default_factory=asyncio.Lock)
     checkpointed: int = -1
     checkpointed_erasures: int = 0
+    # Until its first batch: the pipelines and views that neither its checkpoint nor a rebuild has recorded.
+    new_steps: frozenset[str] = frozenset()
     # Since when its regular checkpoint waits for the end of a backlog.
     postponed_since: float | None = None
     flushed_at: float = 0.0

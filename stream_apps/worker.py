@@ -36,6 +36,7 @@ from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
 from fluvial.stream_apps.tasks.early_checkpoints import EarlyCheckpoints
+from fluvial.stream_apps.tasks.first_checkpoints import FirstCheckpoints
 from fluvial.stream_apps.tasks.flusher import Flusher
 from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard
 from fluvial.stream_apps.worker_context import WorkerContext
@@ -116,7 +117,14 @@ class Worker:
         self.flusher = Flusher(context, self.path)
         self._isolation = ViewIsolation(context, self.path)
         self._sealed = SealedPartitions(context, self.checkpoints)
-        self._scheduler = BatchScheduler(context, self.path, self._isolation, self.assignment.unused, self._sealed)
+        self._scheduler = BatchScheduler(
+            context,
+            self.path,
+            self._isolation,
+            self.assignment.unused,
+            self._sealed,
+            FirstCheckpoints(self.checkpoints),
+        )
         self._catch_up = CatchUpReader(context, self._scheduler.catch_up, gaps)
         self._hand_over = HandOver(context, self.checkpoints, self._catch_up.stop)
         self._changing_stages = asyncio.Lock()

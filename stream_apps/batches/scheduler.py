@@ -23,6 +23,7 @@ from fluvial.stream_apps.isolation.supervisor import ViewIsolation
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.seals import SealedError
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.tasks.first_checkpoints import FirstCheckpoints
 from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.bad_ranges import BadRangeError
 from fluvial.transport.fetch import FetchedBatch
@@ -43,12 +44,14 @@ class BatchScheduler:
         isolation: ViewIsolation,
         unused: Container[TP],
         sealed: SealedPartitions,
+        first_checkpoints: FirstCheckpoints,
     ) -> None:
         self._context = context
         self._path = path
         self._isolation = isolation
         self._unused = unused
         self._sealed = sealed
+        self._first_checkpoints = first_checkpoints
         self._admission = Admission(context.metrics, lambda: bool(context.app.flow_control.is_active()))
 
     async def consume(self, stream: Any) -> None:
@@ -169,6 +172,8 @@ class BatchScheduler:
                 if self._is_worth_decoding_ahead(state.stage, batches):
                     await self._path.threads.run(self._decode_ahead, state.stage, batches[0])
                 await turn.enter_async_context(state.queue)
+            if state.new_steps:
+                await self._first_checkpoints.record_new_steps(state)
             if state.waiting is batches:
                 await state.waiting_is_due.wait()
             view_count = len(state.stage.plan.views)

@@ -25,7 +25,7 @@ async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_
     context.metrics.unfinished = 0
     path = BatchPath(context, AsyncMock(), Mock(), {}, Mock())
     path.process = AsyncMock(return_value=BatchOutput([]))
-    scheduler = BatchScheduler(context, path, AsyncMock(), (), SealedPartitions(context, Mock()))
+    scheduler = BatchScheduler(context, path, AsyncMock(), (), SealedPartitions(context, Mock()), Mock())
     batches = [batch(0, 1), batch(1, 2), batch(2, 3, log_end=9), batch(3, 9), batch(5, 9)]
 
     async def stream():
