@@ -229,6 +229,11 @@ def test_connection_reads_its_timeout_for_every_request() -> None:
     assert "_conns" in aiokafka.client.AIOKafkaClient._get_conn.__code__.co_names
 
 
+def test_client_closes_connections_that_know_their_open_requests() -> None:
+    assert {"_client", "close"} <= set(aiokafka.AIOKafkaConsumer.stop.__code__.co_names)
+    assert {"_requests", "_writer"} <= set(aiokafka.conn.AIOKafkaConnection.close.__code__.co_names)
+
+
 def test_coordinator_sends_requests_and_reports_errors_through_two_methods() -> None:
     coordinator = group_coordinator.GroupCoordinator
     assert parameters(coordinator._send_req) == ["self", "request"]
