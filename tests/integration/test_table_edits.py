@@ -13,6 +13,7 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.diagnostics import failpoints
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.monitoring.doctor import list_problems
+from fluvial.operations.provision.lease import hold_command_lease
 from fluvial.operations.rebuild import ChangeError, UnfinishedError
 from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.run.applying import Application
@@ -165,7 +166,10 @@ def test_no_null_outlasts_a_new_not_null_beside_a_worker_with_the_former_declara
         store(1, 5)
         plan = plan_changes(settings, catalog)
         store(2, None)
-        with pytest.raises(UnfinishedError, match="rows that break cents NOT NULL since the plan was made"):
+        with (
+            hold_command_lease(settings, "an apply with an earlier plan"),
+            pytest.raises(UnfinishedError, match="rows that break cents NOT NULL since the plan was made"),
+        ):
             Application(settings, catalog, plan).start()
         assert "1 of its 2 stored rows, for breaking cents NOT NULL" in run_edited("apply", code=1).out
 

@@ -17,6 +17,7 @@ from faust.types import TP
 from fluvial.formats.columnar.records import I64, Spans
 from fluvial.stream_apps.checkpoints.store import StoredRecord
 from fluvial.testing.loop import NO_PROCESS, Process, VirtualLoop
+from fluvial.transport.fencing import require_lease
 from fluvial.transport.messages import PlainRecord
 from fluvial.transport.partitioner import NO_KEY, partition_for
 from fluvial.transport.publisher import Delivery, ProducerRecord
@@ -198,6 +199,7 @@ class SimulatedPublisher:
         return await self.publish_records(topic, records)
 
     async def publish_records(self, topic: str, records: Sequence[ProducerRecord]) -> Delivery:
+        require_lease()
         delivery = Delivery(topic, len(records), self._process.loop)
         by_partition: dict[int, list[PlainRecord]] = {}
         for r in records:

@@ -160,6 +160,14 @@ class CommandLease:
             else:
                 return
 
+    def raise_if_lost(self) -> None:
+        """Raise `LeaseLostError` if a renewal has shown the loss of the lease. It never blocks."""
+        if self._loss is not None:
+            raise LeaseLostError(
+                f"this command has lost its lease, and changes nothing more: {self._loss}",
+                hint="it may have been suspended, or cut off from Kafka; check `fluvial plan`, and repeat it if needed",
+            )
+
     def release(self) -> None:
         """Let the next command begin at once. If Kafka does not answer, the lease ends by its silence."""
         if self._is_trusted:
@@ -185,10 +193,7 @@ class CommandLease:
                 self._loss = f"another command has run meanwhile, or {self._topic.name} is lost"
             else:
                 self._loss = f"{state.holder} has taken over"
-        raise LeaseLostError(
-            f"this command has lost its lease, and changes nothing more: {self._loss}",
-            hint="it may have been suspended, or cut off from Kafka; check `fluvial plan`, and repeat it if needed",
-        )
+        self.raise_if_lost()
 
     def _try_write(self, holder: LeaseHolder | None) -> bool:
         end = self._end

@@ -52,6 +52,9 @@ def hold_command_lease(settings: Settings, command: str, wait_seconds: float | N
                 _fence_predecessors(lease)
             yield lease
             lease.require()  # or what the command has seen and is about to report may be outdated
+    except FluvialError:
+        lease.raise_if_lost()  # the changes of a successor make all kinds of steps fail
+        raise
     finally:
         CURRENT_LEASE.reset(context_token)
         lease.release()
