@@ -59,7 +59,8 @@ _TRANSIENT = (
 )
 # Warnings of librdkafka about settings that users cannot change, and of mode about an event loop that was busy for 3 s.
 # Cassandra's warnings about tombstones need no action either, because readers continue in smaller ranges.
-_IGNORED = ("CONFWARN ", "Thread keepalive is not responding", "(see tombstone_")
+# And grants are repeated on purpose.
+_IGNORED = ("CONFWARN ", "Thread keepalive is not responding", "(see tombstone_", "' was already granted ")
 _FAUST_SERVICE = re.compile(r"-packages[/\\](mode|faust)[/\\]")
 _DIGIT = re.compile(r"\d")
 _CLIENTS = frozenset({"aiokafka", "cassandra", "cimpl", "confluent_kafka", "grpc", "httpcore", "httpx"})
