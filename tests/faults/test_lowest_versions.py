@@ -37,10 +37,9 @@ TESTS = (
     "producers/files/test_spreadsheets.py",
     "producers/gateway/test_bodies.py",
     "producers/gateway/test_grpc.py",
-    "producers/gateway/test_http.py",
+    "producers/gateway/test_influx.py",
     "producers/gateway/test_jwt_keys.py",
     "serving/api/test_rows.py",
-    "serving/sql/test_stored_tables.py",
     "stream_apps/views/tables/test_deletions.py",
     "transport/test_parse.py",
 )
@@ -50,6 +49,7 @@ TESTS_OF_EXTRAS = (
     "producers/files/test_input_files.py",
     "serving/output/test_plot_images.py",
     "serving/sql/test_mysql_dialect.py",
+    "serving/sql/test_stored_tables.py",
     "storage/archive/test_iceberg_tables.py",
     "storage/archive/test_profiles.py",
 )
