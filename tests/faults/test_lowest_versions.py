@@ -52,6 +52,7 @@ TESTS_OF_EXTRAS = (
     "serving/sql/test_stored_tables.py",
     "storage/archive/test_iceberg_tables.py",
     "storage/archive/test_profiles.py",
+    "storage/archive/test_storage.py::test_files_of_tables_are_written_once_listed_and_deleted[s3]",
 )
 
 IMPORT_ALL_MODULES = """
