@@ -25,6 +25,7 @@ from fluvial.formats.columnar.arrow_columns import spans_to_arrow
 from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.plan.graph import Catalog
+from fluvial.producers.convert.accents import list_spellings
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.settings import GatewaySettings
 
@@ -283,16 +284,20 @@ def topic_privacy_rules(
 
 
 def stored_ids(gateway: GatewaySettings, field: str, value: str) -> tuple[str, ...]:
-    """Return an id and, if `gateway.pseudonyms` contains its field, the pseudonyms that stand for it in the log.
+    """Return the spellings of an id and, if `gateway.pseudonyms` contains its field, their pseudonyms.
+
+    Imports compose accents, but other producers do not, and nobody can see the difference.
 
     Raises:
         SettingsError: the file of pseudonym keys does not exist, or is not private.
     """
+    spellings = list_spellings(value)
     if all(place.strip().rpartition(":")[2] != field for place in gateway.pseudonyms.split(",")):
-        return (value,)
+        return spellings
     if not gateway.pseudonym_keys.exists():
         raise SettingsError(
             f"{gateway.pseudonym_keys} does not exist, so the pseudonyms of {field} {value} are unknown",
             hint="set gateway.pseudonym_keys to the file of the gateways, feeds and imports",
         )
-    return (value, *(key.pseudonym(value.encode()).decode() for key in pseudonym_keys(gateway.pseudonym_keys)))
+    keys = pseudonym_keys(gateway.pseudonym_keys)
+    return (*spellings, *(key.pseudonym(spelling.encode()).decode() for key in keys for spelling in spellings))

@@ -20,6 +20,7 @@ from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
 from fluvial.formats.columnar.columns import concat_columns, take_or_null
 from fluvial.formats.columnar.records import Column, Doubles, Mask, Spans, take
+from fluvial.producers.convert.accents import compose, compose_column
 from fluvial.producers.convert.list_texts import parse_postgresql_array
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, parse_decimal, store_scalar
 from fluvial.producers.convert.time_formats import AUTO, parse_formatted
@@ -57,14 +58,18 @@ def convert_field(
 ) -> Column:
     """Return cells as the column of any field; see `convert_column`. Only SQL columns take a list of Python values."""
     if field.sql_type is None:
-        return convert_column(cells, field, rules, nulls, invalid, name)
+        column = convert_column(cells, field, rules, nulls, invalid, name)
+        return compose_column(column) if field.composes_accents else column
     where = field.name if name == field.name else f"{field.name} (column {name})"
-    conversion = _Conversion(field.sql_type, rules, nulls, invalid, where, field.ignores_unknown_members)
+    conversion = _Conversion(
+        field.sql_type, rules, nulls, invalid, where, field.ignores_unknown_members, field.composes_accents
+    )
     return fill_nulls(conversion.convert(cells), field, invalid, where)
 
 
 def repeat_default(field: EventField, rows: int) -> Column:
     """Return a column with the ``DEFAULT`` of a field. No option of an import applies to that value."""
+    field = replace(field, composes_accents=False)
     default = convert_field([field.sql_default], field, TimeRules(), (), InvalidRows(1), field.name)
     return take(default, np.zeros(rows, np.int64))
 
@@ -99,6 +104,7 @@ class _Conversion:
     invalid: InvalidRows
     where: str
     ignores_unknown_members: bool
+    composes_accents: bool
 
     def convert(self, cells: pa.Array | list[Any]) -> Column:
         """Return the column. Values that do not fit are null in it."""
@@ -115,6 +121,8 @@ class _Conversion:
         else:
             rules = replace(self.rules, zone=UTC) if sql_type.name == "TIMESTAMP" else self.rules
             column = convert_column(self._as_array(cells), field, rules, self.nulls, self.invalid, self.where)
+        if self.composes_accents and _has_composed_texts(sql_type):
+            column = compose_column(column)
         is_misfit = find_misfits(column, sql_type)
         self.invalid.mark(is_misfit, f"{self.where}: {describe_misfit(sql_type)}")
         is_dropped = is_misfit | self._find_missing_texts(column)
@@ -182,6 +190,8 @@ class _Conversion:
 
     def _store_nested(self, values: Sequence[Any]) -> list[Any]:
         containers = self._apply(_copy_container, values)
+        if self.composes_accents and self.sql_type.carrier == "map":
+            containers = self._apply(_compose_keys, containers)
         if self.sql_type.carrier == "record":
             self._drop_unknown_members(containers)
         for name, member_type in self.sql_type.members:
@@ -233,6 +243,19 @@ class _Conversion:
         return numbers
 
 
+def _has_composed_texts(sql_type: SqlType) -> bool:
+    """An enum that is declared with decomposed accents accepts only these."""
+    if sql_type.labels:
+        return all(label == compose(label) for label in sql_type.labels)
+    return sql_type.name == "VARCHAR"
+
+
+def _compose_keys(entries: dict[str, Any], _: SqlType) -> dict[str, Any]:
+    """Keys that only differ in their spelling stay as they are, or one value would be lost."""
+    composed = {compose(key): value for key, value in entries.items()}
+    return composed if len(composed) == len(entries) else entries
+
+
 def _write_cell(value: Any, sql_type: SqlType) -> bytes:
     """Only texts need the spelling of a number. An integer would take the text 12E4 for a hexadecimal id."""
     is_exact_double = isinstance(value, WrittenNumber) and len(value.text) <= EXACT_DIGITS and isfinite(value)
@@ -264,7 +287,7 @@ def _rewrite_dates(values: Sequence[Any], time_format: str) -> list[Any]:
         return list(values)
     # JSON can have halves of surrogate pairs, which Arrow refuses.
     parsed = parse_formatted(
-        pa.array([text.encode(errors="replace") for text in texts], pa.large_string()), time_format
+        pa.array([compose(text).encode(errors="replace") for text in texts], pa.large_string()), time_format
     )
     times = parsed.micros.astype("datetime64[us]")
     days = times.astype("datetime64[D]")

@@ -316,7 +316,7 @@ def suggest_number_option(text: str) -> str:
 
 def suggest_null_option(text: str) -> str:
     """Return the hint for a rejected text that may stand for a missing value, such as ERR or 0000-00-00, or ""."""
-    may_be_missing = len(text) <= MAX_QUOTED and text.isprintable() and not re.search("[1-9]", text)
+    may_be_missing = len(text) <= MAX_QUOTED and text.isprintable() and not re.search(r"(?!0)\d", text)
     return f"if this is a missing value, use --null {shlex.quote(text)}" if may_be_missing else ""
 
 

@@ -12,7 +12,9 @@ from fluvial.formats.avro.sql_types import MICROS
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.hashing import hash_spans
 from fluvial.formats.columnar.records import I64, is_null
+from fluvial.producers.convert.accents import compose, is_composed
 from fluvial.producers.convert.mojibake import find_mojibake, repair_text
+from fluvial.producers.convert.values import bytes_of, cell_texts, decoded_array
 from fluvial.producers.event_topics import EventIdentity
 from fluvial.producers.files.column_notes import ColumnNotes
 from fluvial.producers.files.conflicts import describe_lines, hash_columns, identity_fields
@@ -37,6 +39,11 @@ class EventNotes:
         self._file_numbers: dict[Path, int] = {}
         self._text_fields = [field.name for field in plan.fields if field.kind in ("text", "texts")]
         self._text_note = ""
+        key_names = {plan.key, *(name for identity in identities for name in (*identity.scope, *identity.choices))}
+        key_names.update(() if plan.table is None else plan.table.record_key)
+        key_fields = (f for f in plan.fields if f.name in key_names and f.kind == "text" and f.composes_accents)
+        self._key_columns = [column for field in key_fields for column in plan.columns_of(field.name)]
+        self._accent_note = ""
 
     def add(self, source: SourceFile, chunk: Chunk, events: EncodedEvents) -> None:
         """Add a chunk and its events."""
@@ -51,6 +58,19 @@ class EventNotes:
                     f"{path}: {name} seems to be encoded twice. "
                     f"To import {word[:60]!r} as {repair_text(word)[:60]!r}, add --repair-text"
                 )
+        self._accent_note = self._accent_note or self._describe_composed_key(path, chunk)
+
+    def _describe_composed_key(self, path: Path, chunk: Chunk) -> str:
+        """Return a note if a key changes: the table may have it already, as devices send it."""
+        for name in filter(chunk.columns.__contains__, self._key_columns):
+            cells = decoded_array(chunk.columns[name])
+            for text in () if is_composed(bytes_of(cells)) else cell_texts(cells):
+                if text != compose(text):
+                    return (
+                        f"{path}: {name} has decomposed accents, which are composed: {compose(text)[:60]!r}. "
+                        "If the table has such keys in the file's spelling already, add --keep-accents"
+                    )
+        return ""
 
     def finish(self) -> list[str]:
         """Return the notes. Lines that are duplicates by several identities are reported once."""
@@ -58,7 +78,8 @@ class EventNotes:
         for finder in self._finders:
             for where, note in finder.describe(list(self._file_numbers)):
                 notes_by_lines.setdefault(where, f"{where}: {note}")
-        return list(filter(None, [*notes_by_lines.values(), self._text_note, *self._column_notes.finish()]))
+        notes = [*notes_by_lines.values(), self._text_note, self._accent_note, *self._column_notes.finish()]
+        return list(filter(None, notes))
 
 
 class _DuplicateFinder:

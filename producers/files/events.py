@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from typing import Any, Protocol
-from unicodedata import is_normalized
 
 import numpy as np
 import pyarrow as pa
@@ -20,13 +19,14 @@ from fluvial.formats.columnar.arrow_columns import column_to_arrow, mask_of, spa
 from fluvial.formats.columnar.columns import concat_spans, repeat_text, spans_from_strings
 from fluvial.formats.columnar.keys import as_key_text
 from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, is_null, take
+from fluvial.producers.convert.accents import compose_cells, compose_column
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
 from fluvial.producers.convert.mojibake import repair_cells
 from fluvial.producers.convert.nested_numbers import with_plain_members
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.convert.sql_columns import convert_field, fill_default, mark_violations, select_nulls
-from fluvial.producers.convert.time_formats import AMBIGUOUS_DATE, interval_starts
+from fluvial.producers.convert.time_formats import AMBIGUOUS_DATE, SPREADSHEET, interval_starts
 from fluvial.producers.convert.times import DATE_HINT, TimeRules, format_time
 from fluvial.producers.convert.units import without_unit
 from fluvial.producers.convert.values import (
@@ -55,6 +55,7 @@ from fluvial.producers.files.written_cells import choose_exactness, read_cells
 
 # Below Kafka's default limit (1 MiB per record batch), with space for key and headers.
 MAX_EVENT_BYTES = 900_000
+_NO_BREAK_SPACE = re.compile("\u00a0|\u202f".encode())
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +127,9 @@ def build_events(chunk: Chunk, plan: ImportPlan) -> EventRows:
     if plan.units and isinstance(given := columns.get(UNIT), Spans):
         units = melted.pop(UNIT) if plan.melt else repeat_text(plan.units[VALUE], len(row))
         columns[UNIT] = _filled(given, units)
+    for f in plan.fields:
+        if f.name in melted and f.composes_accents:  # metrics and units come from the names of columns
+            melted[f.name] = compose_column(melted[f.name])
     ordered = {f.name: melted[f.name] if f.name in melted else columns[f.name] for f in plan.fields}
     return EventRows(
         with_normal_hashtags(ordered),
@@ -156,6 +160,8 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
     parts = [read_cells(chunk, name, f, plan, invalid) for name in plan.columns_of(f.name)]
     if plan.repair_text and f.kind in ("text", "texts"):
         parts = [repair_cells(part) for part in parts]
+    if f.kind == "time":  # for the names of months
+        parts = [compose_cells(part) for part in parts]
     source = ",".join(plan.columns_of(f.name))
     cells = join_times(parts, invalid, f.name) if f.kind == "time" and len(parts) > 1 else parts[0]
     written_cells = cells
@@ -168,7 +174,7 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
             cells = [_as_json(value) for value in cells]
         elif f.sql_type is not None and f.sql_type.members and plan.decimal is not None:
             cells = [with_plain_members(value, f.sql_type, plan.decimal) for value in cells]
-    elif f.kind == "text" and f.sql_type is not None:  # SQL compares texts as they are
+    elif f.kind == "text" and f.sql_type is not None:  # SQL counts spaces too
         cells = _join_texts(parts, invalid, f.name) if len(parts) > 1 else cells
     elif f.kind == "text":
         is_name = f.name == plan.key or f.name in plan.not_empty or f.name in plan.labels
@@ -200,6 +206,8 @@ def _suggest_option(f: EventField, text: str, symbol: str) -> str:
         return suggest_number_option(text.replace(symbol, "").strip())
     if f.kind in ("time", "text"):  # their conversions have hints of their own
         return ""
+    if f.sql_type is not None and f.sql_type.name == "DATE" and re.fullmatch(r"[1-6][0-9]{4}", text):
+        return f"for day numbers use --time-format {SPREADSHEET}"
     return DATE_HINT if re.match(AMBIGUOUS_DATE, text) else suggest_null_option(text)
 
 
@@ -252,29 +260,15 @@ def _series(chunk: Chunk, plan: ImportPlan) -> I64:
 
 
 def _readable(cells: pa.Array, invalid: InvalidRows, where: str, padding: str) -> pa.Array:
-    """Return texts that look the same as the same text: with composed accents (NFC), and without outer ``padding``.
-
-    In names, which have spaces as padding, no-break spaces become plain ones.
-    """
+    """Return texts without outer ``padding``. In names, which have spaces as padding, no-break spaces become plain ones."""
     data = bytes_of(cells)
-    if not len(data) or (not (data <= 32).any() and _is_composed(data.tobytes())):
+    has_no_break_spaces = " " in padding and data.max(initial=0) >= 128 and _NO_BREAK_SPACE.search(data.tobytes())
+    if not has_no_break_spaces and not (data <= 32).any():
         return cells
     texts = to_utf8(cells, invalid, where)
-    if data.max() >= 128:
-        texts = pc.utf8_normalize(texts, form="NFC")
-        if " " in padding:
-            texts = pc.replace_substring_regex(texts, r"[\x{00A0}\x{202F}]", " ")
+    if has_no_break_spaces:
+        texts = pc.replace_substring_regex(texts, r"[\x{00A0}\x{202F}]", " ")
     return pc.utf8_trim(texts, characters=padding)
-
-
-def _is_composed(text: bytes) -> bool:
-    """Whether a text has composed accents only, and no no-break spaces."""
-    if text.isascii():
-        return True
-    try:
-        return is_normalized("NFC", decoded := text.decode()) and not re.search("[\u00a0\u202f]", decoded)
-    except UnicodeDecodeError:  # reported with the cell
-        return False
 
 
 def join_times(columns: Sequence[pa.Array], invalid: InvalidRows, where: str) -> pa.Array:

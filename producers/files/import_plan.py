@@ -10,6 +10,7 @@ import pyarrow as pa
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.columns import double_lists, string_lists
 from fluvial.formats.columnar.records import Column
+from fluvial.producers.convert.accents import compose, list_spellings
 from fluvial.producers.convert.sql_columns import convert_field, repeat_default
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import TimeRules
@@ -29,6 +30,8 @@ from fluvial.producers.files.table_columns import find_symbols, match_columns
 
 # The fields of a sensor reading.
 SENSOR_ID, EVENT_TIME, METRIC, VALUE, UNIT, SEQUENCE = "sensor_id", "event_time", "metric", "value", "unit", "sequence"
+# A part of a column's name, or of an option that names columns.
+_WORD = re.compile(r"[^.,= ]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +43,7 @@ class ImportRequest:
     ``metric=column``, or ``prefix.*`` for every number below a prefix. ``nulls`` are texts that mean null in columns of
     numbers and times. ``decimal`` is the decimal separator of texts whose thousands may be separated, too.
     ``drop_flags`` removes quality flags after numbers, ``repair_text`` decodes texts that were encoded twice.
+    With ``keep_accents``, texts are not composed.
     """
 
     columns: Mapping[str, str] = field(default_factory=dict)
@@ -51,6 +55,7 @@ class ImportRequest:
     decimal: DecimalSeparator | None = None
     drop_flags: bool = False
     repair_text: bool = False
+    keep_accents: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +123,8 @@ def plan_import(
     Raises:
         ImportFileError: a field or column does not exist, a field has two sources or none, or a constant is invalid.
     """
+    fields = [replace(f, composes_accents=not request.keep_accents) for f in fields]
+    request = _spell_as_in_files(request, sources)
     by_name = {f.name: f for f in fields}
     with_commas = frozenset(comparable_name(n) for s in sources for n in s.available() if "," in n)
     request = replace(
@@ -209,6 +216,22 @@ def plan_import(
         request.drop_flags,
         request.repair_text,
         symbols=symbols,
+    )
+
+
+def _spell_as_in_files(request: ImportRequest, sources: Sequence[SourceFile]) -> ImportRequest:
+    """Return a request whose names of columns have their accents composed or decomposed as in the files."""
+    words = {word for source in sources for name in source.available() for word in _WORD.findall(name)}
+    spellings = {spelling: word for word in words for spelling in list_spellings(word) if spelling not in words}
+
+    def respell(text: str) -> str:
+        return _WORD.sub(lambda word: spellings.get(word[0], word[0]), text)
+
+    return replace(
+        request,
+        columns={name: respell(text) for name, text in request.columns.items()},
+        hashes={name: tuple(map(respell, columns)) for name, columns in request.hashes.items()},
+        melt=tuple(map(respell, request.melt)),
     )
 
 
@@ -356,9 +379,13 @@ def _check_columns(columns: Sequence[str], sources: Sequence[SourceFile], option
 
 
 def _check_readable(source: SourceFile) -> None:
-    """Report the reason if a file has no columns because its lines are rejected. No mapping would help."""
-    chunk = None if source.available() else next(source.chunks((), ()), None)
-    if chunk is not None and chunk.rejected:
+    """Report the reason if a file has no columns because it is empty, or its lines are rejected. No mapping would help."""
+    if source.available():
+        return
+    chunk = next(source.chunks((), ()), None)
+    if chunk is None or not chunk.lines:
+        raise ImportFileError(f"{source.file.path} has no records", hint="check how it was written")
+    if chunk.rejected:
         problem, _, hint = chunk.rejected[0].reason.partition("; ")
         raise ImportFileError(
             f"{source.file.path}, line {chunk.rejected[0].line}: {problem}", hint=hint or "check the file"
@@ -378,7 +405,7 @@ def _constant(f: EventField, text: str, request: ImportRequest) -> Column:
     invalid = InvalidRows(1)
     items = [t.strip() for t in text.split(",")] if text else []
     if f.kind == "texts":
-        return string_lists([items])
+        return string_lists([list(map(compose, items)) if f.composes_accents else items])
     cell = pa.array([items] if f.kind == "numbers" else [text], pa.list_(pa.string()) if f.kind == "numbers" else None)
     column = convert_field(cell, f, request.times, (), invalid, f.name)
     if invalid.bad_rows().size:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
+from unicodedata import normalize
 
 import numpy as np
 import pyarrow as pa
@@ -144,8 +145,8 @@ class SourceFile(Protocol):
 
 
 def comparable_name(name: str) -> str:
-    """Return a column name without the differences that its readers overlook: letter case, spaces and underscores."""
-    return " ".join(name.replace("_", " ").split()).casefold()
+    """Return a column name without the differences that its readers overlook: case, spaces, underscores, Unicode's form."""
+    return " ".join(normalize("NFC", name).replace("_", " ").split()).casefold()
 
 
 def list_names(names: Sequence[str]) -> str:

@@ -115,6 +115,10 @@ def import_(
     repair_text: Annotated[
         bool, typer.Option("--repair-text", help="Repair texts that were encoded as UTF-8 twice.")
     ] = False,
+    keep_accents: Annotated[
+        bool,
+        typer.Option("--keep-accents", help="Do not compose accents, for a table whose keys have decomposed ones."),
+    ] = False,
     kind: Annotated[
         Literal["csv", "ndjson", "parquet", "spreadsheet", "avro", "arrow", "line-protocol", "html", "senml"] | None,
         typer.Option("--format", help="File format. [default: detected]"),
@@ -201,6 +205,7 @@ def import_(
         decimal=decimal,
         drop_flags=drop_flags,
         repair_text=repair_text,
+        keep_accents=keep_accents,
     )
     if encoding is not None:
         encoding = check_encoding(encoding)

@@ -229,6 +229,7 @@ def _read_history(settings: "Settings", catalog: "Catalog", lookup: "Lookup", ke
     import pyarrow as pa
     import pyarrow.compute as pc
 
+    from fluvial.producers.convert.accents import list_spellings
     from fluvial.producers.convert.privacy import stored_ids
     from fluvial.producers.lookup_versions import private_field
     from fluvial.stream_apps.pipelines.lookups.versions import read_history
@@ -237,7 +238,7 @@ def _read_history(settings: "Settings", catalog: "Catalog", lookup: "Lookup", ke
     if key is None:
         return stored
     field = private_field(settings.gateway, catalog, lookup)
-    ids = (key,) if field is None else stored_ids(settings.gateway, field, key)
+    ids = list_spellings(key) if field is None else stored_ids(settings.gateway, field, key)
     return stored.filter(pc.is_in(stored[lookup.key].cast(pa.string()), pa.array(ids)))
 
 

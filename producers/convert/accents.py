@@ -1,0 +1,54 @@
+"""Composes accents (Unicode's NFC): macOS and some exports write "é" as "e" and a combining accent, which looks the same."""
+
+from unicodedata import is_normalized, normalize
+
+import pyarrow as pa
+
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.records import U8, Column, Spans, StringLists
+from fluvial.producers.convert.values import bytes_of
+
+# In UTF-8, the first byte of U+0300. All earlier characters are composed in any order.
+_FIRST_COMBINING_BYTE = 0xCC
+
+
+def compose(text: str) -> str:
+    """Return a text with composed accents."""
+    return normalize("NFC", text)
+
+
+def list_spellings(text: str) -> tuple[str, ...]:
+    """Return a text as it is, composed and decomposed, without repetitions."""
+    return tuple(dict.fromkeys((text, compose(text), normalize("NFD", text))))
+
+
+def is_composed(utf8: U8) -> bool:
+    """Return whether it is certain that the texts in some bytes have composed accents."""
+    return bool(utf8.max(initial=0) < _FIRST_COMBINING_BYTE) or is_normalized("NFC", _decode(utf8.tobytes()))
+
+
+def compose_cells(cells: pa.Array) -> pa.Array:
+    """Return an array of texts or undecoded texts with composed accents, and any other array as it is."""
+    if is_composed(bytes_of(cells)):
+        return cells
+    return pa.array(map(_compose_bytes, cells.cast(pa.large_binary()).to_pylist()), pa.large_binary()).cast(cells.type)
+
+
+def compose_column(column: Column) -> Column:
+    """Return a column of texts, or of lists of texts, with composed accents."""
+    if isinstance(column, StringLists):
+        return StringLists(column.offsets, _compose_spans(column.items))
+    return _compose_spans(column) if isinstance(column, Spans) else column
+
+
+def _compose_spans(texts: Spans) -> Spans:
+    return texts if is_composed(texts.buffer) else spans_from_strings(list(map(_compose_bytes, texts.as_iterable())))
+
+
+def _compose_bytes(text: bytes | None) -> bytes | None:
+    """Bytes that are not UTF-8 stay, so that their row is rejected for them."""
+    return text if text is None or text.isascii() else compose(_decode(text)).encode(errors="surrogateescape")
+
+
+def _decode(text: bytes) -> str:
+    return text.decode(errors="surrogateescape")
