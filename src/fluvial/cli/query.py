@@ -67,7 +67,9 @@ FormatOption = Annotated[
 OutputOption = Annotated[Path | None, typer.Option("--output", "-o", parser=any_path, help="Write the data to a file.")]
 WaitOption = Annotated[
     bool,
-    typer.Option("--wait", help="First wait until views have all events that are acknowledged now, up to --timeout."),
+    typer.Option(
+        "--wait", help="First wait until views and external tables have all that is acknowledged now, up to --timeout."
+    ),
 ]
 ListFormat = Literal["table", "csv", "spreadsheet", "json"]
 ListFormatOption = Annotated[

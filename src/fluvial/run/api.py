@@ -36,7 +36,7 @@ from fluvial.serving.api.parameters import CursorSigner, Limits
 from fluvial.serving.api.reader import CassandraReader, SelectSession, reading_settings
 from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.api.stored_views import StoredViews
-from fluvial.serving.freshness import FreshnessObserver
+from fluvial.serving.freshness import FreshnessObserver, list_copies
 from fluvial.serving.query.cells import load
 from fluvial.serving.sql import Database
 from fluvial.serving.web.access_log import access_log, observed_logins
@@ -128,7 +128,8 @@ def _declare(api: Api, reader: CassandraReader, session: Any, settings: Settings
     api.rules = partial(reader.alert_rules, catalog)
     api.windows = {pipeline.table.name: pipeline.window for pipeline in catalog.pipelines}
     api.declaration = describe_declaration(settings, catalog)
-    api.freshness = FreshnessService(FreshnessObserver(settings, catalog, catalog.views), catalog)
+    observer = FreshnessObserver(settings, catalog, catalog.views, copies=list_copies(catalog))
+    api.freshness = FreshnessService(observer, catalog)
     api.stored_views = StoredViews(settings, catalog, SelectSession(session))
 
 

@@ -1,16 +1,21 @@
-"""Reads the freshness of views from Kafka, and waits for it."""
+"""Reads the freshness of views and external tables from Kafka, and waits for it.
+
+A stored table goes by its `raw_permission` here, because a view may have its name. It is read from its own topic, so only the
+copier of an external one can be behind.
+"""
 
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 
 from fluvial.errors import FluvialError, PipelineError, StaleViewError
 from fluvial.plan.copy_names import copier_id
 from fluvial.plan.graph import Catalog
+from fluvial.serving.web.keys import RAW_PREFIX, raw_permission
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
-from fluvial.stream_apps.views.freshness.tracking import FreshnessTracker, Offsets, ViewFreshness
+from fluvial.stream_apps.views.freshness.tracking import CopyTracker, FreshnessTracker, Offsets, ViewFreshness
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
@@ -24,7 +29,10 @@ COMMIT_SECONDS = 4.0
 
 
 class FreshnessObserver:
-    """It connects at the first `observe`. Only one thread at a time may call that; any may read the results."""
+    """It connects at the first `observe`. Only one thread at a time may call that; any may read the results.
+
+    ``copies`` are some entries of `list_copies`.
+    """
 
     def __init__(
         self,
@@ -32,13 +40,17 @@ class FreshnessObserver:
         catalog: Catalog,
         views: Sequence[PlannedView],
         timeout_seconds: float = TIMEOUT_SECONDS,
+        copies: Mapping[str, str] | None = None,
     ) -> None:
+        self._copies = copies or {}
+        self._copy_trackers = {name: CopyTracker() for name in self._copies}
         self._timeout_seconds = timeout_seconds
         self._settings = settings
         self._views = views
         #: With the versions and the division that were deployed at the last `observe`.
         self.catalog = catalog
         table_topics = {table.topic for view in views for table in view.tables.values()}
+        table_topics.update(self._copies.values())
         self._sources = {
             copy.name: copy.source.topic
             for copy in catalog.external_topics()
@@ -55,7 +67,7 @@ class FreshnessObserver:
 
     def observe(self) -> list[ViewFreshness]:
         """Return the freshness of all views. While Kafka fails, their times stay. Blocking."""
-        if not self._views:
+        if not self._views and not self._copies:
             return []
         try:
             offsets = self._read_offsets()
@@ -65,6 +77,8 @@ class FreshnessObserver:
             self._failure = None
             for tracker in self._trackers.values():
                 tracker.update(offsets)
+            for name, topic in self._copies.items():
+                self._copy_trackers[name].update(offsets.time_ms, offsets.copiers[topic])
         return list(map(self.describe, self._trackers))
 
     def describe(self, view: str) -> ViewFreshness:
@@ -72,14 +86,22 @@ class FreshnessObserver:
         freshness = self._trackers[view].freshness
         return replace(freshness, waiting_for=self._failure, cause=self._failure) if self._failure else freshness
 
-    def find_stale(self, views: Iterable[str], time_ms: int) -> str | None:
-        """Return a view that may still lack what was acknowledged at a time of this process."""
-        return next((view for view in views if self._trackers[view].confirmed_ms <= time_ms), None)
+    def find_stale(self, names: Iterable[str], time_ms: int) -> str | None:
+        """Return a view or table that may still lack what was acknowledged at a time of this process."""
+        for name in names:
+            if (self._copy_trackers.get(name) or self._trackers[name]).confirmed_ms <= time_ms:
+                return name
+        return None
 
-    def explain_timeout(self, view: str, seconds: float) -> StaleViewError:
-        """Return the error for a view that is still stale."""
-        waiting_for = self.describe(view).cause or "an answer of Kafka"
-        message = f"view {view} is not up to date after {seconds:g} s: it waits for {waiting_for}"
+    def explain_timeout(self, name: str, seconds: float) -> StaleViewError:
+        """Return the error for a view or table that is still stale."""
+        if name in self._copies:
+            subject = f"table {name.removeprefix(RAW_PREFIX)}"
+            waiting_for = self._failure or f"the copier of {self._sources[self._copies[name]]}"
+        else:
+            subject = f"view {name}"
+            waiting_for = self.describe(name).cause or "an answer of Kafka"
+        message = f"{subject} is not up to date after {seconds:g} s: it waits for {waiting_for}"
         return StaleViewError(message, hint="check `fluvial status`, or wait longer")
 
     def _read_offsets(self) -> Offsets:
@@ -89,6 +111,8 @@ class FreshnessObserver:
             topic: self._progress.positions(copier_id(settings.kafka, topic), [source])
             for topic, source in self._sources.items()
         }
+        if not self._views:
+            return Offsets(time_ms, copiers, {}, {})
         tables = {table.topic: table for view in self._views for table in view.tables.values()}
         routers = {
             topic: self._progress.positions(router_group(settings, table), [topic])
@@ -142,15 +166,22 @@ def read_freshness(settings: Settings, catalog: Catalog) -> list[ViewFreshness]:
         time.sleep(POLL_SECONDS)
 
 
+def list_copies(catalog: Catalog) -> dict[str, str]:
+    """Return the topic of each external table's copy."""
+    copied_topics = {copy.name for copy in catalog.external_topics()}
+    return {raw_permission(name): table.topic for name, table in catalog.tables.items() if table.topic in copied_topics}
+
+
 def find_awaited_views(catalog: Catalog, names: Iterable[str]) -> list[PlannedView]:
     """Return the views with some names.
 
     Raises:
-        PipelineError: one is no view.
+        PipelineError: one is neither a view nor an external table.
     """
     views = {view.name: view for view in catalog.views}
+    copies = list_copies(catalog)
     awaited = []
-    for name in names:
+    for name in (name for name in names if name not in copies):
         if name not in views:
             raise PipelineError(
                 f"cannot wait for {name[:100]}, which is no declared view",
@@ -161,20 +192,21 @@ def find_awaited_views(catalog: Catalog, names: Iterable[str]) -> list[PlannedVi
 
 
 def wait_for_views(settings: Settings, catalog: Catalog, names: Collection[str], seconds: float) -> None:
-    """Return when the tables of some views have all that was acknowledged before this call. Blocking.
+    """Return when some views and external tables have all that was acknowledged before this call. Blocking.
 
     Raises:
-        PipelineError: a name is no view, or the time limit is not positive.
+        PipelineError: a name is neither, or the time limit is not positive.
         StaleViewError: the time is up.
     """
     if isinstance(seconds, bool) or not seconds > 0:
         raise PipelineError(f"cannot wait for {seconds} seconds", hint="give a time limit, such as 30")
     deadline = time.monotonic() + seconds
-    observer = FreshnessObserver(settings, catalog, find_awaited_views(catalog, names))
+    copies = {name: topic for name, topic in list_copies(catalog).items() if name in names}
+    observer = FreshnessObserver(settings, catalog, find_awaited_views(catalog, names), copies=copies)
     observer.observe()
     pauses = growing_pauses(POLL_SECONDS)
-    while view := observer.find_stale(names, 0):
+    while name := observer.find_stale(names, 0):
         if time.monotonic() >= deadline:
-            raise observer.explain_timeout(view, seconds)
+            raise observer.explain_timeout(name, seconds)
         time.sleep(next(pauses))
         observer.observe()

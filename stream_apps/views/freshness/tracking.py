@@ -219,5 +219,23 @@ class FreshnessTracker:
         return [(at, self._positions.get(_name(at), _NO_POSITION)) for at in partitions]
 
 
+class CopyTracker:
+    """The probes of an external table, which is read from its copy. ``confirmed_ms`` is as in `FreshnessTracker`."""
+
+    def __init__(self) -> None:
+        # The time of each probe, and the ends that the source had then.
+        self._probes: list[tuple[int, dict[int, int]]] = []
+        self.confirmed_ms = 0
+
+    def update(self, time_ms: int, positions: Sequence[GroupPosition]) -> None:
+        """Begin a probe with the positions of the copier, and end those that it has passed."""
+        probes = [*self._probes[: MAX_PROBES - 1], (time_ms, {at.partition: at.end for at in positions})]
+        for probe_ms, ends in probes:
+            # A source that was created again may end earlier.
+            if all(at.next_offset >= min(ends.get(at.partition, 0), at.end) for at in positions):
+                self.confirmed_ms = probe_ms
+        self._probes = [(probe_ms, ends) for probe_ms, ends in probes if probe_ms > self.confirmed_ms]
+
+
 def _name(at: GroupPosition) -> str:
     return f"{at.topic}[{at.partition}]"

@@ -33,15 +33,15 @@ class FreshnessService:
 
     async def prepare(self) -> None:
         """Make sure that the freshness is observed."""
-        if self._keep_observing():
+        if self.views and self._keep_observing():
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._observed.wait(), FIRST_ANSWER_SECONDS)
 
     async def wait(self, tables: Collection[str], seconds: float) -> None:
-        """Return when some views have all that is acknowledged now.
+        """Return when some views and external tables have all that is acknowledged now.
 
         Raises:
-            ApiError: a table is no view, or the time is up.
+            ApiError: a table is neither, or the time is up.
         """
         try:
             find_awaited_views(self._catalog, tables)
@@ -67,7 +67,7 @@ class FreshnessService:
     def _keep_observing(self) -> bool:
         """Return whether the observations have only begun now."""
         self._wanted_until = time.monotonic() + LINGER_SECONDS
-        if not self.views or (self._task is not None and not self._task.done()):
+        if self._task is not None and not self._task.done():
             return False
         self._task = asyncio.create_task(self._observe())
         return True

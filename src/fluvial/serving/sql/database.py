@@ -81,7 +81,7 @@ class Options:
         macros: DDL of macros that the statement calls. It is not checked, so it must contain no text of a user.
         reserve: gets the size in bytes of a growing result in `Database.collect`, and raises an error to refuse it.
         warn: gets each reason why the result may be incomplete or unexpected, before its first row.
-        wait_seconds: first wait so long at most, until its views have all events that are acknowledged now.
+        wait_seconds: first wait so long at most, until its views and external tables have all events that are acknowledged now.
         before_reading: gets the names of the tables that the statement is about to read.
         sources: what this statement reads instead of some tables, by name in lower case.
     """
@@ -196,12 +196,15 @@ class Database:
         return self.collect(statement, Options(zone, max_read))[0]
 
     def list_results(self, statement: str, options: Options) -> list[str]:
-        """Return the tables that a statement would read, apart from stored ones, which are always up to date."""
+        """Return what a statement would read that can be behind: results, and external tables as ``raw:NAME``."""
         check_text(statement)
         with self._sandboxes.borrow() as sandbox:
             _, demands, _ = self._plan(sandbox, statement, options, Deadline(self.settings.timeout_seconds, None))
-        stored = {name for name, table in self._stored.tables.items() if self._tables[1][name] is table}
-        return [name for name in demands if name not in stored]
+        stored = {
+            name: table.permission for name, table in self._stored.tables.items() if self._tables[1][name] is table
+        }
+        results = [name for name in demands if name not in stored]
+        return results + sorted(self._stored.external_names.intersection(map(stored.get, demands)))
 
     def collect(self, statement: str, options: Options, max_rows: int | None = None) -> tuple[pa.Table, str]:
         """Return the rows of a statement, at most ``max_rows``, and their zone. They count against its memory limit."""

@@ -43,6 +43,7 @@ class StoredTables:
     Attributes:
         tables: by name in lower case. As in views, the name of a topic stands for its table too. So does its
             `raw_permission`, which no other table can hide.
+        external_names: the `raw_permission` of each external table.
     """
 
     def __init__(self, settings: Settings, catalog: Catalog) -> None:
@@ -51,6 +52,7 @@ class StoredTables:
         self._sources: dict[str, StoredTableSource] = {}
         self._lock = threading.Lock()
         self.tables: dict[str, SqlTable] = {}
+        self.external_names = {raw_permission(name) for name, table in catalog.tables.items() if table.source}
         for name, table in catalog.tables.items():
             source = partial(self._open, name)
             self.tables[name.lower()] = SqlTable(source, raw_permission(name))
