@@ -124,6 +124,19 @@ def test_empty_filter_result_shows_the_total_number_of_alerts(opened: OpenedPage
     expect(opened.page.locator(".state.empty")).to_contain_text("none is withdrawn")
 
 
+def test_only_a_chosen_range_hides_a_firing_alert(opened: OpenedPage) -> None:
+    def add_old_alert(route: Route) -> None:
+        answer = route.fetch().json()
+        if "from=" not in route.request.url:
+            answer["alerts"].append(answer["alerts"][0] | {"rule": "ancient", "window_start": "1999-01-01T00:00:00Z"})
+        route.fulfill(json=answer)
+
+    opened.page.route("**/v1/alerts*", add_old_alert)
+    expect(opened.go("/?view=alerts").locator(".alerts tbody tr")).to_have_count(3)
+    expect(opened.page.locator(".facts")).to_contain_text("and firing alerts of any time")
+    expect(opened.go("/?view=alerts&span=30d").locator(".alerts tbody tr")).to_have_count(2)
+
+
 def test_tables_are_reloaded_for_a_new_key(opened: OpenedPage) -> None:
     def hide_tables(route: Route) -> None:
         response = route.fetch()

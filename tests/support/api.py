@@ -110,6 +110,13 @@ class FakeReader:
         times = pa.array([BEGIN] * len(page), UTC_MS)
         return pa.table({"key": pa.array(page, pa.list_(pa.string())), "first_seen": times, "last_seen": times})
 
+    def alert_ranges(self) -> dict[str, list[TimeRange]]:
+        self._respond()
+        ranges: dict[str, list[TimeRange]] = {}
+        for rule, start in sorted({(r["rule"], r["window_start"]) for r in self.rows.get("alerts", [])}, reverse=True):
+            ranges.setdefault(rule, []).append(TimeRange(start, start + MINUTE / 60_000))
+        return ranges
+
     def probe(self) -> None:
         self._respond()
 

@@ -210,7 +210,8 @@ def _ms(text: str) -> int:
 
 
 def _alerts(state: FakeApi, params: Params) -> Any:
-    return {"from": params["from"][0], "to": params["to"][0], "alerts": [] if state.empty else alert_rows()}
+    alerts = [] if state.empty else [row for row in alert_rows() if row["state"] in params.get("state", [row["state"]])]
+    return {"from": params.get("from", [""])[0], "to": params.get("to", [""])[0], "alerts": alerts}
 
 
 RESPONSES: dict[str, Callable[[FakeApi, Params], Any]] = {

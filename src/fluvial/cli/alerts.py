@@ -46,26 +46,34 @@ def list_(
     state: Annotated[
         Literal["firing", "resolved", "withdrawn", "suppressed", "all"], typer.Option(help="Only alerts in this state.")
     ] = "all",
-    since: Since = "-7d",
-    until: Until = None,
+    since: Annotated[
+        str | None,
+        typer.Option("--from", help="Only alerts raised since then: 2026-03-01T12:00:00Z, a date, now, or -7d."),
+    ] = None,
+    until: Annotated[str | None, typer.Option("--to", help="Only alerts raised before then.")] = None,
     fmt: Format = "table",
 ) -> None:
     """List alerts, newest first.
 
-    Shows when each alert was raised and by which rule, its value, bound and peak, and when it was resolved.
+    Shows when each alert was raised and by which rule, its value, bound and peak, and when it was resolved. Without --from,
+    it lists the firing alerts of any age, and the others of the last seven days.
 
-    Example: fluvial alerts list --state firing --from -1d
+    Example: fluvial alerts list --state firing
     """
+    from datetime import UTC, datetime
 
-    from fluvial.serving.alerts.stored import read_alerts, rules_with_alerts, time_range
+    from fluvial.formats.parsing.timestamps import parse_time
+    from fluvial.serving.alerts.stored import AlertRanges, list_alerts, rules_with_alerts
     from fluvial.storage.cassandra import connected
 
     settings, catalog = settings_and_catalog()
     declared = set(catalog.alert_sources)
+    now = datetime.now(UTC)
+    begin, end = (None if text is None else parse_time(text, now) for text in (since, until))
     with connected(settings.cassandra, "read") as session:
         keyspace = settings.cassandra.keyspace
         wanted = rules or sorted(declared | set(rules_with_alerts(session, keyspace)))
-        found = read_alerts(session, keyspace, wanted, time_range(since, until), key=key, state=state)
+        found = list_alerts(session, keyspace, wanted, AlertRanges.from_bounds(begin, end, now), key=key, state=state)
     if fmt == "json":
         from fluvial.serving.alerts.delivery import body_of
 

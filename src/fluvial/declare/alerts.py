@@ -2,6 +2,7 @@
 
 ALERTS_TOPIC = "fluvial.alerts"
 ALERT = "fluvial.Alert"
+FIRING = "firing"
 # The state of an alert of a view that is only kept in the history.
 SUPPRESSED = "suppressed"
 

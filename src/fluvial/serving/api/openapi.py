@@ -80,7 +80,7 @@ class RowsAnswer(BaseModel):
 
 
 class AlertsAnswer(BaseModel):
-    """Alerts, newest first."""
+    """Alerts, newest first. A bound that the request has left out does not apply to firing ones."""
 
     from_: str = Field(alias="from", json_schema_extra={"format": "date-time"})
     to: str = Field(json_schema_extra={"format": "date-time"})

@@ -113,7 +113,7 @@ WAIT = Field(
     None,
     gt=0,
     le=300,
-    description="first wait, for at most so many seconds, until views have all events that are acknowledged now",
+    description="first wait, for at most so many seconds, until views and external tables have all that is acknowledged now",
 )
 _CURSOR = Field(None, max_length=16_384, description="`next` of the previous response")
 _CONSISTENCY = Field(None, description="Cassandra's consistency level; default: the server's setting")
@@ -204,11 +204,23 @@ class LiveParameters(Parameters):
 class AlertsParameters(Parameters):
     """Parameters of /v1/alerts."""
 
-    from_: str = _FROM
-    to: str = _TO
-    rule: list[Key] = Field([], description="only alerts of these rules; default: all declared rules")
+    from_: str | None = Field(
+        None, alias="from", max_length=64, description="only alerts raised since then (RFC 3339)", examples=[EXAMPLE]
+    )
+    to: str | None = Field(
+        None, max_length=64, description="only alerts raised before then (RFC 3339)", examples=[_END_EXAMPLE]
+    )
+    state: Literal["firing", "resolved", "withdrawn", "suppressed"] | None = Field(
+        None, description="only alerts in this state"
+    )
+    rule: list[Key] = Field([], description="only alerts of these rules; default: all rules")
     key: list[Key] = Field([], description="only alerts of these keys")
-    limit: int = Field(1_000, ge=1, le=10_000, description="maximum number of alerts, newest first")
+    limit: int = Field(
+        1_000,
+        ge=1,
+        le=10_000,
+        description="maximum number of alerts, newest first; without from, firing ones have priority",
+    )
     consistency: Consistency | None = _CONSISTENCY
 
 

@@ -17,7 +17,7 @@ from cassandra.query import SimpleStatement
 
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
-from fluvial.serving.alerts.stored import rules_with_alerts
+from fluvial.serving.alerts.stored import list_alert_ranges, rules_with_alerts
 from fluvial.serving.query import (
     Page,
     Query,
@@ -61,6 +61,10 @@ class ApiReader(Protocol):
 
     def series(self, table: str, prefix: str, after: str | None, limit: int, consistency: str | None) -> pa.Table:
         """Return series of a table, ordered by their text; columns key, first_seen, last_seen."""
+        ...
+
+    def alert_ranges(self) -> dict[str, list[TimeRange]]:
+        """Return time ranges that cover all alerts of each rule, newest first."""
         ...
 
 
@@ -184,6 +188,10 @@ class CassandraReader:
         if query.limit:
             return read_pages(self._session, query, consistency=consistency)
         return read_pages(self._session, query, consistency=consistency, batch_rows=STREAM_ROWS, ahead=STREAMED_AHEAD)
+
+    def alert_ranges(self) -> dict[str, list[TimeRange]]:
+        """Return time ranges that cover all alerts of each rule, newest first."""
+        return list_alert_ranges(self._session, self._keyspace)
 
     def alert_rules(self, catalog: Catalog) -> tuple[str, ...]:
         """Return the declared alert rules, and former ones that have alerts."""

@@ -23,6 +23,7 @@ from starlette.types import Receive, Scope, Send
 from fluvial.errors import FluvialError
 from fluvial.serving.api import queries
 from fluvial.serving.api.access import KeyCheck, ReadAccess
+from fluvial.serving.api.alerts import AlertList
 from fluvial.serving.api.context import Api, Caller, CurrentApi, api_of, caller
 from fluvial.serving.api.formats import (
     MEDIA_TYPES,
@@ -32,7 +33,6 @@ from fluvial.serving.api.formats import (
     dumps,
     encode_stream,
     json_cells,
-    json_rows,
     negotiate,
 )
 from fluvial.serving.api.live import LiveEvent, parse_last_event_id, revoked_event
@@ -47,7 +47,6 @@ from fluvial.serving.api.parameters import (
     SeriesParameters,
     keys,
     rows_request,
-    span,
 )
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import (
@@ -58,7 +57,6 @@ from fluvial.serving.api.queries import (
     batches,
     gzip_chunks,
     matches,
-    pages,
     plan_query,
     whole_body,
 )
@@ -237,7 +235,6 @@ def _encoded(api: Api, planned: PlannedQuery, form: Format, packed: bool) -> Ite
 
 
 live_router = APIRouter(responses=PROBLEMS)
-ALERTS = "alerts"
 RETRY_MS = 2_000
 
 
@@ -306,47 +303,14 @@ async def pipeline(parameters: Annotated[NoParameters, Query()], api: CurrentApi
 
 @live_router.get("/v1/alerts", response_model=AlertsAnswer, summary="Alerts on data")
 async def alerts(parameters: Annotated[AlertsParameters, Query()], api: CurrentApi, access: Caller) -> Response:
-    """Alerts whose window begins in a time range, newest first."""
-    within = span(parameters.from_, parameters.to)
-    named = tuple(dict.fromkeys(parameters.rule))
-    if len(named) > api.limits.keys:
-        raise ApiError("too-much", f"{len(named):,} rules in one request", where="rule", hint="send several requests")
-    # A partition contains a rule's alerts on all series, so the prefix is applied to each alert instead of the query.
-    whole = dataclasses.replace(access, grant=dataclasses.replace(access.grant, prefix=""))
-    whole.check_table(ALERTS)
+    """Alerts by the start of their window, newest first.
 
-    def answer() -> str:
-        rows: list[tuple[datetime, str]] = []
-        for rule in named or queries.rules(api.rules):
-            what = RowsRequest(ALERTS, ((rule,),), within, (), "newest", 0, None, 1, parameters.consistency)
-            rows += _alerts(api, access, plan_query(api.reader, what, api.cursors, whole), parameters)
-        rows.sort(key=lambda row: row[0], reverse=True)
-        texts = ",".join(text for _, text in rows[: parameters.limit])
-        return f'{{"from":"{iso(within.begin)}","to":"{iso(within.end)}","alerts":[{texts}]}}'
-
+    Without `from`, these are the firing alerts of any age, and the others of the last seven days.
+    """
+    alert_list = AlertList(api, access, parameters)
     async with api.entered():
-        text = await api.in_thread(answer)
+        text = await api.in_thread(alert_list.read_json)
     return Response(text, media_type="application/json", headers=api.revalidated)
-
-
-def _alerts(
-    api: Api, access: ReadAccess, planned: PlannedQuery, wanted: AlertsParameters
-) -> list[tuple[datetime, str]]:
-    """Return the newest alerts of one rule, each with the start of its window."""
-    found: list[tuple[datetime, str]] = []
-    for page in pages(api.reader, planned.query, planned.consistency):
-        batch = page.batch.select(list(planned.columns))
-        starts = batch.column(planned.table.time).to_pylist()
-        of = zip(batch.column("pipeline").to_pylist(), batch.column("key").to_pylist(), strict=True)
-        rows = zip(starts, of, json_rows(batch).to_pylist(), strict=True)
-        found += [
-            (start, text)
-            for start, (pipeline, key), text in rows
-            if (not wanted.key or key in wanted.key) and access.may_read_alert(pipeline, key)
-        ]
-        if len(found) >= wanted.limit:
-            break
-    return found[: wanted.limit]
 
 
 def jsonable(value: Any) -> Any:

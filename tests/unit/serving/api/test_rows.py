@@ -8,7 +8,7 @@ import io
 import json
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from threading import Event
 
 import httpx
@@ -257,6 +257,27 @@ async def test_alerts_of_all_rules_are_sorted_newest_first(http: httpx.AsyncClie
     assert [a["window_start"][14:16] for a in found] == ["04", "04", "03", "03", "02", "02", "01", "01", "00", "00"]
     some = (await http.get("/v1/alerts", params={**bounds, "rule": "hot", "key": "s1", "limit": 1})).json()["alerts"]
     assert [(a["rule"], a["key"], a["window_start"][14:16]) for a in some] == [("hot", "s1", "03")]
+
+
+async def test_only_a_given_bound_hides_a_firing_alert(http: httpx.AsyncClient, reader: FakeReader) -> None:
+    now = datetime.now(UTC).replace(microsecond=0)
+    states = {900: "firing", -1: "resolved", -2: "firing", -30: "resolved", -20_000: "firing"}
+    reader.rows["alerts"] = [
+        {"rule": "hot", "key": str(days), "state": state, "window_start": now + timedelta(days), "pipeline": "p"}
+        for days, state in states.items()
+    ]
+
+    async def list_days(**parameters) -> list[int]:
+        return [int(alert["key"]) for alert in (await http.get("/v1/alerts", params=parameters)).json()["alerts"]]
+
+    assert await list_days() == [900, -1, -2, -20_000]
+    assert await list_days(state="firing") == await list_days(limit=3) == [900, -2, -20_000]
+    assert await list_days(state="resolved") == [-1]
+    assert await list_days(rule="silent") == []
+    begin, end = ((now + timedelta(days)).isoformat() for days in (-40, -25))
+    assert await list_days(**{"from": begin}) == [900, -1, -2, -30]
+    assert await list_days(to=end) == [-30, -20_000]
+    assert await list_days(**{"from": begin, "to": end}) == [-30]
 
 
 async def test_alerts_of_several_keys(http: httpx.AsyncClient) -> None:

@@ -43,17 +43,23 @@ export function mount(root) {
     const from = range.from ?? to - Math.min(range.span, YEAR);
     const rule = params.get("rule");
     const state = params.get("state");
-    const answer = await getJson("/v1/alerts", { from: rfc3339(from), to: rfc3339(to), rule, key: params.get("key"), limit: MOST }, signal);
+    const ask = async (more) => (await getJson("/v1/alerts", { rule, key: params.get("key"), limit: MOST, ...more }, signal)).alerts;
+    const bounds = { from: rfc3339(from), to: rfc3339(to) };
+    // Other alerts must not push these beyond the limit, and only a range that the user has chosen hides a firing one.
+    const sought = state || "firing";
+    const answers = await Promise.all([ask(bounds), ask({ state: sought, ...(range.isDefault && sought === "firing" ? {} : bounds) })]);
     const known = await tables();
     if (signal.aborted) return;
-    const all = answer.alerts.map((row) => ({ ...row, at: Date.parse(row.window_start), end: Date.parse(row.window_end) }));
+    const distinct = new Map(answers.flat().map((row) => [JSON.stringify([row.rule, row.key, row.window_start]), row]));
+    const all = [...distinct.values()].map((row) => ({ ...row, at: Date.parse(row.window_start), end: Date.parse(row.window_end) }));
     const rows = all.filter((row) => !state || row.state === state).sort((a, b) => b.at - a.at || compareKeys([a.rule, a.key], [b.rule, b.key]));
     const rules = [...new Set([...all.map((row) => row.rule), ...(rule ? [rule] : [])])].sort();
     drawHead({ range, from, to, rule, state, rules });
     // The alert of a view without a time column has the time at which its row appeared.
     const times = rows.some((row) => known.get(row.pipeline)?.isView) ? "" : "; times are those of the events";
-    const most = all.length < MOST ? "" : `; only the newest ${MOST} of this range are included`;
-    if (rows.length) replace(body, h("div", { class: "scroll" }, table(rows, known)), h("p", { class: "facts" }, `${plural(rows.length, "alert")}, ${rows.filter((r) => r.state === "firing").length} firing, ${instant(from)} – ${instant(to)} ${zone()}${times}${most}`));
+    const most = answers.slice(state ? 1 : 0).every((alerts) => alerts.length < MOST) ? "" : `; only the newest ${MOST} of this range are included`;
+    const beyond = rows.some((row) => row.at < from || row.at >= to) ? ", and firing alerts of any time" : "";
+    if (rows.length) replace(body, h("div", { class: "scroll" }, table(rows, known)), h("p", { class: "facts" }, `${plural(rows.length, "alert")}, ${rows.filter((r) => r.state === "firing").length} firing, ${instant(from)} – ${instant(to)} ${zone()}${beyond}${times}${most}`));
     else replace(body, empty("No alerts in this range", all.length ? `Of ${plural(all.length, "alert")} from ${instant(from)} to ${instant(to)} ${zone()} none is ${state}${most}.` : `There are no alerts from ${instant(from)} to ${instant(to)} ${zone()}.`, h("a", { class: "button", href: changed({ span: "1y", from: null, to: null, rule: null, state: null }) }, "Show a whole year")));
   }
 
