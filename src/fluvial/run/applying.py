@@ -29,6 +29,7 @@ from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
 from fluvial.operations.rebuild.progress import RebuildProgress
 from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner
+from fluvial.operations.rebuild.removed_alerts import RemovedAlerts, has_alerts_topic
 from fluvial.operations.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
 from fluvial.operations.resize.cleanup import delete_other_divisions
 from fluvial.operations.snapshots.erasures import spread_erasure_number
@@ -92,6 +93,7 @@ class Application:
         self._admin = admin_client(settings.kafka, {"log_level": 4})
         self._services = Services(settings, catalog, report)
         self._applied = Applied()
+        self._restarting_members: Mapping[str, str] = {}
         self._views_without_old_rows: set[str] = set()
         removed = [change.name for change in plan.changes if change.action == "remove"]
         self._removed_tables = [name for name in removed if name.startswith(TABLE_PREFIX)]
@@ -118,7 +120,8 @@ class Application:
             self._resize()
             return
         needs_revision = bool(self._plan.notes) or any(
-            change.action not in ("finish", "configure", "restore", "resize") for change in self._plan.changes
+            change.action not in ("finish", "configure", "restore", "resize", "resolve")
+            for change in self._plan.changes
         )
         self._settings = with_kept_partitions(self._settings, self._catalog)
         self._refill_tables()
@@ -151,6 +154,7 @@ class Application:
             if self._can_reload:
                 self._announce_and_wait()
             else:
+                self._restarting_members = self._services.members()
                 self._announce()
             failpoints.hit("apply.after-start")
         self._confirm_refills([refill for refill in self._plan.refills if not refill.is_exact])
@@ -166,6 +170,7 @@ class Application:
         """
         if not self._plan.is_first_step:
             self._finish_rebuilds()
+            self._resolve_removed_alerts()
             self._clean_up()
             self._resize()
         return self._applied
@@ -639,6 +644,20 @@ class Application:
             report = partial(self._report_deleted, view.name)
             deletion = delete_old_view_rows(s.kafka, view, self._deployment, rows, encoder, report)
             self._applied.deleted_rows[view.name] = asyncio.run(deletion)
+
+    def _resolve_removed_alerts(self) -> None:
+        """It looks again, because rules may have fired between the plan and their end."""
+        s = self._settings
+        actions = {change.action for change in self._plan.changes}
+        if "resolve" not in actions and not ((actions or self._plan.notes) and has_alerts_topic(s)):
+            return
+        if self._plan.notes or "remove" in actions:
+            self._services.wait_until_gone(self._restarting_members)
+        if "resolve" in actions and self._plan.notes and self._catalog.pipelines:
+            # Workers drop the state of a rule. If it were declared again before that, it would not fire again.
+            self._services.correct_alerts()
+        with cassandra_errors(), connected(s.cassandra, "write") as session:
+            RemovedAlerts(s, self._catalog, self._deployment, StoredRows(session, s.cassandra.keyspace)).resolve()
 
     def _mark_replacements(self, views: Sequence[PlannedView]) -> None:
         from fluvial.stream_apps.views.rebuild.alerts import mark_replacement  # loads DuckDB

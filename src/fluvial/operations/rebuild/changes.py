@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 # "configure": a topic needs a longer retention.
 # "restore": the table of a view gets the rows back that Cassandra has lost.
 # "resize": the state of all tables and views moves into other tasks.
-Action = Literal["resize", "configure", "restore", "copy", "alter", "add", "rebuild", "finish", "remove"]
+# "resolve": a rule that is no longer declared has alerts that fire.
+Action = Literal["resize", "configure", "restore", "copy", "alter", "add", "rebuild", "finish", "remove", "resolve"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -188,11 +188,11 @@ def lost_checkpoints(topic: str, deployed: Deployed) -> tuple[str, bool] | None:
     return None
 
 
-def removed_pipelines(catalog: Catalog, deployed: Deployed) -> list[str]:
-    """Return the pipelines and views that have a state but are no longer declared."""
+def removed_pipelines(catalog: Catalog, deployed: Deployed, committed_views: Iterable[str] = ()) -> list[str]:
+    """Return the pipelines and views that have a state, or at least commits, but are no longer declared."""
     rebuilds = deployed.deployment.rebuilds
     names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
-    names.update(deployed.states_by_owner)
+    names.update(deployed.states_by_owner, committed_views)
     names |= {name for name in rebuilds if "." not in name}
     names = {name for name in names if name not in catalog.results and not name.startswith(TABLE_PREFIX)}
     names -= {writer_of(one) for one in catalog.pipelines}
@@ -208,7 +208,7 @@ def rule_notes(plans: Mapping[str, TopicPlan], declared: Iterable[AlertRule], de
         if name.startswith("alert:") and place.topic in plans
     }
     notes = [
-        f"Alert rule {name!r} is removed. Its alerts stay in the table."
+        f"Alert rule {name!r} is removed. Its alerts stay in the table, and those that fire are resolved."
         for name in sorted(stored - {rule.name for rule in declared})
     ]
     return notes + [

@@ -13,6 +13,7 @@ from fluvial.operations.rebuild.descriptions import ChangeDescriber, add_losses
 from fluvial.operations.rebuild.reach import Cut, horizon_of, now_ms
 from fluvial.operations.rebuild.reasons import Findings
 from fluvial.operations.rebuild.rebuilds import widest
+from fluvial.operations.rebuild.removed_alerts import RemovedAlerts
 from fluvial.operations.rebuild.stored_rows import StoredRows, TableSummary
 from fluvial.operations.resize.planning import ResizePlanner
 from fluvial.plan.graph import Catalog
@@ -20,6 +21,8 @@ from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.rebuild.steps import Step
+from fluvial.stream_apps.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, decode_positions
 from fluvial.stream_apps.views.plan.planned import SHUFFLE_SUFFIX
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.rebuild.plan import Damage, find_altered_tables, forget_repaired_losses, plan_retentions
@@ -35,6 +38,7 @@ from fluvial.stream_apps.views.rebuild.removals import (
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
 from fluvial.stream_apps.views.rebuild.view_history import ViewHistories
 from fluvial.transport.deployment import Horizon, Rebuild, Status, read_deployment
+from fluvial.transport.groups import GroupProgress
 
 if TYPE_CHECKING:
     from fluvial.operations.rebuild.running_views import RunningViews
@@ -60,10 +64,12 @@ def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -
     catalog = catalog.with_division(read_deployment(settings).division)
     with Registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
         rows = StoredRows(session, settings.cassandra.keyspace)
-        return _plan_with_readers(
+        plan = _plan_with_readers(
             lambda readers: _ChangePlanner(Findings(settings, catalog, options, registry, rows)).plan(readers),
             {view.name for view in catalog.views if any(part.name in options.rebuild for part in view.parts[:-1])},
         )
+        resolutions = RemovedAlerts(settings, catalog, plan.deployment, rows).plan()
+        return replace(plan, changes=(*plan.changes, *resolutions))
 
 
 def _plan_with_readers(make_plan: Callable[[Collection[str]], ChangePlan], readers: set[str]) -> ChangePlan:
@@ -175,7 +181,7 @@ class _ChangePlanner:
                 changes.append(self._describer.describe_unfinished(name, rebuilds[name]))
             elif name in findings.lost_tables:
                 changes.append(findings.lost_tables[name].describe_refill())
-        removed = removed_pipelines(self._catalog, self._deployed)
+        removed = removed_pipelines(self._catalog, self._deployed, self._list_committed_views())
         dropped = self._tables_to_drop(removed)
         for name in dict.fromkeys([*removed, *dropped, *discarded]):
             before = self._deployment.rebuilds.get(name, Rebuild("", 0))
@@ -374,6 +380,21 @@ class _ChangePlanner:
         discarded = sorted(undeclared) if self._options.drop_removed else []
         refuse_to_discard_rows(self._settings, self._deployed, {*self._findings.names, *selected_tables, *discarded})
         return ({} if discarded else irreplaceable), discarded
+
+    def _list_committed_views(self) -> set[str]:
+        """Until the first checkpoint of a partition, only its commits show which views have published rows and alerts."""
+        tables = self._catalog.select_tables(self._settings.worker.pipelines)
+        topics = [
+            table.task_topic
+            for table in tables
+            if any(self._deployed.log(table.task_topic).end_offsets)
+            and not self._deployed.checkpoints_of(table.task_topic)
+        ]
+        if not topics:
+            return set()
+        positions = GroupProgress(self._settings.kafka).positions(self._settings.worker.group, topics)
+        names = {name for position in positions for name in decode_positions(position.metadata)}
+        return {name for name in names if name != MORE_VIEWS and not name.startswith(FORMER_PREFIX)}
 
     def _tables_to_drop(self, removed: Sequence[str]) -> list[str]:
         earlier = [name for name, rebuild in self._deployment.rebuilds.items() if rebuild.status == "removed"]
