@@ -55,6 +55,8 @@ class EditedTable:
         self._random = random.Random(f"{kind} {seed}")
         self._names = (f"c{number}" for number in range(1000))
         self.columns = [Column(next(self._names), sql_type) for sql_type in FIRST_TYPES]
+        # New columns take the names of these. The registry refuses another type.
+        self._dropped_columns: list[Column] = []
         self._database = connect_duckdb()
         self._database.execute(f"CREATE TABLE t (id INTEGER, {', '.join(map(str, self.columns))})")
 
@@ -84,6 +86,7 @@ class EditedTable:
     def edit(self) -> Loss:
         """Make one edit, and return what it has removed or altered."""
         edits = [self._add, self._drop, self._rename, self._retype, self._set_default, self._add_check, self._require]
+        edits += [self._drop, *[self._add_again] * 4]
         while (loss := self._random.choice(edits)(self._random.choice(self.columns))) is None:
             continue
         return loss
@@ -102,7 +105,15 @@ class EditedTable:
         self._database.execute(f"ALTER TABLE t {action}")
 
     def _add(self, _: Column) -> Loss:
-        column = Column(next(self._names), self._random.choice(FIRST_TYPES))
+        return self._append(Column(next(self._names), self._random.choice(FIRST_TYPES)))
+
+    def _add_again(self, _: Column) -> Loss | None:
+        if not self._dropped_columns:
+            return None
+        dropped = self._dropped_columns.pop()
+        return self._append(Column(self._random.choice([dropped.name, *dropped.former_names]), dropped.type))
+
+    def _append(self, column: Column) -> Loss:
         column.default = self._draw_value(column)
         self.columns.append(column)
         self._alter(f"ADD COLUMN {column}")
@@ -115,6 +126,7 @@ class EditedTable:
             return None
         loss = Loss(values=self._count(f"{column.name} IS NOT NULL"))
         self.columns.remove(column)
+        self._dropped_columns.append(column)
         self._alter(f"DROP COLUMN {column.name}")
         return loss
 

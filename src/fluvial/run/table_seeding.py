@@ -310,7 +310,7 @@ class TableSeeding:
         edit = self._former.edit
         breaks_deletions = edit.changes_keys and any(one.history.deletions for one in self._former.partitions)
         is_lasting = self._recipe.alters_rows or edit.changes_defaults or edit.new_names or breaks_deletions
-        return self._rows.edits if is_lasting else self._inputs.last_rebuild.edits
+        return self._rows.edits if is_lasting or edit.reused_names else self._inputs.last_rebuild.edits
 
     # --- the rows
 

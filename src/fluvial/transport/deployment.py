@@ -25,6 +25,8 @@ EDITED_FORMAT = 3
 _EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows", "snapshot", "moved_seed"})
 # Of a record with a division. Earlier releases would read the topics of the tables again, without their state.
 DIVIDED_FORMAT = 4
+# Of a record with cleared columns. Version 0.5 would give them the values of dropped ones.
+CLEARED_FORMAT = 5
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 # In place of the id of a snapshot: a view continues the checkpoints that it had when its rebuild began.
 PRESENT_STATE = "present"
@@ -99,11 +101,15 @@ class RecordedEdit:
         end_offsets: by partition.
         columns: the former definitions of the edited columns, by their names after the edit.
         checks: the columns that each former check reads, by its condition.
+        cleared_columns: those that it has added under the names of dropped ones. Earlier records have no value for them.
+        generation: if there are any, that of the table after the edit. Rows of lower ones still have the dropped values.
     """
 
     end_offsets: Sequence[int]
     columns: Mapping[str, Mapping[str, Any]]
     checks: Mapping[str, Sequence[str]]
+    cleared_columns: Sequence[str] = ()
+    generation: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -331,6 +337,11 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
         stored["format"] = DIVIDED_FORMAT
     else:
         del stored["division"], stored["seal"], stored["lifted_seal"]
+    for edit in (edit for rebuild in stored["rebuilds"].values() for edit in rebuild.get("edits", ())):
+        if edit["cleared_columns"]:
+            stored["format"] = CLEARED_FORMAT
+        else:
+            del edit["cleared_columns"], edit["generation"]
     return json.dumps(stored, separators=(",", ":")).encode()
 
 

@@ -29,6 +29,7 @@ from fluvial.stream_apps.views.plan.expiry.lacking_columns import Lacks, merge_l
 from fluvial.stream_apps.views.plan.nodes import Node
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild.adaptations import Adaptation, StoredState, can_lack, plan_adaptation
+from fluvial.stream_apps.views.rebuild.edits.declarations import ABSENT_SUFFIX
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 
 
@@ -143,13 +144,19 @@ class ExpiredEvents:
         """Return the most complete state for a step, by partition. That of an equal step wins a tie."""
         if step.node not in self._chosen:
             equal = self._find_sources(self._find_digest(step)).values()
+            equal_and_valid = (one for one in equal if not self._list_dropped_fields(one))
             adapted = filter(None, (self._adapt(step, source) for source in self._candidates))
-            sources = [*(one for one in equal if not (one.stored and any(one.stored.lacking_before))), *adapted]
+            sources = [one for one in equal_and_valid if not (one.stored and any(one.stored.lacking_before))]
+            sources += adapted
             chosen = self._chosen[step.node] = {}
             for source in sorted(sources, key=partial(self._rank_for, step)):
                 if source.partition not in chosen and self._can_load(source):
                     chosen[source.partition] = source
         return self._chosen[step.node]
+
+    def _list_dropped_fields(self, source: FrozenSource) -> set[str]:
+        """Return the fields of a state whose names now belong to new columns. It may be restored from before the drop."""
+        return source.stored.contents.field_types.keys() & self._former.edit.cleared_names if source.stored else set()
 
     def _rank_for(self, step: FirstStep, source: FrozenSource) -> tuple[float, ...]:
         is_adapted = source.adaptation is not None
@@ -162,6 +169,7 @@ class ExpiredEvents:
         # The state has the new names if an interrupted run has made it.
         renames = self._former.edit.new_names.items()
         former_names = {new: old for old, new in renames if old in source.stored.contents.field_types}
+        former_names |= {name: name + ABSENT_SUFFIX for name in self._list_dropped_fields(source)}
         adaptation = plan_adaptation(step, source.stored, former_names)
         if adaptation is None or (adaptation.lacks and not (self._is_own(step, source) and can_lack(step, adaptation))):
             return None

@@ -36,7 +36,12 @@ from fluvial.stream_apps.shared_state import SOURCE, SOURCE_HISTORY
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table
 from fluvial.stream_apps.views.plan.step import TableStep
-from fluvial.stream_apps.views.rebuild.edits.declarations import TableEdit, find_edit, rename_words
+from fluvial.stream_apps.views.rebuild.edits.declarations import (
+    TableEdit,
+    find_cleared_columns,
+    find_edit,
+    rename_words,
+)
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.history import TableHistory
@@ -268,12 +273,16 @@ class FormerTable:
     @cached_property
     def edit(self) -> TableEdit:
         """How its declaration has changed, if at all."""
-        schemas = read_table_schemas(self._registry, f"{self.step.table.topic}-value")
+        read_schemas = partial(read_table_schemas, self._registry, f"{self.step.table.topic}-value")
+        schemas = read_schemas()
         if self.restored is not None and self.restored.schema is not None:
             schemas = chain([self.restored.schema], schemas)
         elif self.is_undone:  # its declaration was set back, and the newest schemas are those of the mistake
             schemas = iter(())
-        return find_edit(self.step.table, schemas, self.own_components, self.description)
+        edit = find_edit(self.step.table, schemas, self.own_components, self.description)
+        generations = [component["generation"] for component in self.own_components]
+        missed_edits = [one for one in self.last_rebuild.edits if generations and one.generation > max(generations)]
+        return find_cleared_columns(edit, () if self.is_undone else read_schemas(), missed_edits)
 
     @property
     def record_key(self) -> str:

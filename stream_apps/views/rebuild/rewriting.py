@@ -1,7 +1,7 @@
 """Writes the rows of a stored table into new files, a part at a time: under other rules, or into other partitions."""
 
 import heapq
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from typing import Any
@@ -79,10 +79,10 @@ def copy_events_before(parts: Iterable[pa.Table], target: StoredTable, first: in
     return max(first, end) if may_have_renumbered else first
 
 
-def copy_versions(source: StoredTable, target: StoredTable) -> None:
+def copy_versions(source: StoredTable, target: StoredTable, cleared_names: Collection[str] = ()) -> None:
     """Copy a partition of a changing table, and convert its rows to the declaration of the target."""
     writer = TableWriter(target)
-    conversion = RowConversion.between(source, target)
+    conversion = RowConversion.between(source, target, cleared_names)
     declared = target.declared
     copy_truncation(source, writer)
     for rows in read_versions(source, declared):

@@ -113,7 +113,7 @@ class TableRows:
         """The recorded edits of the table, and then the present one."""
         edits = self._inputs.last_rebuild.edits
         if self._recipe.converts and SQL_TABLE in self._inputs.schema:
-            return *edits, record_edit(self._former.edit, self._former.origin_log.end_offsets)
+            return *edits, record_edit(self._former.edit, self._former.origin_log.end_offsets, self._generation)
         return edits
 
     def preview(self) -> list[StoredTable]:
@@ -193,9 +193,9 @@ class TableRows:
             return TablePartition(stored, source.first_offset)
         self._report(ProgressStep(self._step.name, f"copying the rows of partition {former.number}"))
         if stored.declared.primary_key:
-            rewriting.copy_versions(stored, table)
+            rewriting.copy_versions(stored, table, self._former.edit.cleared_names)
             return TablePartition(table, source.first_offset)
-        conversion = RowConversion.between(stored, table)
+        conversion = RowConversion.between(stored, table, self._former.edit.cleared_names)
 
         def convert(rows: pa.Table) -> pa.Table:
             if not table.declared.identity:

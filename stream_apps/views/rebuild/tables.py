@@ -276,6 +276,8 @@ class TablePlanner:
             histories.append(TableHistory(types, (Period(tuple(types)),)))
         conflicts = [conflict for history in histories for conflict in find_type_conflicts(self._table, history)]
         yield from conflicts
+        for name in sorted(self._edit.cleared_names) if self._has_input else ():
+            yield f"column {name} has the name of a dropped one, whose values must not return"
         if self._conversion_counts.changes_rows and not (has_other_rules or conflicts):
             yield "some of its rows do not fit the new declaration"
 

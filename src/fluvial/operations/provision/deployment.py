@@ -9,7 +9,7 @@ from fluvial.formats.avro.registry import COMPATIBILITY, Registry
 from fluvial.formats.avro.schema import SCHEMA_DIR
 from fluvial.operations.provision import Finding, ProvisioningReport, SettingDifference, compared_finding
 from fluvial.operations.provision.retention import raise_retentions
-from fluvial.operations.provision.table_subjects import list_endangered_columns
+from fluvial.operations.provision.table_subjects import list_endangered_columns, list_reused_columns
 from fluvial.operations.provision.tables import (
     CqlSession,
     Migration,
@@ -98,7 +98,7 @@ def _subject(registry: Registry, admin: KafkaAdmin, topic: KafkaTopic) -> Findin
     known = registry.registered_id(subject, schema)
     if known is None:
         # Once it is registered, `fluvial apply` would take the edit for accepted, and not ask.
-        columns = list_endangered_columns(registry, subject, schema)
+        columns = list_endangered_columns(registry, subject, schema) + list_reused_columns(registry, subject, schema)
         if columns and _has_had_records(admin, topic.name):
             edit = f"with an edit of {', '.join(columns)}"
             difference = SettingDifference("schema", found="of an earlier declaration", declared=edit, hint=APPLY_HINT)

@@ -3,7 +3,8 @@
 All functions block, and raise a `RegistryUnavailableError` if the registry does not answer.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import Any
 
 from fluvial.formats.avro.registry import Registry
@@ -56,6 +57,28 @@ def withdraw_incompatible_versions(registry: Registry, subject: str, schema: Map
     _, is_compatible = registry.compare_with_latest(subject, schema) or (None, True)
     for version in [] if is_compatible else list_later_versions(registry, subject, schema):
         registry.withdraw_version(subject, version)
+
+
+def list_dropped_names(schemas: Iterable[Mapping[str, Any]]) -> set[str]:
+    """Return the names of columns that a table has ever given up. Its ``schemas`` begin with the newest."""
+    dropped_names = set[str]()
+    newer_names: set[str] | None = None
+    for schema in schemas:
+        names = {field["name"] for field in schema["fields"]}
+        dropped_names |= set() if newer_names is None else names - newer_names
+        newer_names = names
+    return dropped_names
+
+
+def list_reused_columns(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[str]:
+    """Return the columns that a new schema adds under the names of dropped ones. Only `fluvial apply` clears their values."""
+    if SQL_TABLE not in schema:
+        return []
+    schemas = read_table_schemas(registry, subject)
+    latest = next(schemas, schema)
+    present_names = {field["name"] for field in latest["fields"]}
+    added_names = {field["name"] for field in schema["fields"] if not field.get("aliases")} - present_names
+    return sorted(added_names & list_dropped_names(chain([latest], schemas))) if added_names else []
 
 
 def list_endangered_columns(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[str]:

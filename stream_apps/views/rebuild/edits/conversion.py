@@ -52,9 +52,10 @@ class RowConversion:
     """Converts rows whose columns have ``former_types``, for the table ``target``.
 
     Attributes:
-        added_names: the columns that were not declared. The rows may still have values from before they were dropped.
+        added_names: the columns that were not declared. Workers may have stored them nevertheless.
         filled_names: those of them that get their default.
         required_names: the columns that were NOT NULL already. A null there is a value that the table lacks, so its row stays.
+        cleared_names: see `TableEdit`.
     """
 
     former_types: Mapping[str, str]
@@ -62,16 +63,19 @@ class RowConversion:
     added_names: set[str] = field(default_factory=set)
     filled_names: set[str] = field(default_factory=set)
     required_names: set[str] = field(default_factory=set)
+    cleared_names: Collection[str] = ()
 
     @classmethod
-    def between(cls, source: StoredTable, target: StoredTable) -> Self:
+    def between(cls, source: StoredTable, target: StoredTable, cleared_names: Collection[str] = ()) -> Self:
         """Return the conversion of stored rows."""
         former_names = {column.name for column in source.declared.columns}
         added = [column for column in target.declared.columns if former_names.isdisjoint(column.names)]
         filled_names = {column.name for column in added if column.default and not has_always_stored(source, column)}
+        filled_names |= {one.name for one in target.declared.columns if one.default and one.name in cleared_names}
         new_names = target.declared.new_names
         required_names = {new_names.get(one.name, one.name) for one in source.declared.columns if not one.is_nullable}
-        return cls(source.history.types, target, {column.name for column in added}, filled_names, required_names)
+        added_names = {column.name for column in added}
+        return cls(source.history.types, target, added_names, filled_names, required_names, cleared_names)
 
     def convert(self, rows: pa.Table) -> ConvertedRows:
         """Convert the declared columns, and pass the others on."""
@@ -102,7 +106,8 @@ class RowConversion:
         candidates = []
         is_altered = np.zeros(len(rows), np.bool_)
         # Rows have several of its names if it was first renamed without `renamed_from`.
-        for name in (name for name in column.names if name in rows.schema.names):
+        names = () if column.name in self.cleared_names else column.names
+        for name in (name for name in names if name in rows.schema.names):
             values = rows[name]
             if not keeps_all_values(self.former_types[name], column.type):
                 values, is_cast_inexact = cast_values(values, self.former_types[name], column.type)

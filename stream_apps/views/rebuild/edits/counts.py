@@ -65,7 +65,7 @@ def count_conversion(edit: TableEdit, partitions: Sequence[StoredTable], target:
     """Return what the conversion does to each row by itself. ``target`` is any table with the new declaration."""
     counts = EditCounts()
     for partition in partitions:
-        conversion = RowConversion.between(partition, target)
+        conversion = RowConversion.between(partition, target, edit.cleared_names)
         for rows in partition.scan():
             converted = conversion.convert(rows)
             counts.rows += len(rows)
@@ -89,7 +89,8 @@ def count_differences(edit: TableEdit, before: Sequence[StoredTable], after: Seq
     """
     # The log may fill in the other columns, which loses nothing.
     columns = [new.name for _, new in edit.column_pairs if all(has_always_stored(table, new) for table in before)]
-    converted = (RowConversion.between(table, after[0]).select_valid(rows) for table in before for rows in table.scan())
+    conversions = ((table, RowConversion.between(table, after[0], edit.cleared_names)) for table in before)
+    converted = (conversion.select_valid(rows) for table, conversion in conversions for rows in table.scan())
     expected = _hash_parts(converted, columns)
     actual = _hash_parts((rows for table in after for rows in table.scan()), columns)
     hashes, expected_counts = np.unique(expected, return_counts=True)

@@ -10,22 +10,34 @@ from typing import Any
 from fluvial.formats.avro.schema import SchemaSource
 from fluvial.formats.avro.sql_types import SQL_DEFAULT, SQL_TYPE, TableCheck, parse_sql_type
 from fluvial.formats.avro.tables import TableRules
+from fluvial.operations.provision.table_subjects import list_dropped_names
 from fluvial.stream_apps.views.declare.definitions import ColumnDefault, SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.tables.completeness import was_absent
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
 from fluvial.stream_apps.views.tables.widening import can_widen, find_type_conflicts, keeps_all_values
+from fluvial.transport.deployment import RecordedEdit
 
+# No record or state has a field with this ending. So a column whose name gets it finds no old values.
+ABSENT_SUFFIX = "__absent"
 _TEXT_OR_WORD = re.compile(r"'[^']*'|\w+")
 
 
 @dataclass(frozen=True)
 class TableEdit:
-    """Two declarations of a table, which may be equal. Unless ``is_known``, the former one lacks some of its rules."""
+    """Two declarations of a table, which may be equal.
+
+    Attributes:
+        is_known: False if the former one lacks some of its rules.
+        cleared_names: the columns whose stored values are those of a dropped column. They get their default, or null.
+        reused_names: those of them that this very edit adds. The others were added after the restored rows.
+    """
 
     former: SqlTable
     declared: SqlTable
     is_known: bool = True
+    cleared_names: frozenset[str] = frozenset()
+    reused_names: frozenset[str] = frozenset()
 
     @cached_property
     def column_pairs(self) -> list[tuple[SqlColumn, SqlColumn]]:
@@ -109,7 +121,7 @@ class TableEdit:
             columns = {new_names.get(name, name) for name in period.columns}
             # Their value in these rows is settled now: the default of a new column, or else null.
             columns.update(column.name for column in with_new_default if was_absent(column.names, period, schemas))
-            return replace(period, columns=tuple(sorted(columns)))
+            return replace(period, columns=tuple(sorted(columns | self.cleared_names)))
 
         types = {new_names.get(name, name): sql_type for name, sql_type in history.types.items()}
         types |= {column.name: column.type for column in self.declared.columns}
@@ -141,6 +153,26 @@ def find_edit(
     if not has_stored_rules(former):
         former = _drop_unusable_options(_read_description(stored, description))
     return TableEdit(former, declared, has_stored_rules(former))
+
+
+def find_cleared_columns(
+    edit: TableEdit, schemas: Iterable[Mapping[str, Any]], missed_edits: Iterable[RecordedEdit]
+) -> TableEdit:
+    """Return an edit with the columns that have the names of dropped ones.
+
+    Only the registered ``schemas``, the newest first, show a drop: workers may store a new column before it is applied, and a
+    rebuild leaves a dropped one only in the log. ``missed_edits`` are those that are newer than the stored rows.
+    """
+    missed_names = {name for missed in missed_edits for name in missed.cleared_columns}
+    cleared_names = {column.name for column in edit.declared.columns if not missed_names.isdisjoint(column.names)}
+    reused_names = set[str]()
+    # With `renamed_from`, the user asks for the values of a dropped column.
+    added_names = {column.name for column in edit.added_columns if not column.former_names}
+    if added_names and (versions := list(schemas)):
+        dropped_names = added_names & list_dropped_names(versions)
+        cleared_names |= dropped_names
+        reused_names = dropped_names - {field["name"] for field in versions[0]["fields"]}
+    return replace(edit, cleared_names=frozenset(cleared_names), reused_names=frozenset(reused_names))
 
 
 def rename_columns(table: SqlTable, new_names: Mapping[str, str]) -> SqlTable:

@@ -1,10 +1,10 @@
 """Reads the records that are older than an edit, so that they give the rows that the edit has left.
 
 Under the present declaration alone, an old record would get today's default. And if a new check refused the newest version of a
-row, the version before it would count again.
+row, the version before it would count again. A new column would get the values of a dropped one with its name.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -19,7 +19,7 @@ from fluvial.stream_apps.views.declare.definitions import ColumnDefault, SqlColu
 from fluvial.stream_apps.views.plan.nodes import ID
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.rebuild.edits.conversion import RowConversion, find_violations, unite_masks
-from fluvial.stream_apps.views.rebuild.edits.declarations import TableEdit
+from fluvial.stream_apps.views.rebuild.edits.declarations import ABSENT_SUFFIX, TableEdit, rename_columns
 from fluvial.stream_apps.views.runtime.table_updates import open_table, read_as_declared
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -29,10 +29,12 @@ from fluvial.stream_apps.views.tables.widening import keeps_all_values
 from fluvial.transport.deployment import RecordedEdit
 
 
-def record_edit(edit: TableEdit, end_offsets: Sequence[int]) -> RecordedEdit:
-    """Return what it takes to get the former declaration from the new one."""
+def record_edit(edit: TableEdit, end_offsets: Sequence[int], generation: int) -> RecordedEdit:
+    """Return what it takes to get the former declaration from the new one. ``generation`` is the table's afterwards."""
     columns = {new.name: _pack_column(old) for old, new in edit.column_pairs if old != new}
-    return RecordedEdit(list(end_offsets), columns, {one.condition: list(one.columns) for one in edit.former.checks})
+    checks = {check.condition: list(check.columns) for check in edit.former.checks}
+    cleared_columns = sorted(edit.reused_names)
+    return RecordedEdit(list(end_offsets), columns, checks, cleared_columns, generation if cleared_columns else 0)
 
 
 def _pack_column(column: SqlColumn) -> dict[str, Any]:
@@ -46,10 +48,18 @@ def _pack_column(column: SqlColumn) -> dict[str, Any]:
     }
 
 
-def _undo_edit(table: SqlTable, edit: RecordedEdit) -> SqlTable:
-    """Return a table with its present columns and keys, but with the types, defaults and constraints before an edit."""
-    columns = tuple(undo_column_edit(column, edit) for column in table.columns)
-    names = {name for column in columns for name in column.names}
+def _undo_edit(table: SqlTable, edit: RecordedEdit, absent_names: Collection[str]) -> SqlTable:
+    """Return a table with its present columns and keys, but with the types, defaults and constraints before an edit.
+
+    ``absent_names`` are columns that did not exist yet. What the edit says about their names concerns other columns.
+    """
+    columns = tuple(
+        replace(column, is_nullable=True, former_names=())
+        if column.name in absent_names
+        else undo_column_edit(column, edit)
+        for column in table.columns
+    )
+    names = {name for column in columns if column.name not in absent_names for name in column.names}
     checks = [TableCheck(condition, tuple(read_names)) for condition, read_names in edit.checks.items()]
     return replace(table, columns=columns, checks=tuple(check for check in checks if names.issuperset(check.columns)))
 
@@ -80,28 +90,40 @@ class EditReplay:
         # The declaration before each edit, and the offsets of the events that each removes.
         self._former_tables: list[SqlTable] = []
         self._removed_offsets = [np.zeros(0, np.int64) for _ in edits]
-        table = declared
+        # For each edit, the columns that have since taken the name of a dropped one.
+        self._absent_names: list[set[str]] = []
+        table, absent_names = declared, set[str]()
         for edit in reversed(edits):
-            table = _undo_edit(table, edit)
+            cleared = (column for column in table.columns if not set(column.names).isdisjoint(edit.cleared_columns))
+            absent_names = absent_names | {column.name for column in cleared}
+            table = _undo_edit(table, edit, absent_names)
             self._former_tables.insert(0, table)
+            self._absent_names.insert(0, absent_names)
 
     def declare_for_decoding(self, edit_number: int) -> SqlTable:
         """Return the declaration with which to decode the records just before an edit. It has no constraints."""
         table = self._former_tables[edit_number]
-        return replace(table, columns=tuple(replace(column, is_nullable=True) for column in table.columns), checks=())
+        renamed = rename_columns(table, {name: name + ABSENT_SUFFIX for name in self._absent_names[edit_number]})
+        columns = tuple(
+            replace(column, name=renamed_column.name, is_nullable=True)
+            for column, renamed_column in zip(table.columns, renamed.columns, strict=True)
+        )
+        return replace(renamed, columns=columns, checks=())
 
     def read_events(self, edit_number: int, table: StoredTable, flow: Flow, rows: I64) -> tuple[pa.Table, I64]:
         """See `ReadEvents`. A record that an edit has made invalid still replaces earlier versions, and has repetitions."""
         decoded = open_table(self.declare_for_decoding(edit_number), self._workspace, table.partition)
         records, offsets = read_as_declared(decoded, flow, rows)
-        converted = RowConversion(decoded.history.types, table).convert(records)
+        records = records.rename_columns({name + ABSENT_SUFFIX: name for name in self._absent_names[edit_number]})
+        types = {column.name: column.type for column in self._former_tables[edit_number].columns}
+        converted = RowConversion(types, table).convert(records)
         is_invalid = converted.is_invalid
         if not is_invalid.any():
             return converted.rows, offsets
         # The edit that has removed a row is the last one before which it was valid. Without one, it has never counted.
         is_refused = is_invalid
         for number in reversed(range(edit_number, len(self._former_tables))):
-            is_removed = is_refused & self._find_valid(records, decoded.history.types, self._former_tables[number])
+            is_removed = is_refused & self._find_valid(records, types, self._former_tables[number])
             self._removed_offsets[number] = np.append(self._removed_offsets[number], offsets[is_removed])
             is_refused = is_refused & ~is_removed
         _reject(table, flow, offsets, {rule: mask & is_refused for rule, mask in converted.violations.items()})

@@ -1,6 +1,7 @@
 """Keeps workers from losing values by an edit that `fluvial apply` has not shown. Importing this does not load DuckDB.
 
-Checkpoints refuse the edits that need a rebuild. But they can be opened with fewer columns, or with a type that rounds.
+Checkpoints refuse the edits that need a rebuild. But they can be opened with fewer columns, with a type that rounds, or
+with a dropped column, whose old values would return.
 """
 
 import logging
@@ -10,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.formats.avro.sql_types import SQL_TABLE
-from fluvial.operations.provision.table_subjects import list_endangered_columns
+from fluvial.operations.provision.table_subjects import list_endangered_columns, list_reused_columns
 from fluvial.operations.rebuild import ChangeError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
@@ -49,7 +50,9 @@ class UnappliedEdits:
                 raise ChangeError(f"table {step.table.name} has an edit that is not applied", hint=APPLY_HINT)
 
     def _list_endangered_columns(self, table: SqlTable) -> list[str]:
-        return list_endangered_columns(self._registry, f"{table.topic}-value", self._catalog.schema_of(table.topic))
+        subject, schema = f"{table.topic}-value", self._catalog.schema_of(table.topic)
+        reused_columns = list_reused_columns(self._registry, subject, schema)
+        return list_endangered_columns(self._registry, subject, schema) + reused_columns
 
     def _may_lose_values(self, table: SqlTable) -> bool:
         if SQL_TABLE not in self._catalog.schema_of(table.topic):
@@ -78,6 +81,11 @@ class UnappliedEdits:
         with ThreadPoolExecutor(1) as pool:  # counting runs event loops, and the caller may be inside one
             counting = pool.submit(recount_edit, self._settings, self._catalog, self._registry, self._deployment, table)
             edit, counts = counting.result()
+        if edit.reused_names:
+            raise ChangeError(
+                f"table {table.name} has an edit that is not applied: {min(edit.reused_names)} is a dropped column",
+                hint=f"use the current declarations, or {APPLY_HINT}",
+            )
         if losses := list(counts.describe_losses(edit)):
             raise ChangeError(
                 f"table {table.name} has an edit that is not applied, and would lose {'; '.join(losses)}",

@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.declare.renames import guess_renames
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.step import TableStep
-from fluvial.stream_apps.views.rebuild.edits.declarations import find_edit
+from fluvial.stream_apps.views.rebuild.edits.declarations import find_cleared_columns, find_edit
 from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
@@ -94,7 +94,9 @@ class Deployment:
             "next_offset": self.partition.next_offset,
             "history": table.history.to_json(),
         }
-        edit = find_edit(self.step.table, list(self.schemas.values())[-2::-1], [component], stored_step.describe())
+        registered = list(self.schemas.values())[-2::-1]
+        edit = find_edit(self.step.table, registered, [component], stored_step.describe())
+        edit = find_cleared_columns(edit, registered, ())
 
         def open_unedited(_):
             unedited = open_table(edit.former, workspace(), 0)
@@ -153,6 +155,39 @@ def test_random_edits_equal_alter_table(kind, seed):
         assert deployment.read() == model.read_rows(), model.sql
         assert Loss(counts.invalid_rows.total(), (counts.altered_values + counts.dropped_values).total()) == loss
         assert (counts.displaced_rows, counts.new_rows) == (0, 0)
+
+
+@pytest.mark.parametrize("key", ["PRIMARY KEY", "NOT NULL"])
+@pytest.mark.parametrize("sources", [("files", "files"), ("files", "log"), ("log", "files"), ("log", "log")])
+@pytest.mark.parametrize(("option", "cleared"), [("", None), ("NOT NULL DEFAULT 'none' CHECK (note <> 'old')", "none")])
+def test_new_column_does_not_get_the_values_of_a_dropped_one(key, sources, option, cleared):
+    deployment = Deployment(f"CREATE TABLE t (id INT {key}, note VARCHAR DEFAULT 'first' CHECK (note <> 'none'))")
+    deployment.publish([{"id": 1, "note": "old"}])
+    deployment.store()
+    deployment.publish([{"id": 2, "note": "old"}])
+    deployment.edit(f"CREATE TABLE t (id INT {key})", sources[0])
+    deployment.publish([{"id": 3}])
+    counts = deployment.edit(f"CREATE TABLE t (id INT {key}, note VARCHAR {option})", sources[1])
+    assert not counts.changes_rows
+    with_clearing, without = (replace(deployment.rebuild, edits=deployment.rebuild.edits[:end]) for end in (2, 1))
+    assert b'"format":5' in pack_deployment(DeploymentRecord(rebuilds={"t": with_clearing}))
+    assert b"cleared" not in pack_deployment(DeploymentRecord(rebuilds={"t": without}))
+    deployment.publish([{"id": 4, "note": "new"}])
+    deployment.store()
+    assert [row["note"] for row in deployment.read()] == [cleared] * 3 + ["new"]
+    renamed = f"CREATE TABLE t (id INT {key}, remark VARCHAR DEFAULT 'last')"
+    deployment.edit(renamed + " WITH (renamed_from = {'remark': 'note'})", "log")
+    deployment.edit(renamed, "log")
+    assert [row["remark"] for row in deployment.read()] == [cleared] * 3 + ["new"]
+
+
+@pytest.mark.parametrize("source", ["files", "log"])
+def test_new_column_does_not_get_the_values_of_a_renamed_one(source):
+    deployment = Deployment("CREATE TABLE t (id INT, note VARCHAR)")
+    deployment.publish([{"id": 1, "note": "old"}])
+    deployment.edit("CREATE TABLE t (id INT, remark VARCHAR) WITH (renamed_from = {'remark': 'note'})")
+    deployment.edit("CREATE TABLE t (id INT, remark VARCHAR, note VARCHAR)", source)
+    assert deployment.read() == [{"id": 1, "remark": "old", "note": None}]
 
 
 def test_log_restores_the_digits_that_an_earlier_type_has_lost():
@@ -312,3 +347,13 @@ def test_edit_is_refused_until_a_deletion_that_it_would_break_is_stored():
     deployment.delete("a = 9")
     with pytest.raises(ChangeError, match=r"no checkpoint of table t has the DELETE at t\[0\]@2"):
         deployment.edit(WITHOUT_IDENTITY, "log")
+
+
+@pytest.mark.parametrize("source", ["files", "log"])
+def test_column_that_is_renamed_from_a_dropped_one_gets_its_values(source):
+    deployment = Deployment("CREATE TABLE t (id INT, note VARCHAR)")
+    deployment.publish([{"id": 1, "note": "old"}])
+    deployment.store()
+    deployment.edit("CREATE TABLE t (id INT)")
+    deployment.edit("CREATE TABLE t (id INT, remark VARCHAR) WITH (renamed_from = {'remark': 'note'})", source)
+    assert deployment.read() == [{"id": 1, "remark": "old"}]
