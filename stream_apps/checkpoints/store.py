@@ -29,6 +29,7 @@ from itertools import chain, takewhile
 from typing import Any, NamedTuple, TypeVar
 
 from fluvial.diagnostics import failpoints
+from fluvial.diagnostics.housekeeping import optional_step
 from fluvial.errors import CheckpointError, FluvialError, OutdatedStorageError, PublishError
 from fluvial.formats.versions import FORMAT_FIELD
 from fluvial.settings import KafkaSettings
@@ -380,14 +381,12 @@ class CheckpointStore:
             self._lines[place].lists.hurry()
 
     async def _write_lists(self, publisher: Publisher, lines: Iterable[_WriterState]) -> None:
-        try:
+        with optional_step(log, "the lists of the tables' files stay behind their checkpoints for now"):
             for line in lines:
                 if self.storage is not None and line.lists.pending:
                     await self.register_storage(publisher)
                     earlier_paths = await line.lists.write_if_due(self.storage, self._clock())
                     self.remover.add_candidates(line.uploads.partition, earlier_paths)
-        except FluvialError as error:
-            log.warning("the lists of the tables' files stay behind their checkpoints for now: %s", error)
 
     def _list_tables(self, place: StateId, snapshot: Mapping[str, Any], manifest_offset: int) -> list[ListedTable]:
         if self.storage is None or place.is_seed:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from fluvial.errors import FluvialError
 
@@ -31,9 +32,16 @@ class LastingFailure:
     error: str
 
 
+class _Part(NamedTuple):
+    """A part of a task that fails by itself."""
+
+    subject: str
+    consequence: str
+
+
 @dataclass(slots=True)
 class _Failure:
-    """The consecutive failures for one subject. Attempts are numbered."""
+    """The consecutive failures of one part. Attempts are numbered."""
 
     first_at: float
     first_attempt: int
@@ -55,7 +63,7 @@ class Housekeeping:
         self._consequence = consequence
         self._clock = clock
         self._attempts = 0
-        self._failures: dict[str, _Failure] = {}
+        self._failures: dict[_Part, _Failure] = {}
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
@@ -67,17 +75,18 @@ class Housekeeping:
                 yield
         finally:
             _running.reset(token)
-        self._failures = {subject: one for subject, one in list(self._failures.items()) if self._is_current(one)}
+        self._failures = {part: one for part, one in list(self._failures.items()) if self._is_current(one)}
 
     @contextmanager
-    def guard(self, subject: str) -> Iterator[None]:
+    def guard(self, subject: str, consequence: str = "") -> Iterator[None]:
         """Do the same for a part of the running attempt. If a subject has several parts, one failure decides."""
+        part = _Part(subject, consequence or self._consequence)
         try:
             yield
         except Exception as error:  # noqa: BLE001 — libraries raise anything at the data of other applications
-            self._note_failure(subject, error)
+            self._note_failure(part, error)
         else:
-            if (failure := self._failures.get(subject)) and failure.last_attempt < self._attempts:
+            if (failure := self._failures.get(part)) and failure.last_attempt < self._attempts:
                 failure.is_over = True
 
     @property
@@ -88,13 +97,13 @@ class Housekeeping:
     @property
     def has_failed_entirely(self) -> bool:
         """Whether its last attempt has ended with an error."""
-        return _WHOLE_TASK in self._failures
+        return _Part(_WHOLE_TASK, self._consequence) in self._failures
 
     def list_lasting_failures(self) -> list[LastingFailure]:
         """Return the failures that need attention. Any thread may call this."""
         return [
-            LastingFailure(subject, seconds, self._consequence, failure.error)
-            for subject, failure in list(self._failures.items())
+            LastingFailure(part.subject, seconds, part.consequence, failure.error)
+            for part, failure in list(self._failures.items())
             if failure.last_attempt > failure.first_attempt
             if (seconds := self._clock() - failure.first_at) >= LASTING_SECONDS
         ]
@@ -104,14 +113,14 @@ class Housekeeping:
             return True
         return not failure.is_over and self._clock() < failure.last_at + FORGET_SECONDS
 
-    def _note_failure(self, subject: str, error: Exception) -> None:
+    def _note_failure(self, part: _Part, error: Exception) -> None:
         now = self._clock()
         is_expected = isinstance(error, FluvialError | OSError)
         description = str(error) if is_expected else f"{type(error).__name__}: {error}"
-        failure = self._failures.setdefault(subject, _Failure(now, self._attempts))
+        failure = self._failures.setdefault(part, _Failure(now, self._attempts))
         if description != failure.error or now >= failure.warned_at + REPEAT_WARNING_SECONDS:
             failure.warned_at = now
-            consequence = f"{self._consequence} ({subject})" if subject else self._consequence
+            consequence = f"{part.consequence} ({part.subject})" if part.subject else part.consequence
             self._log.warning("%s: %s", consequence, description, exc_info=None if is_expected else error)
         failure.last_at = now
         failure.last_attempt = self._attempts
@@ -126,4 +135,12 @@ def isolated(subject: str) -> Iterator[None]:
         yield
         return
     with housekeeping.guard(subject):
+        yield
+
+
+@contextmanager
+def optional_step(log: logging.Logger, consequence: str) -> Iterator[None]:
+    """Log any error of a block instead of raising it. A running task also reports it if it lasts."""
+    housekeeping = _running.get() or Housekeeping(log, consequence)
+    with housekeeping.guard(_WHOLE_TASK, consequence):
         yield

@@ -51,9 +51,11 @@ from fluvial.stream_apps.views.results.rows import fields_to_cells, restore_rows
 from fluvial.stream_apps.views.routing.positions import has_routed
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin, partition_counts
+from fluvial.transport.bad_ranges import BadRangeError
 from fluvial.transport.deployment import APPLY_HINT, FrozenRows, read_deployment
 from fluvial.transport.erased import read_marked_fields
 from fluvial.transport.groups import GroupProgress, Patience
+from fluvial.transport.pause_watch import find_pauses
 
 POLL_SECONDS = 0.5
 UNSETTLED = "changed during the audit"
@@ -300,7 +302,7 @@ class ViewAuditor:
             own_ends = ends.get(topic) or self._read_ends(topic)
             while not self._has_reached(self._checkpoints.poll(), topic, own_ends):
                 if time.monotonic() >= deadline:
-                    yield f"workers have not caught up with {topic}; start them, or increase --wait"
+                    yield self._explain_lag(topic)
                     return
                 self._report(ProgressStep(self._view.name, f"waiting for the checkpoints of {topic}"))
                 time.sleep(POLL_SECONDS)
@@ -334,8 +336,19 @@ class ViewAuditor:
         waiting = GroupProgress(self._settings.kafka).wait_for_sink(
             group, [self._view.result_topic], patience, self._report
         )
-        if behind := asyncio.run(waiting):
+        try:
+            behind = asyncio.run(waiting)
+        except BadRangeError as error:
+            yield str(error)
+            return
+        if behind:
             yield f"sinks have not written {sum(at.lag for at in behind):,} of its changes; start them, or increase --wait"
+
+    def _explain_lag(self, topic: str) -> str:
+        kafka = self._settings.kafka
+        for _, bad_range in find_pauses(kafka, GroupProgress(kafka).positions(self._settings.worker.group, [topic])):
+            return str(BadRangeError(bad_range))
+        return f"workers have not caught up with {topic}; start them, or increase --wait"
 
     def _patience_seconds(self, group: str) -> float:
         return self._options.wait_seconds if self._admin.describe_group(group).members else 0.0

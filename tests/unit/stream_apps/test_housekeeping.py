@@ -8,7 +8,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from fluvial.diagnostics.housekeeping import LASTING_SECONDS, REPEAT_WARNING_SECONDS, Housekeeping, isolated
+from fluvial.diagnostics.housekeeping import (
+    LASTING_SECONDS,
+    REPEAT_WARNING_SECONDS,
+    Housekeeping,
+    isolated,
+    optional_step,
+)
 from fluvial.errors import TransportError
 from fluvial.run import lifecycle
 from fluvial.settings import Settings
@@ -89,3 +95,17 @@ def test_lasting_failure_is_logged_again_after_a_while(caplog):
 def test_task_can_be_cancelled():
     with pytest.raises(asyncio.CancelledError), Housekeeping(Mock(), "files stay").attempt():
         raise asyncio.CancelledError
+
+
+async def test_optional_step_that_keeps_failing_is_reported_with_its_own_consequence():
+    async def work():
+        with optional_step(Mock(), "lists stay"):
+            raise OSError("no disk")
+
+    await work()  # as in a command
+    clock = Mock(return_value=0.0)
+    tasks, timer = register(work, clock)
+    await timer()
+    clock.return_value = LASTING_SECONDS
+    await timer()
+    assert [(one.consequence, one.error) for one in tasks.list_failures()] == [("lists stay", "no disk")]

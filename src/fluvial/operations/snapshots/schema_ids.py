@@ -14,7 +14,7 @@ from typing import Any
 
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX
-from fluvial.diagnostics.housekeeping import Housekeeping
+from fluvial.diagnostics.housekeeping import optional_step
 from fluvial.errors import SchemaError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import UnknownSchemaError
@@ -75,7 +75,7 @@ def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged
     """Add the present versions of the recorded topics, and of those of a catalog. A failure is only logged."""
     if not settings.storage.url:
         return
-    with Housekeeping(log, "a lost registry could not be given its newest schemas again").attempt():
+    with optional_step(log, "a lost registry could not be given its newest schemas again"):
         recorded = read_recorded_schemas(settings)
         topics = [topic.name for topic in read_deployed_catalog(settings, catalog).topics] if catalog else []
         settled_topics = list_settled_topics(catalog, unchanged_views, recorded) if catalog else set()

@@ -1,5 +1,6 @@
 """Finds lost rows, split keys, unfinished changes, and alerts that nobody sends. All functions block."""
 
+import time
 from collections.abc import Iterator, Mapping
 
 from fluvial.declare.alerts import ALERTS_TOPIC
@@ -9,6 +10,7 @@ from fluvial.operations.monitoring.observations import Problem
 from fluvial.operations.monitoring.problems import join_names
 from fluvial.operations.monitoring.servers import TIMEOUT_SECONDS
 from fluvial.operations.monitoring.stored_tables import read_left_out_tables
+from fluvial.operations.monitoring.view_health import LATE_SECONDS
 from fluvial.operations.stores.losses import describe_losses, find_losses
 from fluvial.operations.stores.saved_views import SavedViews
 from fluvial.plan.graph import Catalog
@@ -52,7 +54,8 @@ def check_changes(settings: Settings, catalog: Catalog, manifests: Mapping[State
     if names := [pipeline.name for pipeline in catalog.pipelines if pipeline.name in unfinished]:
         yield Problem(f"the rebuild of {join_names(names)} is not finished", _FINISH_HINT, "rows may be old", "views")
     components = (one for manifest in manifests.values() for one in manifest.values.get("components", {}).values())
-    left_out = {component["owner"] for component in components if component.get(IS_LEFT_OUT)} - unfinished
+    left_out = {component["owner"] for component in components if component.get(IS_LEFT_OUT)}
+    left_out = (left_out | _list_unread_pipelines(settings, catalog)) - unfinished
     if names := [one.name for one in catalog.select(settings.worker.pipelines) if one.name in left_out]:
         yield Problem(
             f"the workers leave out {join_names(names)}", "see their log", "no new rows are computed", "views"
@@ -65,6 +68,16 @@ def check_changes(settings: Settings, catalog: Catalog, manifests: Mapping[State
         yield Problem(f"{what} no longer declared", remedy, "new records are not stored", "views")
 
 
+def _list_unread_pipelines(settings: Settings, catalog: Catalog) -> set[str]:
+    """No checkpoint calls a pipeline left out if the workers have given up its whole topic."""
+    group = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).describe_group(settings.worker.group)
+    read_topics = {topic for places in group.assignments.values() for topic, _ in places}
+    if group.state != "stable" or not read_topics:
+        return set()
+    plans = catalog.plans(settings.worker.pipelines)
+    return {pipeline.name for topic in plans.keys() - read_topics for pipeline in plans[topic].pipelines}
+
+
 def check_notifier(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
     """Return a problem if alerts wait for a notifier. It is optional, so one must have run, or a webhook must be set."""
     if not catalog.alert_sources:
@@ -73,6 +86,12 @@ def check_notifier(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
     group = settings.alerts.group
     positions = GroupProgress(settings.kafka, admin=admin).positions(group, [settings.kafka.topic(ALERTS_TOPIC)])
     is_used = any(at.committed >= 0 for at in positions) or settings.alerts.secret("webhook_url") is not None
-    if is_used and not admin.describe_group(group).members:
-        waiting = count_of(sum(at.lag for at in positions), "alert")
-        yield Problem("no notifier is running", "start fluvial notifier", f"the webhook lacks {waiting}", "groups")
+    why = f"the webhook lacks {count_of(sum(at.lag for at in positions), 'alert')}"
+    if admin.describe_group(group).members:
+        late_ms = int(1000 * (time.time() - LATE_SECONDS))
+        waiting = {(at.topic, at.partition): at for at in positions if at.lag}
+        recent = admin.first_since(dict.fromkeys(waiting, late_ms)) if waiting else {}
+        if any(place not in recent or at.next_offset < recent[place][0] for place, at in waiting.items()):
+            yield Problem("the notifier is over a minute behind", "check its log, and the webhook", why, "groups")
+    elif is_used:
+        yield Problem("no notifier is running", "start fluvial alerts notify", why, "groups")
