@@ -79,6 +79,7 @@ def test_bad_records_pause_only_their_readers_until_the_printed_command(cluster_
             assert status["open_dead_letters"] == {}
             publish_events(views, source)
             run("sql", "--wait", "SELECT * FROM of_sales")
+            assert "--bad-range" in run("sql", "--wait", "SELECT * FROM of_clicks", code=1).err
             assert "fluvial_paused_input_partitions{" in httpx.get(f"http://127.0.0.1:{port}/metrics").text
             with (tmp_path / "views.sql").open("a") as declarations:
                 declarations.write(ADDED_VIEW)

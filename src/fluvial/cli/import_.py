@@ -271,17 +271,17 @@ def import_(
     if not summary.events:
         raise typer.Exit(1)
     if wait or show is not None:
-        _wait_for_results(settings, catalog)
+        _wait_for_results(settings, catalog, into.topic)
     if show is not None:
         # Sorting before the limit would read the whole table.
         sql(f'FROM (FROM "{show}" LIMIT {SHOWN_ROWS}) ORDER BY ALL')
 
 
-def _wait_for_results(settings: "Settings", catalog: "Catalog") -> None:
+def _wait_for_results(settings: "Settings", catalog: "Catalog", topic: str) -> None:
     from fluvial.run.catching_up import catch_up
 
     with progress() as report:
-        catch_up(settings, catalog, report)
+        catch_up(settings, catalog, report, topic)
 
 
 def _suggest(

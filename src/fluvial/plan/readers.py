@@ -10,3 +10,9 @@ def list_readers(catalog: Catalog, topic: str) -> list[str]:
     origin = remove_division_number(topic.removesuffix(SOURCE_SUFFIX))
     plans = (plan for plan in catalog.plans().values() if remove_division_number(plan.origin_topic) == origin)
     return list(dict.fromkeys(step.owner for plan in plans for step in plan.steps))
+
+
+def list_waiting_readers(catalog: Catalog, topic: str) -> list[str]:
+    """Return the `list_readers` of a topic, and the view or pipeline whose rows a sink takes from it."""
+    writers = [name for name, result in catalog.results.items() if result.result_topic == topic]
+    return [*list_readers(catalog, topic), *writers]

@@ -1,25 +1,33 @@
 """Bring all tables up to date, for commands after which the user expects rows."""
 
 import asyncio
+import logging
 
 from fluvial.diagnostics.progress import ReportProgress
 from fluvial.errors import FluvialError, StaleViewError
 from fluvial.operations.rebuild import UnfinishedError
 from fluvial.operations.rebuild.progress import RebuildProgress, list_awaited_steps
+from fluvial.operations.rebuild.services import settings_without
 from fluvial.plan.graph import Catalog
+from fluvial.plan.readers import list_readers, list_waiting_readers
 from fluvial.serving.freshness import wait_for_views
 from fluvial.settings import Settings
 from fluvial.storage.log.replays import check_generation
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.bad_ranges import BadRangeError
 from fluvial.transport.deployment import read_deployment
+
+log = logging.getLogger(__name__)
 
 # After this time, the command follows the checkpoints, which show the progress and any obstacle.
 QUICK_WAIT_SECONDS = 5.0
 
 
-def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress) -> None:
+def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress, new_topic: str | None = None) -> None:
     """Return when the tables have all that follows from the log. If no workers or sinks are running, do their work.
+
+    With the ``new_topic`` that the caller has written, it does not wait for others that are paused at a bad range.
 
     Raises:
         UnfinishedError: that is not possible now.
@@ -43,6 +51,14 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress) -> No
         services.wait_for_workers(progress, "tables")
         services.wait_for_sinks([result.result_topic for result in catalog.select_results(names)])
     except FluvialError as error:
+        if isinstance(error, BadRangeError) and new_topic is not None:
+            paused_readers = list_waiting_readers(catalog, error.bad_range.topic)
+            remaining = settings_without(settings, catalog, paused_readers)
+            is_unrelated = set(paused_readers).isdisjoint(list_readers(catalog, new_topic))
+            if is_unrelated and remaining is not None and remaining.worker.pipelines != names:
+                log.warning("not waiting for other tables: %s", error)
+                catch_up(remaining, catalog, report, new_topic)
+                return
         # The hints of `Services` are for `fluvial apply`.
         hint = "see `fluvial status` and `fluvial plan`" if isinstance(error, UnfinishedError) else error.hint
         message = f"the events are in Kafka, but not yet in the tables: {error.message}"

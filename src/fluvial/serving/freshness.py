@@ -4,11 +4,13 @@ A stored table goes by its `raw_permission` here, because a view may have its na
 copier of an external one can be behind.
 """
 
+import logging
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 
+from fluvial.diagnostics.housekeeping import Housekeeping, isolated
 from fluvial.errors import FluvialError, PipelineError, StaleViewError
 from fluvial.plan.copy_names import copier_id
 from fluvial.plan.graph import Catalog
@@ -18,14 +20,16 @@ from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_ca
 from fluvial.stream_apps.views.freshness.tracking import CopyTracker, FreshnessTracker, Offsets, ViewFreshness
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.routing.positions import router_group
+from fluvial.transport.bad_ranges import BadRange, BadRangeError
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress
+from fluvial.transport.pause_watch import PATIENCE_SECONDS, PauseWatch
 from fluvial.transport.polling import growing_pauses
+
+log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.2
 TIMEOUT_SECONDS = 4.0
-# Services commit a little more often.
-COMMIT_SECONDS = 4.0
 
 
 class FreshnessObserver:
@@ -60,6 +64,10 @@ class FreshnessObserver:
         self._deployment = DeploymentRecord()
         self._deployment_ends: list[int] = []
         self._failure: str | None = None
+        self._housekeeping = Housekeeping(log, "the freshness of views is unknown")
+        self._pause_watch = PauseWatch(settings.kafka)
+        # By view or table: the bad range at which it stands, and for how many seconds it was seen there.
+        self._pauses: dict[str, tuple[BadRange, float]] = {}
 
     @cached_property
     def _progress(self) -> GroupProgress:
@@ -69,21 +77,42 @@ class FreshnessObserver:
         """Return the freshness of all views. While Kafka fails, their times stay. Blocking."""
         if not self._views and not self._copies:
             return []
+        with self._housekeeping.attempt():
+            self._update()
+        return list(map(self.describe, self._trackers))
+
+    def _update(self) -> None:
         try:
             offsets = self._read_offsets()
         except FluvialError as error:
             self._failure = f"Kafka ({error.message})"
-        else:
-            self._failure = None
-            for tracker in self._trackers.values():
+            return
+        self._failure = None
+        for name, tracker in self._trackers.items():
+            with isolated(name):
                 tracker.update(offsets)
-            for name, topic in self._copies.items():
-                self._copy_trackers[name].update(offsets.time_ms, offsets.copiers[topic])
-        return list(map(self.describe, self._trackers))
+        for name, topic in self._copies.items():
+            self._copy_trackers[name].update(offsets.time_ms, offsets.copiers[topic])
+        self._find_pauses(offsets)
+
+    def _find_pauses(self, offsets: Offsets) -> None:
+        positions = {name: offsets.copiers[topic] for name, topic in self._copies.items()}
+        positions |= {view.name: offsets.select_positions(view) for view in self._views}
+        seconds = self._pause_watch.measure_pauses(at for own in positions.values() for at in own)
+        self._pauses = {
+            name: (bad_range, seconds[bad_range])
+            for name, own in (positions.items() if seconds else ())
+            for at in own
+            if (bad_range := at.notes.bad_range) is not None and bad_range in seconds
+        }
 
     def describe(self, view: str) -> ViewFreshness:
         """Return the last freshness of a view."""
         freshness = self._trackers[view].freshness
+        for failure in self._housekeeping.list_lasting_failures():
+            if failure.subject in (view, ""):
+                cause = f"a check of its freshness, which fails with {failure.error}"
+                return ViewFreshness(view, freshness.complete_through, cause, cause, failure.seconds)
         return replace(freshness, waiting_for=self._failure, cause=self._failure) if self._failure else freshness
 
     def find_stale(self, names: Iterable[str], time_ms: int) -> str | None:
@@ -93,13 +122,21 @@ class FreshnessObserver:
                 return name
         return None
 
+    def find_blocked(self, names: Iterable[str], time_ms: int) -> str | None:
+        """Return a stale one for which further waiting has no use, because it has stood at a bad range for a while."""
+        pauses = self._pauses
+        blocked_names = [name for name in names if name in pauses and pauses[name][1] >= PATIENCE_SECONDS]
+        return self.find_stale(blocked_names, time_ms)
+
     def explain_timeout(self, name: str, seconds: float) -> StaleViewError:
         """Return the error for a view or table that is still stale."""
+        subject = f"table {name.removeprefix(RAW_PREFIX)}" if name in self._copies else f"view {name}"
+        if pause := self._pauses.get(name):
+            error = BadRangeError(pause[0])
+            return StaleViewError(f"{subject} is not up to date, because {error.message}", hint=error.hint)
         if name in self._copies:
-            subject = f"table {name.removeprefix(RAW_PREFIX)}"
             waiting_for = self._failure or f"the copier of {self._sources[self._copies[name]]}"
         else:
-            subject = f"view {name}"
             waiting_for = self.describe(name).cause or "an answer of Kafka"
         message = f"{subject} is not up to date after {seconds:g} s: it waits for {waiting_for}"
         return StaleViewError(message, hint="check `fluvial status`, or wait longer")
@@ -155,17 +192,6 @@ def now_ms() -> int:
     return int(1000 * time.time())
 
 
-def read_freshness(settings: Settings, catalog: Catalog) -> list[ViewFreshness]:
-    """Return the freshness of the configured views. Under traffic, it is only known after the sinks' next commit. Blocking."""
-    observer = FreshnessObserver(settings, catalog, catalog.select_views(settings.worker.pipelines))
-    deadline = time.monotonic() + COMMIT_SECONDS
-    while True:
-        views = observer.observe()
-        if all(one.complete_through for one in views) or time.monotonic() >= deadline:
-            return views
-        time.sleep(POLL_SECONDS)
-
-
 def list_copies(catalog: Catalog) -> dict[str, str]:
     """Return the topic of each external table's copy."""
     copied_topics = {copy.name for copy in catalog.external_topics()}
@@ -196,7 +222,7 @@ def wait_for_views(settings: Settings, catalog: Catalog, names: Collection[str],
 
     Raises:
         PipelineError: a name is neither, or the time limit is not positive.
-        StaleViewError: the time is up.
+        StaleViewError: the time is up, or one waits at a bad range.
     """
     if isinstance(seconds, bool) or not seconds > 0:
         raise PipelineError(f"cannot wait for {seconds} seconds", hint="give a time limit, such as 30")
@@ -206,7 +232,8 @@ def wait_for_views(settings: Settings, catalog: Catalog, names: Collection[str],
     observer.observe()
     pauses = growing_pauses(POLL_SECONDS)
     while name := observer.find_stale(names, 0):
-        if time.monotonic() >= deadline:
-            raise observer.explain_timeout(name, seconds)
+        blocked_name = observer.find_blocked(names, 0)
+        if blocked_name or time.monotonic() >= deadline:
+            raise observer.explain_timeout(blocked_name or name, seconds)
         time.sleep(next(pauses))
         observer.observe()

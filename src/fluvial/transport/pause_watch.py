@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterable
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from fluvial.settings import KafkaSettings
@@ -9,39 +10,37 @@ from fluvial.transport.bad_ranges import BadRange, BadRangeError
 
 if TYPE_CHECKING:
     from fluvial.transport.groups import GroupPosition
+    from fluvial.transport.passed_ranges import PassedRanges
 
 # After a new declaration or a start, a service needs some seconds until it has tried the range again.
 PATIENCE_SECONDS = 10.0
 
 
-def find_pauses(kafka: KafkaSettings, positions: Iterable["GroupPosition"]) -> list[tuple["GroupPosition", BadRange]]:
-    """Return the paused ones among some positions, with their ranges, unless these are passed. Blocking if there are any."""
-    paused = [(at, bad_range) for at in positions if (bad_range := at.notes.bad_range)]
-    if not paused:
-        return []
-    from fluvial.transport.passed_ranges import PassedRanges  # loads numba
-
-    passed = PassedRanges(kafka)
-    passed.refresh()
-    return [(at, bad_range) for at, bad_range in paused if not passed.covers(bad_range)]
-
-
 class PauseWatch:
-    """Follows the commits for which one command waits."""
+    """Follows the commits for which somebody waits. Its methods take the newest positions, and block if any is paused."""
 
     def __init__(self, kafka: KafkaSettings) -> None:
         self._kafka = kafka
         self._paused_since: dict[tuple[BadRange, int, int], float] = {}
 
-    def require_no_pause(self, positions: Iterable["GroupPosition"]) -> None:
-        """Take the newest positions. Blocking.
+    @cached_property
+    def _passed(self) -> "PassedRanges":
+        from fluvial.transport.passed_ranges import PassedRanges  # loads numba
 
-        Raises:
-            BadRangeError: one has stood at a bad range for `PATIENCE_SECONDS`.
-        """
+        return PassedRanges(self._kafka)
+
+    def measure_pauses(self, positions: Iterable["GroupPosition"]) -> dict[BadRange, float]:
+        """Return the bad ranges that are not passed, and for how many seconds their partitions were seen to stand there."""
         now = time.monotonic()
-        paused = {(bad_range, at.committed, at.revision): at for at in positions if (bad_range := at.notes.bad_range)}
-        self._paused_since = {pause: self._paused_since.get(pause, now) for pause in paused}
-        lasting = [paused[pause] for pause, since in self._paused_since.items() if now >= since + PATIENCE_SECONDS]
-        for _, bad_range in find_pauses(self._kafka, lasting):
-            raise BadRangeError(bad_range)
+        pauses = [(bad_range, at.committed, at.revision) for at in positions if (bad_range := at.notes.bad_range)]
+        self._paused_since = {pause: self._paused_since.get(pause, now) for pause in pauses}
+        if not pauses:
+            return {}
+        self._passed.refresh()
+        return {one: now - since for (one, _, _), since in self._paused_since.items() if not self._passed.covers(one)}
+
+    def require_no_pause(self, positions: Iterable["GroupPosition"]) -> None:
+        """Raise a `BadRangeError` if one has stood at a bad range for `PATIENCE_SECONDS`."""
+        for bad_range, seconds in self.measure_pauses(positions).items():
+            if seconds >= PATIENCE_SECONDS:
+                raise BadRangeError(bad_range)

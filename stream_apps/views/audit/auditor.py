@@ -55,7 +55,7 @@ from fluvial.transport.bad_ranges import BadRangeError
 from fluvial.transport.deployment import APPLY_HINT, FrozenRows, read_deployment
 from fluvial.transport.erased import read_marked_fields
 from fluvial.transport.groups import GroupProgress, Patience
-from fluvial.transport.pause_watch import find_pauses
+from fluvial.transport.pause_watch import PauseWatch
 
 POLL_SECONDS = 0.5
 UNSETTLED = "changed during the audit"
@@ -346,7 +346,8 @@ class ViewAuditor:
 
     def _explain_lag(self, topic: str) -> str:
         kafka = self._settings.kafka
-        for _, bad_range in find_pauses(kafka, GroupProgress(kafka).positions(self._settings.worker.group, [topic])):
+        positions = GroupProgress(kafka).positions(self._settings.worker.group, [topic])
+        for bad_range in PauseWatch(kafka).measure_pauses(positions):
             return str(BadRangeError(bad_range))
         return f"workers have not caught up with {topic}; start them, or increase --wait"
 

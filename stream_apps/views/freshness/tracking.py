@@ -42,6 +42,12 @@ class Offsets:
     rebuilding: Collection[str] = ()
     routers: Mapping[str, Sequence[GroupPosition]] = field(default_factory=dict)
 
+    def select_positions(self, view: PlannedView) -> list[GroupPosition]:
+        """Return the positions of the copiers, workers and sinks that a view needs."""
+        groups = [self.copiers.get(table.topic, ()) for table in view.tables.values()]
+        groups += [self.workers.get(topic, ()) for topic in view.topics.values()]
+        return [at for positions in (*groups, self.sinks.get(view.result_topic, ())) for at in positions]
+
 
 @dataclass(frozen=True, slots=True)
 class ViewFreshness:

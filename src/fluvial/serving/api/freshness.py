@@ -54,7 +54,9 @@ class FreshnessService:
                     self._keep_observing()
                     self._is_awaited.set()
                     await self._observed.wait()
-        if view := self._observer.find_stale(tables, asked_ms):
+                    if self._observer.find_blocked(tables, asked_ms):
+                        break
+        if view := self._observer.find_blocked(tables, asked_ms) or self._observer.find_stale(tables, asked_ms):
             timeout = self._observer.explain_timeout(view, seconds)
             raise ApiError("stale", timeout.message[:300], where="wait", hint=timeout.hint, retry_after_seconds=1)
 

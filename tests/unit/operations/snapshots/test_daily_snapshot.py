@@ -17,7 +17,7 @@ async def test_backlog_postpones_the_snapshot_for_a_while_but_not_the_links(monk
     monkeypatch.setattr(snapshot_tasks, "record_schemas", Mock())
     stage = Mock(plan=Mock(topic="orders"), partition=0)
     context = Mock(stages={0: stage}, factory=Mock(plans={"orders": stage.plan}))
-    context.list_states.return_value = [Mock(stage=stage, postponed_since=None)]
+    context.list_unpaused_states.return_value = [Mock(stage=stage, postponed_since=None)]
     tasks = SnapshotTasks(Mock(context=context), Mock())
 
     async def poll(now):
