@@ -424,6 +424,9 @@ class SimulatedRegistry:
     def list_schema_ids(self, topic):
         return tuple(number for number, (subject, _) in enumerate(self._versions, 1) if subject == f"{topic}-value")
 
+    def begin_import(self, subject):
+        return False
+
     def compatibility(self, subject):
         return COMPATIBILITY
 

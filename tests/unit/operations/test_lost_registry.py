@@ -18,7 +18,7 @@ from fluvial.settings import settings_from
 from support.fake_registry import fake_registry
 
 # By the distance of their ids from the first. Other applications had those between them.
-VERSIONS = {"orders": [0, 5], "letters": [3], "other-letters": [3]}
+VERSIONS = {"orders": [0, 5], "letters": [3], "other-letters": [3, 6]}
 UNRECORDED = 7
 KINDS = {
     "without modes": {"wastes_ids": True},
@@ -51,6 +51,7 @@ def assert_restored(settings, first_id):
         for topic, distances in VERSIONS.items():
             ids = tuple(first_id + distance for distance in distances)
             assert client.list_schema_ids(topic) == ids
+            assert next(client.read_versions(f"{topic}-value"))[1] == build_schema(ids[-1])
             assert list(map(client.by_id, ids)) == list(map(build_schema, ids))
             assert client.compatibility(f"{topic}-value") == COMPATIBILITY
         assert client.register("new-value", build_schema(0)) > first_id + UNRECORDED
@@ -67,7 +68,7 @@ def registry(request):
 def test_schemas_get_their_ids_and_only_registries_that_count_get_all_placeholders(registry, monkeypatch):
     settings = lose_registry(monkeypatch, registry.url, registry.first_id)
     lost = LostRegistry(settings)
-    assert "has lost 3 schemas" in next(lost.describe())
+    assert "has lost 4 schemas" in next(lost.describe())
     lost.restore()
     assert (registry.first_id + 4 in registry.schemas) == registry.wastes_ids
     assert not registry.modes
@@ -123,4 +124,4 @@ def test_high_ids_need_an_import(kind, problem, monkeypatch):
         vars(registry).update(deepcopy(KINDS[kind]))
         with pytest.raises(SchemaError, match=problem):
             LostRegistry(lose_registry(monkeypatch, registry.url, 100_001)).restore()
-        assert "orders-value" not in registry.subjects
+        assert registry.schemas.keys() <= {1}

@@ -1,8 +1,5 @@
 """Gives a new registry the schemas of a lost one, under their former ids.
 
-All schemas first go into one reserved subject. A registry gives a known schema the same id in every subject, so the subjects of
-the topics then need no special mode.
-
 The schemas are imported with their ids. A registry that cannot do that numbers new schemas in turn, so it also gets
 *placeholders* for the ids between them. So do the ids of schemas that were never recorded, in any registry. A record with the id
 of a placeholder becomes a dead letter, and is not misread.
@@ -87,39 +84,69 @@ class LostRegistry:
                     f"services of the group {group} are running", hint="stop them, and repeat the restore"
                 )
         with Registry(self._settings.registry) as registry:
-            registry.set_compatibility(self._reserved_subject, UNCHECKED)  # a refused attempt might use up an id
-            if registry.begin_import(self._reserved_subject):
-                self._import_ids(registry)
-                registry.end_import(self._reserved_subject)
-            else:
-                self._register_in_turn(registry)
+            self._restore_ids(registry)
             # Only now: Apicurio also uses up an id for a schema that it knows.
             for topic, recorded in self.topics.items():
                 self._add_versions(registry, topic, recorded.version_ids)
             registry.set_compatibility(self._reserved_subject)
 
-    def _import_ids(self, registry: Registry) -> None:
+    def _restore_ids(self, registry: Registry) -> None:
+        first_subjects = self._choose_first_subjects()
+        subjects = [self._reserved_subject, *sorted(set(first_subjects.values()))]
+        for subject in subjects:
+            registry.set_compatibility(subject, UNCHECKED)  # a refused attempt might use up an id
+        importing_subjects = list(itertools.takewhile(registry.begin_import, subjects))
+        can_import = importing_subjects == subjects
+        if can_import:
+            self._import_ids(registry, first_subjects)
+        for subject in importing_subjects:
+            registry.end_import(subject)
+        if not can_import:
+            self._register_in_turn(registry, first_subjects)
+
+    def _choose_first_subjects(self) -> dict[int, str]:
+        """Return the subject in which each schema gets its id, unless that is the reserved one.
+
+        It is one of the schema's own, because some registries would give it another id there. But no version may overtake one
+        that its subject shares with another, and gets later.
+        """
+        first_subjects: dict[int, str] = {}
+        for topic, recorded in sorted(self.topics.items()):
+            for schema_id in sorted(recorded.version_ids):
+                if schema_id in first_subjects:
+                    break
+                first_subjects[schema_id] = f"{topic}-value"
+        return first_subjects
+
+    def _import_ids(self, registry: Registry, first_subjects: Mapping[int, str]) -> None:
         """Apicurio pretends to import. So this keeps to the order of `_register_in_turn` until the registry has skipped an id."""
-        subject = self._reserved_subject
-        versions = itertools.count(next(registry.read_versions(subject), (0, None))[0] + 1)
+        versions = {
+            subject: itertools.count(next(registry.read_versions(subject), (0, None))[0] + 1)
+            for subject in {self._reserved_subject, *first_subjects.values()}
+        }
+
+        def import_schema(schema_id: int, requested_id: int) -> int:
+            subject = first_subjects.get(schema_id, self._reserved_subject)
+            return registry.import_schema(subject, self._build_schema(schema_id), requested_id, next(versions[subject]))
+
         missing_ids = set(self._missing_ids)
         spare_id = max(missing_ids | self._schemas.keys()) + 1
         has_skipped = self._read_present([spare_id])[spare_id] is not None
         for schema_id in self._free_ids or self._missing_ids:
-            schema = self._build_schema(schema_id)
             if schema_id in missing_ids:
-                self._require_same_id(registry.import_schema(subject, schema, schema_id, next(versions)), schema_id)
+                self._require_same_id(import_schema(schema_id, schema_id), schema_id)
             elif not has_skipped:
-                has_skipped = registry.import_schema(subject, schema, spare_id, next(versions)) != schema_id
+                has_skipped = import_schema(schema_id, spare_id) != schema_id
 
-    def _register_in_turn(self, registry: Registry) -> None:
+    def _register_in_turn(self, registry: Registry, first_subjects: Mapping[int, str]) -> None:
         if self._missing_ids and not self._free_ids:
             raise self._build_error(
                 f"the registry has lost schemas with ids up to {self._missing_ids[-1]:,}, and can only get these back "
-                f"if this user may set the mode IMPORT of subject {self._reserved_subject}"
+                "if this user may set the mode IMPORT of subjects"
             )
         for schema_id in self._free_ids:
-            self._require_same_id(registry.register(self._reserved_subject, self._build_schema(schema_id)), schema_id)
+            subject = first_subjects.get(schema_id, self._reserved_subject)
+            self._require_same_id(registry.register(subject, self._build_schema(schema_id)), schema_id)
 
     def _add_versions(self, registry: Registry, topic: str, schema_ids: Iterable[int]) -> None:
         subject = f"{topic}-value"
