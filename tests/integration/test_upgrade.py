@@ -1,30 +1,29 @@
-"""This version continues a deployment of 0.4 whose only copy of its history is in its stored state, and restores its backup."""
+"""This version continues deployments of releases whose only copy of their history is their state, and restores their backups."""
 
-import asyncio
 import json
 import random
+import re
 import shutil
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pyarrow as pa
 import pytest
 
-from fluvial.declare.durations import DAY_MS
 from fluvial.operations.rebuild.deployed import delete_checkpoints
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.checkpoints.format import Manifest, pack_manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic, manifest_key
 from fluvial.stream_apps.checkpoints.reading import read_topic
-from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
-from fluvial.stream_apps.views.messages.marks import mark_record
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.messages import write_records
-from fluvial.transport.publisher import Publisher
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
-from support.old_releases import RELEASE_0_4, extract_release, started_release
+from support.horizons import set_horizon
+from support.old_releases import RELEASE_0_4, RELEASE_0_5, extract_release, started_release
 from support.upgrade_steps import follow_upgrade_steps
 from support.view_deployments import ViewDeployment
 from support.waiting import until
@@ -75,29 +74,42 @@ def label_fuse(amperes: int) -> str:
 """
 
 
-@pytest.fixture(scope="module")
-def old_release(tmp_path_factory):
-    with started_release(extract_release(RELEASE_0_4, tmp_path_factory)) as release:
-        yield release
-
-
-@pytest.fixture(params=[1, 4])
-def views(request, old_release, cluster_settings, tmp_path):
-    """A deployment that 0.4 has provisioned, with so many partitions."""
-    (tmp_path / "views.sql").write_text(SQL)
-    (tmp_path / "fuses.py").write_text(FUNCTIONS)
+@contextmanager
+def deployed_by_release(release, cluster_settings, folder, partitions, parallelism=None):
+    """Provide a deployment that a release has provisioned, and the function that runs the commands of that release."""
+    (folder / "views.sql").write_text(SQL)
+    (folder / "fuses.py").write_text(FUNCTIONS)
+    declarations = f"{folder / 'views.sql'},{folder / 'fuses.py'}"
     cluster = configured(
         cluster_settings,
-        kafka={"partitions": request.param},
-        storage={"url": str(tmp_path / "storage")},
-        worker={"declarations": f"{tmp_path / 'views.sql'},{tmp_path / 'fuses.py'}", "shipped": False},
+        kafka={"partitions": partitions},
+        storage={"url": str(folder / "storage")},
+        worker={"declarations": declarations, "shipped": False, "parallelism": parallelism},
     )
     with separate_deployment(cluster, "upgrade") as settings:
         # Tables only get four partitions if that default is set explicitly.
-        commands = Commands(environment(settings, FLUVIAL_KAFKA__PARTITIONS=str(request.param)), tmp_path)
-        old_release.run(commands, "init")
+        commands = Commands(environment(settings, FLUVIAL_KAFKA__PARTITIONS=str(partitions)), folder)
+        release.run(commands, "init")
         with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
-            yield ViewDeployment(settings, commands, session)
+            yield ViewDeployment(settings, commands, session), partial(release.run, commands)
+
+
+@pytest.fixture(params=[1, 4])
+def deployment_of_0_4(request, cluster_settings, tmp_path, tmp_path_factory):
+    with (
+        started_release(extract_release(RELEASE_0_4, tmp_path_factory)) as release,
+        deployed_by_release(release, cluster_settings, tmp_path, partitions=request.param) as deployment,
+    ):
+        yield deployment
+
+
+@pytest.fixture
+def deployment_of_0_5(cluster_settings, tmp_path, tmp_path_factory):
+    with (
+        started_release(extract_release(RELEASE_0_5, tmp_path_factory)) as release,
+        deployed_by_release(release, cluster_settings, tmp_path, partitions=2, parallelism=3) as deployment,
+    ):
+        yield deployment
 
 
 def list_readings(age_days, count):
@@ -112,19 +124,6 @@ def import_rows(run, views, table, rows, defaults):
     (views.commands.folder / "rows.ndjson").write_text("\n".join(json.dumps(row, default=str) for row in rows))
     run("import", table, "rows.ndjson")
     views.reference.add_records(table, pa.Table.from_pylist([defaults | row for row in rows]))
-
-
-def expire_readings(views, age_days):
-    """Write the marks that workers would write in time."""
-    plan = views.catalog.plans()[views.catalog.tables["readings"].topic]
-    partitions = range(views.settings.kafka.partitions)
-    marks = [mark_record(plan, partition, RETENTION_HEADER, b"%d" % (age_days * DAY_MS)) for partition in partitions]
-
-    async def write():
-        async with Publisher(views.settings.kafka) as publisher:
-            await (await publisher.publish_records(plan.topic, marks))
-
-    asyncio.run(write())
 
 
 def assert_readings(run, count):
@@ -156,15 +155,25 @@ def assert_newer_checkpoint_stops_both(views, run_old):
     assert last_values[key] == manifest
 
 
-def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restored(views, old_release, tmp_path):
-    run = views.commands.run
-    run_old = partial(old_release.run, views.commands)
+def store_history(views, run_old):
+    """Let the old release process all events, of which the oldest expire."""
     readings = list_readings(90, 100) + list_readings(70, 100) + list_readings(10, MANY_READINGS)
     import_rows(run_old, views, "readings", readings, {"unit": "W"})
     import_rows(run_old, views, "meters", [{"meter": meter} for meter in METERS], {"amperes": 16})
-    expire_readings(views, 80)
+    set_horizon(views, "readings", timedelta(days=80))
     run_old("run", "--until-caught-up")
     assert_readings(run_old, 100 + MANY_READINGS)
+
+
+def lose_state(views):
+    delete_checkpoints(views.settings, list(read_deployed_catalog(views.settings, views.catalog).plans()))
+    shutil.rmtree(views.settings.storage.url)
+
+
+def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restored(deployment_of_0_4, tmp_path):
+    views, run_old = deployment_of_0_4
+    run = views.commands.run
+    store_history(views, run_old)
     run_old("storage", "backup", "backup")
     assert list(tmp_path.glob("backup/tables/readings/*/*.parquet"))
     views.expire(list(views.catalog.plans()))
@@ -178,7 +187,7 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
     # Late events for rows that are not frozen yet, and repetitions of stored events.
     import_rows(run, views, "readings", list_readings(70, 150) + list_readings(5, 50), {"unit": "W"})
     views.publish("meters", [{"meter": METERS[0], "amperes": 32}])
-    expire_readings(views, 60)
+    set_horizon(views, "readings", timedelta(days=60))
     views.catch_up()
     assert views.differences() == {}
     assert_readings(run, MANY_READINGS + 50)
@@ -188,11 +197,51 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
     shutil.copytree(tmp_path / "backup", tmp_path / "renewed")
     assert "The backup is complete" in run("storage", "backup", "renewed").out
 
-    delete_checkpoints(views.settings, list(views.catalog.plans()))
-    shutil.rmtree(tmp_path / "storage")
+    lose_state(views)
     run("storage", "restore", "backup", "--yes")
     assert views.differences() == {}
     assert_readings(run, MANY_READINGS + 50)
 
     if views.settings.kafka.partitions == 1:
         assert_newer_checkpoint_stops_both(views, run_old)
+
+
+def test_deployment_of_0_5_continues_in_its_tasks_with_its_snapshot_and_its_backup(deployment_of_0_5, tmp_path):
+    views, run_old = deployment_of_0_5
+    run = views.commands.run
+    declare = (tmp_path / "views.sql").write_text
+    store_history(views, run_old)
+    catalog = read_deployed_catalog(views.settings, views.catalog)
+    assert read_deployment(views.settings).division.tasks == 3
+    run_old("storage", "backup", "backup")
+    event_topics = [table.topic for table in catalog.tables.values()]
+    views.expire([*event_topics, *catalog.plans(), *(view.result_topic for view in catalog.views)])
+    # A mistake, which this version must be able to undo.
+    mistaken_sql = re.sub(r"CREATE MATERIALIZED VIEW (totals|daily) .*", "", SQL)
+    declare(mistaken_sql)
+    snapshot_id = run_old("apply", "--drop-removed", "--yes").partition("--snapshot ")[2].split()[0]
+    old_rebuilds = read_deployment(views.settings).rebuilds
+
+    # As long as no command of this version has changed the deployment, both take over from each other.
+    assert "No changes" in run("plan").out
+    for number, run_services in enumerate((run, run_old)):
+        import_rows(run_services, views, "readings", list_readings(5 + number, 50), {"unit": "W"})
+        import_rows(run_services, views, "meters", [{"meter": METERS[number], "amperes": 32}], {})
+        set_horizon(views, "readings", timedelta(days=60))
+        run_services("run", "--until-caught-up")
+        assert views.differences("idle,idle_days,fuses") == {}
+        assert_readings(run_services, MANY_READINGS + 50 * (number + 1))
+
+    first_check, *_ = follow_upgrade_steps(views.commands, replace_services=views.catch_up)
+    assert "No changes" in first_check
+    assert read_deployment(views.settings).rebuilds == old_rebuilds
+
+    declare(SQL)
+    run("storage", "restore", "--snapshot", snapshot_id, "--yes")
+    assert views.differences() == {}
+
+    lose_state(views)
+    run("storage", "restore", "backup", "--yes")
+    assert views.differences() == {}
+    assert_readings(run, MANY_READINGS + 100)
+    assert read_deployment(views.settings).division.tasks == 3

@@ -1,23 +1,28 @@
 """Let events expire on real servers, without waiting for a worker to decide that."""
 
 import asyncio
+from datetime import timedelta
 
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
+from fluvial.stream_apps.views.messages.forwarded_marks import via_router
 from fluvial.stream_apps.views.messages.marks import mark_record
-from fluvial.transport.admin import partition_counts
+from fluvial.transport.admin import count_partitions
 from fluvial.transport.publisher import Publisher
 from support.view_deployments import ViewDeployment
 
 
-def set_horizon(views: ViewDeployment, table_name: str) -> None:
-    """Write an expiry mark with the declared retention into all partitions of a table."""
-    table = views.catalog.tables[table_name]
-    plan = views.catalog.plans()[table.topic]
-    partitions = range(partition_counts(views.settings.kafka, {table.topic})[table.topic])
-    marks = [mark_record(plan, partition, RETENTION_HEADER, b"%d" % table.retention_ms) for partition in partitions]
+def set_horizon(views: ViewDeployment, table_name: str, age: timedelta | None = None) -> None:
+    """Send all tasks of a table the mark at which events of some age expire; by default, that of the declared retention."""
+    catalog = read_deployed_catalog(views.settings, views.catalog)
+    table = catalog.tables[table_name]
+    retention_ms = table.retention_ms if age is None else age // timedelta(milliseconds=1)
+    plan = catalog.plans()[table.task_topic]
+    tasks = range(count_partitions(views.settings.kafka, plan.topic))
+    marks = via_router(plan, [mark_record(plan, task, RETENTION_HEADER, b"%d" % retention_ms) for task in tasks])
 
     async def publish() -> None:
         async with Publisher(views.settings.kafka) as publisher:
-            await (await publisher.publish_records(table.topic, marks))
+            await (await publisher.publish_records(marks.topic, marks.records))
 
     asyncio.run(publish())

@@ -12,6 +12,7 @@ import pytest
 from support.commands import Commands
 
 RELEASE_0_4 = "8f177c67"
+RELEASE_0_5 = "c32cb563"
 
 _ROOT = Path(__file__).parents[2]
 _SOURCE_FOLDERS = ("src", "producers", "stream_apps", "sinks", "schemas")
