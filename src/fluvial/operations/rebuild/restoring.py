@@ -17,6 +17,7 @@ from fluvial.operations.files.undo import Undo, export_declarations, list_other_
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import adopt_division
 from fluvial.operations.provision.table_subjects import read_table_schemas
+from fluvial.operations.provision.tables import TableDefinitions
 from fluvial.operations.rebuild.changes import PlanOptions
 from fluvial.operations.rebuild.early_tasks import choose_replacement, replace_early_tasks, stop_early_tasks
 from fluvial.operations.rebuild.kept_partitions import count_origin_partitions, with_kept_partitions
@@ -33,6 +34,7 @@ from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.transport.admin import KafkaAdmin, existing_topics
@@ -115,6 +117,7 @@ class Restore:
         self._empty_servers = list(self._find_empty_servers())
         self._losses = [] if self._empty_servers else describe_losses(find_losses(settings, catalog))
         self._losses += [f"the newest checkpoints of {topic}" for topic in survey.list_set_back_topics()]
+        self._missing_results = [] if self._empty_servers else list(self._find_missing_results())
 
     @property
     def needs_setup(self) -> bool:
@@ -135,6 +138,7 @@ class Restore:
         for name in survey.list_unrestored_drops() if self._snapshot is None else ():
             yield f"Table {name} was dropped, and only returns from a snapshot or backup that no erasure has followed."
         yield from self._empty_servers
+        yield from self._missing_results
         if self.new_division is not None:
             yield "The deployment will get the tasks of the backup. Its present state and snapshots are discarded first."
             yield "Kafka has all their records. Views stand still until this command or `fluvial apply` has finished."
@@ -193,7 +197,7 @@ class Restore:
         rebuilt_steps = tuple(name for name in self._damaged_steps if name not in restored_steps)
         is_unfinished = any(rebuild.is_unfinished for rebuild in survey.deployment.rebuilds.values())
         has_lost_state = self._empty_servers or self._losses or self._restored_views or survey.has_lost_checkpoints
-        if self._snapshot or self.tables or rebuilt_steps or is_unfinished or has_lost_state:
+        if self._snapshot or self.tables or rebuilt_steps or is_unfinished or has_lost_state or self._missing_results:
             if self._snapshot_views is not None:
                 self._snapshot_views.replay()
             return replace(
@@ -264,6 +268,21 @@ class Restore:
         with cassandra_errors(), connected(settings.cassandra, "read") as session:
             if not has_marks_table(session, settings.cassandra.keyspace):
                 yield f"Cassandra lacks the tables of {settings.cassandra.keyspace}. They will be created."
+
+    def _find_missing_results(self) -> Iterator[str]:
+        """Single tables and topics of views and pipelines, which `fluvial apply` creates and fills."""
+        settings = self._settings
+        catalog = read_deployed_catalog(settings, self._catalog, self._survey.deployment)
+        results = catalog.select_results(settings.worker.pipelines)
+        views = [view for view in catalog.views if view.name in {result.name for result in results}]
+        topics = {result.result_topic for result in results}
+        topics.update(topic for view in views for topic in view.topics.values())
+        if missing_topics := sorted(topics - existing_topics(settings.kafka)):
+            yield f"Kafka lacks {', '.join(missing_topics)}."
+        with cassandra_errors(), connected(settings.cassandra, "read") as session:
+            tables = TableDefinitions(session, settings.cassandra.keyspace)
+        if missing_tables := [result.name for result in results if tables.find(result.name) is None]:
+            yield f"Cassandra lacks the tables of {', '.join(missing_tables)}."
 
     def _require_no_records(self, topic: str) -> None:
         """A new registry gives the ids in old records to other schemas, so these would be misread."""

@@ -7,7 +7,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.saved.selection import read_manifests, select_saved_views
+from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests, select_saved_views
 from fluvial.transport.admin import KafkaAdmin
 
 
@@ -22,7 +22,9 @@ class SavedViews:
         self.storage = open_storage(settings, KafkaAdmin.connect(settings.kafka)) if has_storage else None
         if manifests is None:
             manifests = read_manifests(settings) if views else ()
+        manifests = list(manifests)
         self.views = select_saved_views(views, self.storage, manifests)
+        self._names_with_horizon = list_views_with_horizon(manifests)
 
     def add_losses(self, losses: Sequence[Loss]) -> list[Loss]:
         """Return what `find_losses` has found, and the lost tables that the marks of sinks do not show."""
@@ -32,7 +34,7 @@ class SavedViews:
             return list(losses)
         from fluvial.operations.stores.view_rows import find_lost_views  # loads DuckDB
 
-        names = find_lost_views(self._settings, self.storage, views)
+        names = find_lost_views(self._settings, self.storage, views, self._names_with_horizon)
         return [*(describe_lost_table(self._settings.cassandra.keyspace, name, 0) for name in names), *losses]
 
     def find_gaps(self) -> dict[str, str]:

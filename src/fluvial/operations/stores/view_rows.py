@@ -4,7 +4,7 @@ All functions block, and raise `FluvialError`.
 """
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -48,18 +48,28 @@ class _SampledRow(NamedTuple):
         return self.table_version is None or self.table_version < self.version
 
 
-def find_lost_views(settings: Settings, storage: FileStorage | None, views: Sequence[PlannedView]) -> list[str]:
-    """Return those of some declared views whose tables lack rows."""
+def find_lost_views(
+    settings: Settings, storage: FileStorage | None, views: Sequence[PlannedView], deployed_names: Collection[str] = ()
+) -> list[str]:
+    """Return the names of the views whose tables lack rows. Each of ``deployed_names`` has had a table, if only an empty one."""
     # With the consistency of sinks, so that a replica that is behind is no loss.
     with cassandra_errors(), connected(settings.cassandra, "write") as session:
-        checks = {view.name: _TableCheck(settings, storage, session, view) for view in views}
+        checks = {view.name: _TableCheck(settings, storage, session, view, deployed_names) for view in views}
         return [name for name, check in checks.items() if retry_if_replaced(check.lacks_rows)]
 
 
 class _TableCheck:
     """Compares the table of a view with samples of its saved rows."""
 
-    def __init__(self, settings: Settings, storage: FileStorage | None, session: Any, view: PlannedView) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        storage: FileStorage | None,
+        session: Any,
+        view: PlannedView,
+        deployed_names: Collection[str],
+    ) -> None:
+        self._is_deployed = view.name in deployed_names
         self._settings = settings
         self._storage = storage
         self._session = session
@@ -77,7 +87,7 @@ class _TableCheck:
         has_lost_marks = not has_marks(self._session, self._keyspace, name, saved.generation)
         if not has_table(self._session, self._keyspace, name):
             has_had_rows = bool(saved.runs) or any(history.log.end_offsets)
-            return has_had_rows and (history.is_settled or has_lost_marks)
+            return (has_had_rows or self._is_deployed) and (history.is_settled or has_lost_marks)
         samples = list(self._draw_samples(history))
         if not samples:
             return False
