@@ -99,26 +99,6 @@ def test_totals_survive_more_partitions_and_lost_stores(cluster_settings, tmp_pa
         assert views.differences() == {}
 
 
-def test_undo_returns_the_totals_of_a_dropped_view(cluster_settings, tmp_path):
-    cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
-    with deployed_views(cluster, tmp_path, TABLE + TOTALS) as views:
-        run = views.commands.run
-        declare = (tmp_path / "views.sql").write_text
-        publish(views, [90, 70, 10])
-        move_horizons(views, 80, 80)
-        views.catch_up()
-        views.expire([views.catalog.tables["readings"].topic])
-
-        declare(TABLE)
-        snapshot_id = run("apply", "--yes", "--drop-removed").out.partition("--snapshot ")[2].split()[0]
-        publish(views, [75])
-        move_horizons(views, 60, 60)
-        views.catch_up()
-        declare(TABLE + TOTALS)
-        run("storage", "restore", "--snapshot", snapshot_id, "--yes")
-        assert views.differences() == {}
-
-
 def test_totals_survive_a_newer_planner_and_a_missed_horizon(cluster_settings, tmp_path, monkeypatch):
     # As in 0.4, the frozen states do not say what they hold. So only the same plan can continue them.
     monkeypatch.setattr("fluvial.stream_apps.views.dataflow.frozen.describe_contents", lambda step: None)

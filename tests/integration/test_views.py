@@ -3,24 +3,17 @@
 import asyncio
 import json
 import os
-import random
 import sys
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
-from decimal import Decimal
-from itertools import count
-from pathlib import Path
 
-import pyarrow as pa
 import pytest
 
 from fluvial import Fluvial
 from fluvial.operations.monitoring.pipeline import PipelineObserver
 from fluvial.stream_apps.views.plan.database import open_database
-from support.change_data import SOURCE, change_event
 from support.deployment import configured
 from support.metrics_port import free_port, scrape, undocumented_metrics
-from support.other_systems import source_topic
 from support.view_deployments import deployed_views
 from support.view_values import VALUES
 from support.waiting import until
@@ -28,7 +21,6 @@ from support.waiting import until
 pytestmark = pytest.mark.integration
 
 NOON = datetime(2024, 3, 30, 12, tzinfo=UTC)
-APPLICATIONS = Path(__file__).parents[1] / "data" / "applications.sql"
 # The successor of a killed process need not wait for its session to time out.
 STATIC_MEMBERS = {"FLUVIAL_WORKER__INSTANCE_ID": "only", "FLUVIAL_SINK__INSTANCE_ID": "only"}
 SALES = """
@@ -191,58 +183,3 @@ def test_running_services_follow_edits_of_macros_and_saved_queries(cluster_setti
             until(lambda: read_past() == [["a", -35]], 60)
             assert "No problems found" in run("audit", "--recompute").out
             assert process.poll() is None
-
-
-def generate_applications(rng: random.Random, round_number: int) -> dict[str, list[dict]]:
-    """Return rows in no order of time. No two have the same time, so that nothing depends on their arrival."""
-    times = [NOON + timedelta(minutes=minute, microseconds=round_number) for minute in rng.sample(range(1500), 200)]
-
-    def pick(prefix: str, count: int) -> str:
-        return f"{prefix}{rng.randrange(count)}"
-
-    def change(time: datetime) -> dict:
-        return {"post_id": pick("post", 25), "changed": time, "is_deleted": rng.random() < 0.3}
-
-    def order(time: datetime) -> dict:
-        parties = {"customer": pick("customer", 60), "country": rng.choice(["de", "", None])}
-        return {"id": rng.randrange(50), **parties, "status": pick("status", 3), "amount": price(), "ordered": time}
-
-    def payment(paid: dict) -> dict:
-        time = paid["ordered"] + timedelta(seconds=rng.randrange(-20, 1200))
-        return {"payment_id": str(paid["ordered"]), "order_id": paid["id"], "event_time": time, "amount": price()}
-
-    def price() -> Decimal:
-        return Decimal(rng.randrange(10_000)) / 100
-
-    orders = list(map(order, times))
-    return {
-        "positions": [
-            {"vehicle": pick("van", 4), "event_time": t, "lat": rng.random(), "lon": rng.random()} for t in times
-        ],
-        "states": [{"machine": pick("press", 5), "event_time": t, "state": pick("state", 3)} for t in times],
-        "posts": [change(t) | {"hashtags": [pick("tag", 30) for _ in range(rng.randrange(3))]} for t in times],
-        "likes": [change(t) | {"user_id": pick("user", 8)} for t in times],
-        "orders": orders,
-        "payments": list(map(payment, orders)),
-    }
-
-
-@pytest.mark.extended
-def test_the_views_of_four_applications_equal_duckdb(cluster_settings, tmp_path):
-    rng = random.Random(1)
-    positions = count(1)
-    with (
-        source_topic(cluster_settings.kafka, 2, SOURCE) as source,
-        deployed_views(cluster_settings, tmp_path, APPLICATIONS.read_text()) as views,
-    ):
-        for round_number in range(2):
-            for table, rows in generate_applications(rng, round_number).items():
-                if table == "orders":
-                    changes = [json.dumps(change_event("u", row, next(positions)), default=str) for row in rows]
-                    source.send(changes + changes[:20])
-                    views.reference.add_records(table, pa.Table.from_pylist(rows))
-                else:
-                    views.publish(table, rows + rows[:20])
-            views.catch_up()
-            assert views.differences() == {}
-            assert all(len(views.read(view.name)) for view in views.catalog.views)

@@ -12,7 +12,7 @@ from fluvial.testing import ExternalRecord
 
 DATA = Path(__file__).parents[1] / "data"
 SOURCE = "shop.public.orders"
-SHOP_SQL = "-- Shop:" + (DATA / "applications.sql").read_text().partition("-- Shop:")[2]
+SHOP_SQL = (DATA / "debezium" / "shop.sql").read_text()
 _PARSERS = {"due": date.fromisoformat, "ordered": datetime.fromisoformat, "packed": datetime.fromisoformat}
 
 

@@ -27,9 +27,6 @@ class PlainApplication:
         self._database.register("new_rows", pa.Table.from_pylist(rows))
         self._database.execute(f"INSERT INTO {table} BY NAME SELECT DISTINCT * FROM new_rows")
 
-    def execute(self, statement: str) -> None:
-        self._database.execute(statement)
-
     def read(self, view: str) -> list[tuple[object, ...]]:
         rows = self._database.sql(f"FROM {view}")
         if view == "edit_war":  # SQL leaves the order of its string_agg open

@@ -56,7 +56,7 @@ class ViewDeployment:
     def _digest_declarations(self) -> bytes:
         return digest_files([*list_sql_files(self.settings), *list_python_files(self.settings)])
 
-    def _load_current_catalog(self) -> Catalog:
+    def load_current_catalog(self) -> Catalog:
         """Tests edit the declarations. Only then are their views planned again."""
         digest = self._digest_declarations()
         if digest not in self._catalogs:
@@ -67,7 +67,7 @@ class ViewDeployment:
         """Publish rows, which all have the same columns."""
 
         async def publish() -> None:
-            publisher = EventPublisher(settings_from(self.settings), self._load_current_catalog())
+            publisher = EventPublisher(settings_from(self.settings), self.load_current_catalog())
             try:
                 await publisher.publish(self.catalog.tables[table].topic, rows)
             finally:
