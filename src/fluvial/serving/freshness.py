@@ -168,7 +168,10 @@ class FreshnessObserver:
         rebuilding = {name for name, rebuild in self._deployment.rebuilds.items() if rebuild.is_unfinished}
         if self._deployment.is_sealed:
             rebuilding.update(self._trackers)
-        return Offsets(time_ms, copiers, workers, sinks, rebuilding, routers)
+        # The transactions of copiers are short.
+        readers = [{**workers, **routers}.get(topic, []) for topic in tables.keys() - copiers.keys()]
+        open_transactions = self._progress.list_open_transactions([at for own in readers for at in own if at.lag])
+        return Offsets(time_ms, copiers, workers, sinks, rebuilding, routers, open_transactions)
 
     def _list_topics(self) -> set[str]:
         return {topic for view in self._views for topic in view.topics.values()}

@@ -33,6 +33,7 @@ class Offsets:
         copiers: those in the source of each copied topic.
         rebuilding: the views with which `fluvial apply` has not finished.
         routers: those in the topic of each routed table.
+        open_transactions: the topics of tables in which a producer has one.
     """
 
     time_ms: int
@@ -41,6 +42,7 @@ class Offsets:
     sinks: Mapping[str, Sequence[GroupPosition]]
     rebuilding: Collection[str] = ()
     routers: Mapping[str, Sequence[GroupPosition]] = field(default_factory=dict)
+    open_transactions: Collection[str] = ()
 
     def select_positions(self, view: PlannedView) -> list[GroupPosition]:
         """Return the positions of the copiers, workers and sinks that a view needs."""
@@ -195,10 +197,12 @@ class FreshnessTracker:
             yield self._describe_wait(service, behind[0])
 
     def _describe_wait(self, service: str, at: GroupPosition) -> _Wait:
-        gap = ", whose next records Kafka has deleted" if at.next_offset < at.begin else ""
+        detail = ", whose next records Kafka has deleted" if at.next_offset < at.begin else ""
+        if not detail and at.topic in self._offsets.open_transactions:
+            detail = ", and a producer's open transaction there"
         table = self._find_table(at)
         cause = f"{service} of table {table}" if table else service
-        return _Wait(f"{service} of {_name(at)}{gap}", cause + gap)
+        return _Wait(f"{service} of {_name(at)}{detail}", cause + detail)
 
     def _find_table(self, at: GroupPosition) -> str | None:
         for name, table in self._view.tables.items():
