@@ -118,5 +118,7 @@ def test_every_repetition_of_rebuild_counts(command, monkeypatch):
         stop()
 
     monkeypatch.setattr("fluvial.cli.change._plan", record)
+    monkeypatch.setattr("fluvial.transport.command_lease.find_running_command", lambda _: None)
+    monkeypatch.setattr("fluvial.operations.provision.lease.hold_command_lease", lambda *_: contextlib.nullcontext())
     run(command, "--rebuild", "a,b", "--rebuild", "c")
     assert sorted(requested) == ["a", "b", "c"]

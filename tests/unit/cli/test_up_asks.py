@@ -1,6 +1,7 @@
 """`fluvial up FILE` asks before it loses anything, and on a terminal also before it removes views."""
 
 import io
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
@@ -41,6 +42,8 @@ def test_up_asks_when_it_must(tmp_path, change, answer, options, is_applied):
         mock.patch("fluvial.operations.cluster.LocalCluster.start"),
         mock.patch("fluvial.cli.cluster._print_addresses"),
         mock.patch("fluvial.cli.local_declarations.require"),
+        mock.patch("fluvial.cli.local_declarations.hold_command_lease", return_value=nullcontext()),
+        mock.patch("fluvial.operations.rebuild.permissions.require_service_permissions"),
         mock.patch("fluvial.cli.change._plan", return_value=(Settings(), CATALOG, ChangePlan((change,)))),
         mock.patch("fluvial.run.applying.Application") as application,
     ):

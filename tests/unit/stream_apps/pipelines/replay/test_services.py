@@ -1,7 +1,7 @@
 """Parts of a replay: offset ranges, deleted records, generations, rate limits, and the comparison of rows."""
 
 from collections.abc import AsyncIterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -123,6 +123,7 @@ def test_promotion_compares_after_the_sink_has_caught_up(monkeypatch: pytest.Mon
     monkeypatch.setattr("fluvial.stream_apps.pipelines.replay.promotion.wait_for_table", sink)
     monkeypatch.setattr("fluvial.stream_apps.pipelines.replay.promotion.promote_rows", publish)
     monkeypatch.setattr("fluvial.cli.replay._compared", compare)
+    monkeypatch.setattr("fluvial.operations.provision.lease.hold_command_lease", lambda *_: nullcontext())
     monkeypatch.setattr("fluvial.cli.replay._show_comparison", lambda *_: None)
     done = CliRunner().invoke(build_app(), ["promote", "sensor_minute", "side", "--yes"], catch_exceptions=False)
     assert done.exit_code == 0
