@@ -41,6 +41,7 @@ def test_commands_wait_for_the_living_and_replace_the_suspended_and_the_dead(clu
             assert f"pid {os.getpid()}, since 20" in refusal
             plan = json.loads(commands.run("plan", "--format", "json").out)
             assert plan["running_command"]["command"] == "a long command"
+            assert "`a long command`" in commands.run("status", code=None).out
 
         def has_open_transaction():
             return admin.last_stable_offset(record_place) < admin.end_offsets([record_place])[record_place]

@@ -144,7 +144,7 @@ def status(
         status_as_text,
     )
     from fluvial.operations.cluster import LocalCluster
-    from fluvial.operations.monitoring.overview import read_overview
+    from fluvial.operations.monitoring.overview import read_overview, read_running_command
     from fluvial.operations.monitoring.servers import read_status
     from fluvial.settings import cluster_dir
 
@@ -156,15 +156,17 @@ def status(
     check_local_cluster(settings)
     report = read_status(settings)
     overview = read_overview(settings, report, [server.name for server in servers if not server.running])
+    running_command = read_running_command(settings, report)
     if output == "text":
-        verdict, _, rest = format_summary(overview, UNLIMITED if everything else None).partition("\n")
+        summary = format_summary(overview, UNLIMITED if everything else None, str(running_command or ""))
+        verdict, _, rest = summary.partition("\n")
         typer.secho(verdict, fg="red" if overview.problems else "green", bold=True)
         typer.echo(rest)
         if everything:
             details = status_as_text(servers, report, repairs_of(settings, report), SqlStatus.from_overview(overview))
             typer.echo(f"\n{details}")
     else:
-        typer.echo(status_as_json(servers, report, repairs_of(settings, report), overview))
+        typer.echo(status_as_json(servers, report, repairs_of(settings, report), overview, running_command))
     if not report.ok or not all(s.running for s in servers):
         hint = "`fluvial up` starts servers on this machine; `fluvial config` shows the configured addresses."
         typer.echo(f"\n{hint}", err=True)

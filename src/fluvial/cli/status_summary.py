@@ -23,7 +23,7 @@ _FOOTER = "Everything, with topics and partitions: fluvial status --all"
 _VIEW_TITLES = ("VIEW", "STATE", "BEHIND", "% OF A CORE", "CPU SECONDS", "STATE MIB")
 
 
-def format_summary(status: PipelineView, screen: os.terminal_size | None = None) -> str:
+def format_summary(status: PipelineView, screen: os.terminal_size | None = None, running_command: str = "") -> str:
     """Format an assessed state for a screen, by default for the terminal. One line stays free for the prompt.
 
     A file or pipe gets all problems.
@@ -32,7 +32,7 @@ def format_summary(status: PipelineView, screen: os.terminal_size | None = None)
     screen = screen or shutil.get_terminal_size(_WITHOUT_TERMINAL)
     width = max(screen.columns, _MIN_WIDTH)
     facts = [line for label, items in _list_facts(status) for line in _format_list(label, items, width)]
-    facts = ["", *facts, ""]
+    facts = ["", *_wrap("Running".ljust(_LABEL_WIDTH), running_command, width), *facts, ""]
     footer = [] if screen == UNLIMITED else [_FOOTER]
     verdict = _format_verdict(status)
     free_lines = screen.lines - len([verdict, *facts, *footer]) - 1

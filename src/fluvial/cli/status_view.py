@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from fluvial.stream_apps.pipelines.audit.repairs import RepairCounts
     from fluvial.stream_apps.views.audit.incomplete import IncompleteView
     from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
+    from fluvial.transport.lease_topic import LeaseHolder
 
 T = TypeVar("T")
 _OBSERVED_PARTS = (
@@ -78,12 +79,17 @@ _WITHOUT_SQL = SqlStatus()
 
 
 def status_as_json(
-    servers: Sequence[ServerStatus], status: Status, repairs: "Sequence[RepairCounts]", overview: "PipelineView"
+    servers: Sequence[ServerStatus],
+    status: Status,
+    repairs: "Sequence[RepairCounts]",
+    overview: "PipelineView",
+    running_command: "LeaseHolder | None" = None,
 ) -> str:
     """Format everything as one JSON object; an unavailable server is ``{"reason": …}``."""
     parts = {"servers": [asdict(s) for s in servers], **asdict(status), "repairs": [asdict(r) for r in repairs]}
     parts |= {name: value for name, value in overview.as_dict().items() if name in _OBSERVED_PARTS}
     parts["open_dead_letters"] = overview.inspection.open_dead_letters
+    parts["running_command"] = running_command.as_json() if running_command else None
     return json.dumps(parts, indent=2, default=str)
 
 

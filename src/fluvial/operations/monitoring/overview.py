@@ -2,11 +2,11 @@
 
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from fluvial.errors import FluvialError
+from fluvial.errors import FluvialError, TransportError
 from fluvial.operations.monitoring.observations import PipelineView, Problem, ServerView
 from fluvial.operations.monitoring.problems import assess, join_names
 from fluvial.operations.monitoring.servers import (
@@ -21,6 +21,7 @@ from fluvial.settings import Settings
 
 if TYPE_CHECKING:
     from fluvial.plan.graph import Catalog
+    from fluvial.transport.lease_topic import LeaseHolder
 
 # With more tables, only `fluvial doctor` and the sinks look for lost rows, and `fluvial status` shows what sinks have found.
 MAX_SAMPLED_TABLES = 12
@@ -44,6 +45,17 @@ def read_overview(settings: Settings, status: Status, stopped_servers: Sequence[
             0, Problem(f"stopped on this machine: {join_names(stopped_servers)}; run fluvial up", level="error")
         )
     return replace(view, problems=tuple(problems))
+
+
+def read_running_command(settings: Settings, status: Status) -> "LeaseHolder | None":
+    """Return the command that is changing the deployment. If Kafka fails, the overview says so. Blocking."""
+    if isinstance(status.kafka, NotAnswering):
+        return None
+    from fluvial.transport.command_lease import find_running_command  # loads numba
+
+    with suppress(TransportError):
+        return find_running_command(settings)
+    return None
 
 
 def observe_deployment(settings: Settings, catalog: "Catalog", max_sampled_tables: int) -> PipelineView:
