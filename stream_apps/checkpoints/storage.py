@@ -22,6 +22,7 @@ from fluvial.formats.versions import STORAGE_FOLDER
 from fluvial.storage.archive.directory import DirectoryClient
 from fluvial.storage.archive.objects import FileClient, VersioningClient
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
+from fluvial.transport.fencing import require_lease
 
 MARKER = "_deployment"
 SHARED_HINT = (
@@ -148,6 +149,7 @@ class FileStorage:
 
     def put(self, path: str, content: bytes) -> None:
         """Create a file, unless it exists: clients repeat a request whose response was lost."""
+        require_lease()
         with self._translate_errors("write", path):
             if not self._client.create(path, io.BytesIO(content), {}) and self.get(path) is None:
                 raise OSError("the upload was discarded")
@@ -183,6 +185,7 @@ class FileStorage:
 
     def delete(self, path: str) -> None:
         """Delete a file, if it exists. Raises `DeletionRefusedError` if that is forbidden."""
+        require_lease()
         with self._translate_errors("delete", path), suppress(FileNotFoundError):
             self._client.delete(path)
 
