@@ -3,6 +3,7 @@
 import asyncio
 import dis
 import inspect
+from functools import partial
 from importlib.metadata import version
 from types import SimpleNamespace
 from typing import Any
@@ -253,6 +254,7 @@ class Coordinator:
 
     group_id, generation, member_id, coordinator_id, _retry_backoff_ms = "g", 1, "m", 1, 0
     _do_fetch_commit_offsets = group_coordinator.GroupCoordinator._do_fetch_commit_offsets
+    _do_commit_offsets = group_coordinator.GroupCoordinator._do_commit_offsets
 
     def __init__(self, *answers: Any) -> None:
         self.answers, self.requests, self.lookups = list(answers), list[Any](), 0
@@ -304,6 +306,21 @@ async def test_offsets_are_committed_with_their_own_retention() -> None:
     versions = commit.OffsetCommitRequest._CLASSES
     assert [version.API_VERSION for version in versions] == [2, 3]  # versions from 5 on have no such field
     assert [request.build(version).retention_time for version in versions] == [RETENTION_MS] * 2
+
+
+async def test_a_deleted_topic_keeps_no_commit_from_ending() -> None:
+    unknown = errors.UnknownTopicOrPartitionError.errno
+    coordinator = Coordinator(
+        commit.OffsetCommitResponse_v3(0, [("t", [(0, 0)]), ("deleted", [(0, unknown)])]),
+        commit.OffsetCommitResponse_v3(0, [("t", [(0, 0)])]),
+    )
+    coordinator._commit_lock = asyncio.Lock()
+    coordinator._client = SimpleNamespace(
+        force_metadata_update=partial(asyncio.sleep, 0), cluster=SimpleNamespace(partitions_for_topic={"t": {0}}.get)
+    )
+    offsets = dict.fromkeys([PLACE, TopicPartition("deleted", 0)], OffsetAndMetadata(7, ""))
+    await group_coordinator.GroupCoordinator.commit_offsets(coordinator, None, offsets)
+    assert [topic for topic, _ in coordinator.requests[1].build(commit.OffsetCommitRequest_v3).topics] == ["t"]
 
 
 # --- Faust's consumer

@@ -32,7 +32,10 @@ class PartitionWatch:
     def was_resized(self) -> bool:
         """Return whether the division has changed since the start, so that an error may be about deleted topics. Blocking."""
         with suppress(FluvialError):
-            return read_deployment(self.revision.settings).division != self.first_deployment.division
+            recorded = read_deployment(self.revision.settings)
+            # Without its topic, the record is empty, and so has another division too.
+            is_newer = recorded.revision > self.first_deployment.revision
+            return is_newer and recorded.division != self.first_deployment.division
         return False
 
     def list_grown_topics(self) -> list[str]:

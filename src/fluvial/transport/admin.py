@@ -1,11 +1,12 @@
 """Ask Kafka about topics, offsets and the members of groups. Faust is not imported, so that short commands start quickly.
 
-`correct_committed_offsets` corrects two behaviours of aiokafka, for one consumer:
+`correct_committed_offsets` corrects three behaviours of aiokafka, for one consumer:
 
 - Since version 2, an OffsetFetch response reports that the coordinator has moved, or is still loading, at its top level,
   without any partitions. aiokafka reads the partitions only, and so treats the group's offsets as never committed.
 - Kafka deletes a group's offsets a week after its last member has left (``offsets.retention.minutes``). Then a group that
   missed records could not be distinguished from a new one. Each commit therefore requests its own retention.
+- It repeats a commit for a deleted topic without end. No later commit would follow, and the service could not stop.
 
 tests/contract/test_faust_internals.py verifies the private attributes that are used here.
 """
@@ -19,7 +20,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Self
 
-from aiokafka.errors import GroupCoordinatorNotAvailableError, NotCoordinatorForGroupError, for_code
+from aiokafka.errors import (
+    GroupCoordinatorNotAvailableError,
+    NotCoordinatorForGroupError,
+    UnknownTopicOrPartitionError,
+    for_code,
+)
 from aiokafka.protocol.commit import OffsetCommitRequest, OffsetFetchRequest
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import (
@@ -389,6 +395,20 @@ RETENTION_MS = 100 * 365 * 86_400_000
 def correct_committed_offsets(coordinator: Any) -> None:
     """Correct the group coordinator of a consumer that has started and not subscribed yet."""
     coordinator._send_req = partial(_corrected, coordinator, coordinator._send_req)
+    coordinator._do_commit_offsets = partial(_commit_existing, coordinator, coordinator._do_commit_offsets)
+
+
+async def _commit_existing(
+    coordinator: Any, commit: Callable[..., Awaitable[None]], assignment: Any, offsets: Mapping[Any, Any]
+) -> None:
+    """Leave out the partitions that neither the coordinator nor the metadata know. Their return causes a rebalance."""
+    try:
+        await commit(assignment, offsets)
+    except UnknownTopicOrPartitionError:
+        await coordinator._client.force_metadata_update()
+        find_partitions = coordinator._client.cluster.partitions_for_topic
+        existing = {tp: at for tp, at in offsets.items() if tp.partition in (find_partitions(tp.topic) or ())}
+        await commit(assignment, existing)
 
 
 async def _corrected(coordinator: Any, send: Callable[[Any], Awaitable[Any]], request: Any) -> Any:

@@ -16,7 +16,7 @@ from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.connection import aiokafka_config
 from fluvial.transport.disconnecting import stop_consumer
 from fluvial.transport.fetch import FinishedPrefix
-from fluvial.transport.topic_creation import forbid_topic_creation
+from fluvial.transport.metadata_requests import correct_metadata_requests
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class AlertConsumer(ConsumerRebalanceListener):  # type: ignore[misc]
         except KafkaError as e:
             await stop_consumer(self.consumer)
             raise TransportError(f"no answer from Kafka: {e}", hint="check it with `fluvial status`") from None
-        forbid_topic_creation(self.consumer)
+        correct_metadata_requests(self.consumer)
         correct_committed_offsets(self.consumer._coordinator)
         self.consumer.subscribe([self._topic], listener=self)
         tasks = [asyncio.create_task(t) for t in (self._fetch(), self._deliverer.run(), self._commit_often())]

@@ -106,7 +106,13 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         """First discard the app's state if the group continued without this member: others may have processed more."""
         missed = self._generation is not None and generation_id - self._generation not in (0, 1)
         self._generation, self._joining = generation_id, False
-        if not assigned and not self.is_standby:
+        if not assigned and not self.is_standby and (missing_topics := self._thread.list_missing_topics()):
+            log.warning(
+                "this process has no work, because Kafka has lost topics such as %s. "
+                "It stands by until they are back: run `fluvial plan`",
+                missing_topics[0],
+            )
+        elif not assigned and not self.is_standby:
             log.warning(
                 "this process has no work in the group %s, which has more members than partitions. "
                 "It stands by until another ends. To give it work, %s",

@@ -23,8 +23,8 @@ from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import aiokafka_config
 from fluvial.transport.disconnecting import stop_consumer
 from fluvial.transport.fetch import FetchedBatch, enable_batches
+from fluvial.transport.metadata_requests import correct_metadata_requests
 from fluvial.transport.offsets import PartitionId
-from fluvial.transport.topic_creation import forbid_topic_creation
 
 # How long connecting or disconnecting may continue after a cancellation.
 GRACE_SECONDS = 1.0
@@ -86,7 +86,7 @@ class LogReader:
             raise TransportError(
                 f"no answer from Kafka at {self._kafka.brokers}: {e}", hint="`fluvial status` shows whether it runs"
             ) from None
-        forbid_topic_creation(self._consumer)
+        correct_metadata_requests(self._consumer)
         enable_batches(self._consumer._fetcher, self._topics)
         return self
 

@@ -25,7 +25,7 @@ from fluvial.transport.fetch import enable_batches
 from fluvial.transport.fetch_codec import PackedFetch, raise_limits
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS, IDLE_WAIT_MS, FetchPace
 from fluvial.transport.group_members import MARK_FORMAT_TRAILER
-from fluvial.transport.topic_creation import forbid_topic_creation
+from fluvial.transport.metadata_requests import correct_metadata_requests
 
 CLOSE_SECONDS = 10.0
 # After these times, a broker that hangs or is unreachable is abandoned for its successor: a fetch may return megabytes, but a
@@ -115,7 +115,7 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
 
     def _create_worker_consumer(self, transport: Any) -> AIOKafkaConsumer:
         consumer = super()._create_worker_consumer(transport)
-        forbid_topic_creation(consumer)
+        correct_metadata_requests(consumer)
         consumer.commit = partial(self._commit_with_metadata, consumer.commit)
         if self._assignor is not self.app.assignor:  # which Faust's tables need
             consumer._partition_assignment_strategy = [StickyAssignor()]
@@ -201,6 +201,11 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
             assignor.on_assignment(assignment)  # changes its metadata, so that the next join starts a rebalance
             raise _StaleAssignmentError
         await take(generation, member_id, protocol, encoded)
+
+    def list_missing_topics(self) -> list[str]:
+        """Return the subscribed topics that the last metadata has not listed. It may be called in any thread."""
+        consumer = self._ensure_consumer()
+        return sorted(topic for topic in consumer.subscription() if not consumer.partitions_for_topic(topic))
 
     def request_rejoin(self) -> None:
         """Start a rebalance. It may be called in any thread."""

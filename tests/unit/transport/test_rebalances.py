@@ -27,7 +27,11 @@ class Thread:
     def __init__(self, consumer: Consumer) -> None:
         self.assigned: set[TP] = set()
         self.sought: Mapping[TP, int] = {}
+        self.missing_topics: list[str] = []
         self._consumer = consumer
+
+    def list_missing_topics(self) -> list[str]:
+        return self.missing_topics
 
     def assignment(self) -> set[TP]:
         return self.assigned
@@ -138,6 +142,14 @@ async def test_member_without_work_says_so_once(member: Any, caplog: pytest.LogC
     assert not app.consumer.is_standby
 
 
+async def test_member_without_topics_names_one(member: Any, caplog: pytest.LogCaptureFixture) -> None:
+    _, thread, _ = member
+    thread.missing_topics = ["orders"]
+    await thread.joins(1)
+    assert "Kafka has lost topics such as orders" in caplog.text
+    assert "more members than partitions" not in caplog.text
+
+
 async def test_app_is_notified_when_its_state_is_no_longer_valid(member: Any) -> None:
     _, thread, positions = member
     await thread.joins(4, P)
@@ -171,6 +183,9 @@ class Coordinator:
 
     async def _do_rejoin_group(self, _: Any) -> bool:
         return True
+
+    async def _do_commit_offsets(self, *_: Any) -> None:
+        pass
 
 
 @pytest.fixture
