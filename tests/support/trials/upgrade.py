@@ -109,7 +109,6 @@ class UpgradeTrial(ConvergenceTrial):
             self._require_shared_tables()
             self._require_refusal_of_unstored_column()
             self._require_refusal_by_old_worker()
-        self._wait_for_empty_plan()
         self._add_views()
 
         self._rides.stop()
@@ -213,7 +212,7 @@ class UpgradeTrial(ConvergenceTrial):
             self.add_violation(f"a view over a column without its history was not refused: {refusal}")
 
     def _wait_for_empty_plan(self) -> None:
-        """Until new pipelines have their first checkpoints, the plan rebuilds those that already have rows."""
+        """Workers of earlier releases write rows before their first checkpoint. Until that, the plan has a rebuild."""
 
         def list_changes() -> list[str]:
             plan = json.loads(self.commands.run("plan", "--format", "json").out)
