@@ -8,10 +8,12 @@ import csv
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 import threading
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -20,7 +22,7 @@ from unittest import mock
 
 import httpx
 import pytest
-from confluent_kafka.admin import AclBindingFilter, AdminClient, NewPartitions
+from confluent_kafka.admin import AclBindingFilter, AdminClient, NewPartitions, ResourceType
 
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.formats.avro.registry import Registry
@@ -29,7 +31,9 @@ from fluvial.operations.audit.ledger import read_ledger
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.operations.cluster.artifacts import read_lock, resolve
 from fluvial.operations.cluster.java import find_java
+from fluvial.operations.provision.table_grants import list_grants
 from fluvial.settings import RegistrySettings, Settings, load_settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import KafkaAdmin, KafkaRequestError, admin_client, partition_counts
 from fluvial.transport.connection import librdkafka_config
@@ -37,6 +41,7 @@ from fluvial.transport.messages import write_records
 from fluvial.transport.publisher import Publisher
 from support.commands import Commands
 from support.ports import PORTS
+from support.secured_edits import SecuredOffice
 from support.servers import disposable_cluster
 from support.waiting import until
 
@@ -381,5 +386,146 @@ def test_views_and_their_changes_need_no_other_permissions(secured: Secured, tmp
         assert "lacks the permission" not in administrator.run("doctor", code=None).out
         run_as("audit", "audit", "floors", "--recompute")
         assert [service.args for service in services if service.poll() is not None] == []
+    lines = [line for log in tmp_path.glob("*.log") for line in log.read_text().splitlines()]
+    assert list(filter(DENIAL.search, lines)) == []
+
+
+def deploy_office(secured: Secured, folder: Path) -> SecuredOffice:
+    name = f"office_{uuid.uuid4().hex[:8]}"
+    variables = {
+        "FLUVIAL_WORKER__DECLARATIONS": str(folder / "views.sql"),
+        "FLUVIAL_WORKER__SHIPPED": "false",
+        "FLUVIAL_KAFKA__ID_PREFIX": f"{name}.",
+        "FLUVIAL_KAFKA__TOPIC_PREFIX": f"{name}.",
+        "FLUVIAL_CASSANDRA__KEYSPACE": name,
+        "FLUVIAL_STORAGE__URL": str(folder / "storage"),
+    }
+    office = SecuredOffice(
+        Commands({**secured.administrator.environment, **variables}, folder),
+        lambda user: Commands(secured.commands(user, **variables).environment, folder),
+        folder,
+    )
+    office.grant()
+    office.log_in("import").run("sql", "INSERT INTO rooms VALUES ('hall', 1)")
+    return office
+
+
+def test_edits_keep_grants_and_stop_no_service(secured: Secured, tmp_path: Path) -> None:
+    office = deploy_office(secured, tmp_path)
+    administrator = office.administrator
+    keyspace = administrator.environment["FLUVIAL_CASSANDRA__KEYSPACE"]
+    with office.running(), connected(secured.cluster.settings.cassandra, "write") as session:
+        session.execute("CREATE ROLE IF NOT EXISTS analyst", timeout=60)
+        session.execute(f"GRANT SELECT ON TABLE {keyspace}.people TO analyst", timeout=60)
+        grants = list_grants(session, keyspace, "people")
+        office.require_live_views()
+
+        office.selects["busy"] = "SELECT room, count(*) AS n FROM visits GROUP BY room"
+        office.write_declarations()
+        refusal = administrator.run("apply", "--yes", code=1).err
+        assert "nothing was changed: User:fluvial-worker lacks the permission" in refusal
+        assert "role fluvial-sink lacks the permission MODIFY for table busy" in administrator.run("plan").err
+        del office.selects["busy"]
+
+        # After `fluvial init`, the registry has the new schema, but the workers still need `apply`.
+        office.tables = office.tables.replace("steps INTEGER", "steps INTEGER, note VARCHAR")
+        office.grant()
+        assert "alter visits" in administrator.run("plan").out
+
+        office.selects["people"] = office.selects["people"].replace("count(*)", "count(*)::DOUBLE")
+        office.write_declarations()
+        with administrator.started("apply", "--yes", FLUVIAL_FAILPOINTS="apply.amid-replaced-table=kill") as killed:
+            assert killed.wait(300) == -signal.SIGKILL
+        administrator.run("apply", "--yes")
+        assert list_grants(session, keyspace, "people") == grants
+        office.require_live_views()
+        assert "No changes" in administrator.run("plan").out
+
+    # Version 0.5 has not granted the lease.
+    admin = admin_client(secured.cluster.settings.kafka)
+    for resource in (ResourceType.TRANSACTIONAL_ID, ResourceType.TOPIC):
+        lease = f"{keyspace}.fluvial-worker.lease"
+        lease_acls = AclBindingFilter(resource, lease, "literal", None, None, "any", "any")
+        assert admin.delete_acls([lease_acls])[lease_acls].result(60)
+        until(lambda acls=lease_acls: not admin.describe_acls(acls).result(60), 60)
+        refusal = office.log_in("erase").run("erase", "--key", "person=p1", "--yes", code=1).err
+        assert "may not take the lease" in refusal
+        assert "fluvial init --rights create" in refusal
+    assert "No changes" in office.log_in("status").run("plan").out
+
+
+@pytest.mark.soak
+def test_services_follow_every_kind_of_edit(secured: Secured, tmp_path: Path) -> None:
+    def edit_view(select: str, options: str = "") -> None:
+        office.selects["people"] = select
+        office.options["people"] = options
+        office.apply()
+
+    def edit_tables(former: str, new: str) -> str:
+        assert former in office.tables
+        office.tables = office.tables.replace(former, new)
+        return office.apply().out
+
+    def undo(output: str) -> None:
+        [snapshot] = re.findall(r"--snapshot ([\d-]+)", output)
+        office.grant()
+        office.administrator.run("storage", "restore", "--snapshot", snapshot, "--yes")
+        office.require_live_views()
+
+    office = deploy_office(secured, tmp_path)
+    with office.running():
+        office.require_live_views()
+        office.selects["busy"] = "SELECT room, count(DISTINCT person) AS people FROM visits GROUP BY room"
+        office.apply()
+
+        edit_view("SELECT person, 2 * count(*) AS n FROM visits GROUP BY person")
+        edit_view("SELECT person, count(*) AS n, min(room) AS room FROM visits GROUP BY person")
+        edit_view("SELECT person, count(*) AS n FROM visits GROUP BY person")
+        edit_view("SELECT person, count(*) AS m FROM visits GROUP BY person", "WITH (renamed_from = {'m': 'n'})")
+        edit_view("SELECT person, count(*)::VARCHAR AS m FROM visits GROUP BY person")
+        edit_view("SELECT person, room, count(*) AS n FROM visits GROUP BY ALL", "WITH (key = 'room')")
+        edit_view("SELECT person, event_time FROM visits", "WITH (key = 'person', time = 'event_time')")
+        edit_view("SELECT person, count(*) AS n FROM visits GROUP BY person", "WITH (alert = true)")
+
+        edit_tables("steps INTEGER", "steps INTEGER, note VARCHAR")
+        assert "lacks" not in office.administrator.run("plan").out
+        edit_tables("steps INTEGER", "steps BIGINT")
+        edit_tables(", note VARCHAR", "")
+        edit_tables("key = 'person'", "key = 'room'")
+        former_tables = office.tables
+        output = edit_tables("room VARCHAR NOT NULL", "room VARCHAR NOT NULL CHECK (person <> 'p1' OR steps IS NULL)")
+        office.tables = former_tables
+        undo(output)
+
+        office.tables += "CREATE TABLE badges (person VARCHAR PRIMARY KEY, colour VARCHAR);"
+        office.selects["badgeless"] = "SELECT DISTINCT person FROM visits ANTI JOIN badges USING (person)"
+        office.apply()
+        office.apply("--rebuild", "floors")
+        office.apply("--rebuild", "visits")
+        office.administrator.environment = {**office.administrator.environment, "FLUVIAL_WORKER__PARALLELISM": "2"}
+        office.apply()
+
+        former_tables = office.tables
+        former_selects = dict(office.selects)
+        del office.selects["busy"]
+        office.apply()
+        del office.selects["badgeless"]
+        office.tables = office.tables.partition("CREATE TABLE badges")[0]
+        output = office.apply("--drop-removed").out
+        office.tables = former_tables
+        office.selects = former_selects
+        undo(output)
+
+        office.log_in("erase").run("sql", "--yes", "DELETE FROM visits WHERE person = 'p2'")
+        office.log_in("erase").run("erase", "--key", "person=p0", "--yes")
+        office.require_live_views()
+        office.administrator.run("storage", "backup", str(tmp_path / "backup"))
+
+    with connected(secured.cluster.settings.cassandra, "write") as session:
+        session.execute(f"DROP KEYSPACE {office.administrator.environment['FLUVIAL_CASSANDRA__KEYSPACE']}", timeout=120)
+    office.administrator.run("storage", "restore", str(tmp_path / "backup"), "--yes")
+    office.grant()
+    with office.running():
+        office.require_live_views()
     lines = [line for log in tmp_path.glob("*.log") for line in log.read_text().splitlines()]
     assert list(filter(DENIAL.search, lines)) == []

@@ -78,6 +78,7 @@ def plan(
     """
 
     from fluvial.operations.rebuild.changes import PlanOptions
+    from fluvial.operations.rebuild.permissions import list_missing_permissions, warn_of_missing_permissions
     from fluvial.transport.command_lease import find_running_command
 
     options = PlanOptions(
@@ -90,6 +91,7 @@ def plan(
         )
     settings, catalog, changes = _plan(archive, options)
     warn_of_changed(settings, catalog, changes)
+    warn_of_missing_permissions(list_missing_permissions(settings, catalog, changes))
     if output == "json":
         shown = {
             "changes": [asdict(c) for c in changes.changes],
@@ -169,6 +171,7 @@ def apply_changes(
     """
     from fluvial.operations.provision.divisions import settle_division
     from fluvial.operations.rebuild import UnfinishedError
+    from fluvial.operations.rebuild.permissions import require_service_permissions
     from fluvial.operations.rebuild.protection import protect_change, protect_resized_views
     from fluvial.operations.snapshots.records import read_declaration_files, record_declarations, record_pending_restore
     from fluvial.operations.snapshots.schema_ids import record_schemas
@@ -186,6 +189,7 @@ def apply_changes(
     if review is not None:
         review(changes)
     changes.require_applicable()
+    require_service_permissions(settings, catalog, changes)
     declarations = read_declaration_files(settings)
     # Before the question, whose answer may depend on whether there is a way back.
     if note := protect_change(settings, catalog, changes):

@@ -99,6 +99,7 @@ def _provision(
     from fluvial.operations.provision.deployment import provision
     from fluvial.operations.provision.divisions import settle_division
     from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
+    from fluvial.operations.rebuild.prepared_steps import note_prepared_steps
     from fluvial.operations.snapshots.records import record_first_declarations
     from fluvial.operations.snapshots.schema_ids import record_schemas, require_recorded_schemas
 
@@ -108,6 +109,7 @@ def _provision(
     catalog = settle_division(kept_settings, catalog)
     kafka = kept_settings.kafka
     report = provision(kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
+    note_prepared_steps(settings, catalog, report)
     created = _create_rights(settings, needed) if needed else ""
     if output == "json":
         typer.echo(json.dumps([asdict(f) for f in report.findings], indent=2))

@@ -1,6 +1,7 @@
 """Wait for the workers and sinks of a deployment during `fluvial apply`, or do their work if none are running."""
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
@@ -24,6 +25,8 @@ from fluvial.transport.fencing import require_lease
 from fluvial.transport.gaps import MissingOffsetsError
 from fluvial.transport.groups import GroupProgress, Patience
 from fluvial.transport.polling import growing_pauses
+
+log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
 # How long services may take to stop, and then to be back in their groups.
@@ -127,6 +130,8 @@ class Services:
                         hint=f"start all workers and sinks with the current declarations; {_AGAIN}",
                     )
             elif time.monotonic() >= absent_until:
+                if self._had_workers:
+                    log.warning("the workers have stopped, so this command does their work. Check their logs")
                 asyncio.run(self._run_workers(partial(self._poll, progress, _Stall()), written_views))
                 if written_views:
                     self._write_remaining_rows()
@@ -170,7 +175,13 @@ class Services:
             return waiting.result()
 
         if not asyncio.run(wait(START_SECONDS if self._had_sinks else 0.0)):
-            self._had_sinks = False  # or they have other declarations
+            if self._had_sinks:
+                log.warning(
+                    "the sinks have written nothing for %.0f s, so this command does their work. Check their logs: they "
+                    "may have other declarations, or lack a permission that `fluvial init --rights create` grants",
+                    START_SECONDS,
+                )
+            self._had_sinks = False
             if not asyncio.run(run_sink()):
                 raise UnfinishedError("the sinks make no progress", hint=f"check `fluvial status`; {_AGAIN}")
 

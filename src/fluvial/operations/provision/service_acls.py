@@ -31,6 +31,14 @@ _IMPLIED_BY = {
 }
 
 
+class MissingPermission(NamedTuple):
+    """What the user of a service lacks, in Kafka or Cassandra."""
+
+    service: str
+    user: str
+    permission: str
+
+
 class _Access(NamedTuple):
     """One operation on one topic or group."""
 
@@ -58,6 +66,31 @@ def require_worker_permissions(settings: Settings, divided: Catalog, acls: Seque
                     hint="run `fluvial init --rights create`, or grant what `--rights show` lists; then run `fluvial apply` "
                     f"again. If that user runs no workers, remove its permission for group {group}",
                 )
+
+
+def find_unusable_topics(
+    settings: Settings, catalog: Catalog, acls: Sequence[AclBinding]
+) -> Iterator[MissingPermission]:
+    """Yield what no user of the workers, or of the sinks, may do with the topics of a catalog's steps and results."""
+    names = settings.worker.pipelines
+    topics = {*catalog.plans(names), *(result.result_topic for result in catalog.select_results(names))}
+    topics.update(topic.name for topic in catalog.topics if topic.role == "alerts")
+    may_be_sink = _Access(AclOperation.READ, ResourceType.GROUP, settings.sink.group)
+    principals = {"worker": list(_find_workers(settings, acls)), "sink": list(_find_principals([may_be_sink], acls))}
+    for rights in service_rights(settings, catalog):
+        if not (users := principals.get(rights.service)):
+            continue
+        accesses = [
+            _Access(binding.operation, binding.restype, binding.name)
+            for binding in list_bindings("", rights)
+            if binding.name in topics and binding.operation in (AclOperation.READ, AclOperation.WRITE)
+        ]
+        if rights.service == "worker" and catalog.division.is_routed:
+            accesses += _list_new_accesses(settings, catalog)
+        acls_of_users = [_select_acls(user, acls) for user in users]
+        for access in dict.fromkeys(accesses):
+            if not any(_is_allowed(access, own_acls) for own_acls in acls_of_users):
+                yield MissingPermission(rights.service, users[0], str(access))
 
 
 def find_missing_permissions(settings: Settings, catalog: Catalog, acls: Sequence[AclBinding]) -> dict[str, list[str]]:
@@ -106,12 +139,16 @@ def read_acls(admin: KafkaAdmin) -> list[AclBinding]:
 
 
 def _find_workers(settings: Settings, acls: Sequence[AclBinding]) -> Iterator[str]:
-    """Yield the principals that may join the workers' group and write its checkpoints."""
+    """Return the principals that may join the workers' group and write its checkpoints."""
     group = settings.worker.group
     accesses = (
         _Access(AclOperation.READ, ResourceType.GROUP, group),
         _Access(AclOperation.WRITE, ResourceType.TOPIC, settings.kafka.topic(checkpoint_topic(group))),
     )
+    return _find_principals(accesses, acls)
+
+
+def _find_principals(accesses: Sequence[_Access], acls: Sequence[AclBinding]) -> Iterator[str]:
     for principal in sorted({acl.principal for acl in acls}):
         own_acls = _select_acls(principal, acls)
         if all(_is_allowed(access, own_acls) for access in accesses):

@@ -10,6 +10,7 @@ from fluvial.formats.division import is_task_topic
 from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
 from fluvial.operations.rebuild.compare import removed_pipelines, rule_notes
 from fluvial.operations.rebuild.descriptions import ChangeDescriber, add_losses
+from fluvial.operations.rebuild.prepared_steps import plan_prepared_steps
 from fluvial.operations.rebuild.reach import Cut, horizon_of, now_ms
 from fluvial.operations.rebuild.reasons import Findings
 from fluvial.operations.rebuild.rebuilds import widest
@@ -192,6 +193,7 @@ class _ChangePlanner:
         required_columns = dict(self._deployment.required_columns)
         required_columns |= {name: table.list_required_columns() for name, table in tables.items()}
         changes += self._describer.describe_required_columns(required_columns, changes)
+        changes += plan_prepared_steps(self._settings, self._catalog, {change.name for change in changes})
         changed = {change.name for change in changes}
         abandoned_topics = find_abandoned_topics(self._catalog, self._deployed, changed)
         if not self._options.drop_removed:
