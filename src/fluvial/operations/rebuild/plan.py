@@ -20,6 +20,7 @@ from fluvial.operations.resize.planning import ResizePlanner
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
+from fluvial.storage.cassandra.future_timestamps import require_writable_generation
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.rebuild.steps import Step
 from fluvial.stream_apps.rebuilds import FORMER_PREFIX
@@ -55,6 +56,7 @@ def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | No
         FluvialError: a server or the archive does not answer.
     """
     options = options or PlanOptions()
+    require_writable_generation(settings.cassandra, settings.worker.generation, "worker.generation")
     if not catalog.select_tables(settings.worker.pipelines):
         return _plan_rebuilds(settings, catalog, options)
     resize = ResizePlanner(settings, catalog, options)
@@ -70,7 +72,10 @@ def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -
             {view.name for view in catalog.views if any(part.name in options.rebuild for part in view.parts[:-1])},
         )
         resolutions = RemovedAlerts(settings, catalog, plan.deployment, rows).plan()
-        return replace(plan, changes=(*plan.changes, *resolutions))
+    new_rows = [change for change in plan.changes if change.name in catalog.results]
+    if highest := max(new_rows, key=lambda change: change.generation, default=None):
+        require_writable_generation(settings.cassandra, highest.generation, highest.name)
+    return replace(plan, changes=(*plan.changes, *resolutions))
 
 
 def _plan_with_readers(make_plan: Callable[[Collection[str]], ChangePlan], readers: set[str]) -> ChangePlan:
