@@ -46,7 +46,7 @@ class WatchedViews(SqlDeployment):
         await self._wait_for_checkpoints(())
         await self._wait_until_none(self._watch.begin_round())
         self._install(Deployment(plan_catalog(self._selects | {"edited": EDITED_SELECT.replace("max", "min")})))
-        await self.run_command("apply", self._apply_slowly)
+        await self.run_with_lease("apply", self._apply_slowly)
 
     def _apply_slowly(self):
         """Let all timers run while the former version of a view does."""

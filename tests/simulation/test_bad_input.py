@@ -85,10 +85,10 @@ class FloodedShop(ExpiringShop):
         notes = [read_notes(text) for group in self._groups.values() for text in group.notes.values()]
         return [one.bad_range.problem for one in notes if one.bad_range]
 
-    def count_dead_letters(self):
+    def list_dead_letters(self):
         records = [record for log in self.kafka.topics[f"{self._flooded}.dead-letter"] for record in log.records]
         letters = [read_datum(one.value, self.registry.by_id(int.from_bytes(one.value[1:5]))) for one in records]
-        return len({(letter["partition"], letter["offset"]) for letter in letters})
+        return {(letter["partition"], letter["offset"]) for letter in letters}
 
 
 @pytest.mark.parametrize(
@@ -97,9 +97,9 @@ class FloodedShop(ExpiringShop):
 def test_only_the_readers_of_bad_records_wait(seed, flooded, parallelism):
     shop = FloodedShop(seed, flooded, parallelism)
     shop.run()
-    print(shop.plan, *shop.trace.lines, sep="\n")
+    print(shop.plan, shop.stuck, *shop.list_pauses(), *shop.trace.lines, sep="\n")
     assert shop._list_failures() == []
-    assert shop.count_dead_letters() == shop.bad_count
+    assert len(shop.list_dead_letters()) == shop.bad_count
 
 
 class MistakenShop(FloodedShop):
@@ -109,6 +109,7 @@ class MistakenShop(FloodedShop):
         check = ", CHECK (cents < 2000))\nWITH" if mistake == "check" else ")\nWITH"
         super().__init__(seed, "orders", parallelism, TABLES.replace(")\nWITH", check))
         self._mistake = mistake
+        self._orders_by_place = {}
         self._is_schema_known = False
         find_schema = self.registry.by_id
         self.registry.by_id = lambda schema_id: (
@@ -123,6 +124,12 @@ class MistakenShop(FloodedShop):
         self._flood()
         await self._wait_until_none(lambda: [] if self.list_pauses() else ["nothing is paused"])
         await self._go_on_without_shops()
+        # A first fetch of one or two records is no reason to look ahead. These would need a redrive.
+        early_letters = self.list_dead_letters()
+        assert len(early_letters) < PARTITIONS * MAX_RUN
+        if self._mistake == "schema":
+            for place in early_letters:
+                self._orders_by_place[place]["cents"] = 0
         self._is_schema_known = True
         if self._mistake == "check":
             self._install(Deployment(declare(TABLES + declare_views(SELECTS, {})).catalog))
@@ -151,6 +158,7 @@ class MistakenShop(FloodedShop):
             [partition] = partition_for(spans_from_strings([record.key]), PARTITIONS)
             key = None if self._mistake == "schema and keys" else record.key
             self.kafka.append("orders", int(partition), [PlainRecord(-1, self.kafka.now_ms, key, record.value, ())])
+            self._orders_by_place[partition, self.kafka.topics["orders"][partition].records[-1].offset] = order
 
 
 @pytest.mark.parametrize(
@@ -160,5 +168,5 @@ class MistakenShop(FloodedShop):
 def test_a_corrected_cause_loses_nothing(seed, mistake, parallelism):
     shop = MistakenShop(seed, mistake, parallelism)
     shop.run()
-    print(shop.plan, *shop.trace.lines, sep="\n")
+    print(shop.plan, shop.stuck, *shop.list_pauses(), *shop.trace.lines, sep="\n")
     assert shop._list_failures() == []

@@ -24,8 +24,9 @@ if TYPE_CHECKING:
     from fluvial.formats.packs import PackedRecords
 
 RECENT_RECORDS = 10_000
-# A batch with fewer bad records is never worth a look at the next ones.
+# A batch with fewer bad records is not worth a look at the next ones, unless they are the first for a long time.
 MIN_SUSPECT_RECORDS = 100
+MIN_FIRST_SUSPECT_RECORDS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +78,11 @@ class _Window:
     records: int = 0
     bad_numbers: I64 = field(default_factory=lambda: np.zeros(0, np.int64))
     last_run: int = 0
+
+    @property
+    def has_bad_records(self) -> bool:
+        """Whether any of the last `RECENT_RECORDS` is bad."""
+        return bool(len(self.bad_numbers) and self.bad_numbers[-1] >= self.records - RECENT_RECORDS)
 
     def extend(self, records: int, bad_rows: I64) -> tuple[Self, int, int]:
         """Return the window after a batch, its longest run, and the most bad records in any `RECENT_RECORDS`."""
@@ -179,7 +185,8 @@ class DeadLetterLimit:
     def _are_mostly_bad(self, batches: Sequence[CheckedRecords]) -> bool:
         """Good records before the first bad one say nothing about those that follow."""
         bad_count = sum(len(batch.errors) for batch in batches)
-        if bad_count < MIN_SUSPECT_RECORDS or not batches[0].errors:
+        min_count = MIN_SUSPECT_RECORDS if self._window.has_bad_records else MIN_FIRST_SUSPECT_RECORDS
+        if bad_count < min_count or not batches[0].errors:
             return False
         return bad_count > self._ratio * (sum(len(batch.records) for batch in batches) - batches[0].errors[0].row)
 

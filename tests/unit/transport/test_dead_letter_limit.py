@@ -107,6 +107,16 @@ def test_a_reader_that_can_look_ahead_pauses_before_the_first_dead_letter():
         limit.needs_more([first, second])
 
 
+def test_a_few_bad_records_are_only_suspect_if_they_are_the_first_for_a_long_time():
+    limit = DeadLetterLimit(ratio=1 / 2, run=500)
+    limit.examined_before = 0
+    limit.note(check([True]))
+    limit.note(check([True] * 5, 1))
+    limit.note(check([False] * 10_000, 6))
+    with pytest.raises(SuspectBatchError):
+        limit.note(check([True] * 5, 10_006))
+
+
 @pytest.mark.parametrize("metadata", ["", "\0", "r3;\0", "v1:abc\0"])
 def test_notes_are_read_back_behind_other_metadata(metadata):
     bad_range = refuse(DeadLetterLimit(ratio=1, run=1), check([True]))
