@@ -154,6 +154,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._tasks.clear()
         self.close()
 
+    def _check_closed(self) -> None:
+        """Accept late callbacks. What an asynchronous generator awaits is only closed when it is collected."""
+
     def _close_coroutine(self, coroutine: Any) -> None:
         # `close` raises RuntimeError when a `finally` block awaits something.
         for _ in range(100):
