@@ -1,6 +1,7 @@
 """The screen of ``fluvial status``: the verdict, what needs attention, and then as many views as fit."""
 
 import os
+import re
 import shutil
 import sys
 import textwrap
@@ -17,6 +18,7 @@ _WITHOUT_TERMINAL = (120, 24)
 _MIN_WIDTH = 40
 _LABEL_WIDTH = 14
 _LIST_LINES = 2
+_COMMAND = re.compile(r"`fluvial [^`]*`")
 # The header, two views, and the names of the others.
 _MIN_VIEW_LINES = 3 + _LIST_LINES
 _FOOTER = "Everything, with topics and partitions: fluvial status --all"
@@ -54,7 +56,9 @@ def _format_problems(status: PipelineView, width: int, max_lines: int) -> list[s
     """No problem is cut short, because its end has the next step."""
     lines: list[str] = []
     for shown, problem in enumerate(status.problems):
-        wrapped = _wrap("! ", problem.text, width)
+        # A command must stay on one line to be copied.
+        text = _COMMAND.sub(lambda command: command[0].replace(" ", "\N{NO-BREAK SPACE}"), problem.text)
+        wrapped = [line.replace("\N{NO-BREAK SPACE}", " ") for line in _wrap("! ", text, width)]
         if lines and len(lines) + len(wrapped) >= max_lines:
             return [*lines, f"! and {len(status.problems) - shown} more: fluvial status --all"]
         lines += wrapped

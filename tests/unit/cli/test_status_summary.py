@@ -12,7 +12,9 @@ from fluvial.operations.monitoring.observations import (
     PipelineView,
     ServerView,
     SideTopicsView,
+    WatermarkView,
 )
+from fluvial.operations.monitoring.paused_inputs import PausedInput
 from fluvial.operations.monitoring.paused_views import PausedView
 from fluvial.operations.monitoring.problems import assess
 from fluvial.operations.monitoring.stored_tables import StoredTableStatus
@@ -102,4 +104,27 @@ def test_lag_has_the_names_of_tables_and_views():
     assert list_problems(replace(HEALTHY, groups=groups)) == [
         "the worker is 1 min 30 s behind in the steps of views and sales: start more workers if that grows",
         "the sink is 1 min 30 s behind in view_00: start more sinks if that grows",
+    ]
+
+
+def test_paused_input_is_one_problem_whose_command_stays_on_one_line():
+    command = "`fluvial dead-letters discard app.sales --bad-range`"
+    task_topic = next(iter(ROLES))
+    paused = PausedInput("app.sales", "worker", task_topic, 2, ("view_00",), "all records are bad", f"run {command}")
+    groups = [replace(group, lag_seconds=90.0 * (group.topic == task_topic)) for group in HEALTHY.groups]
+    status = replace(with_waiting_view("the worker", 90), groups=groups, paused_inputs=(paused,))
+    text = format_summary(assess(status), SCREEN)
+    assert text.startswith("1 PROBLEM, 29 of 30 views ok")
+    assert "the worker has paused sales in 2 partitions, and with it view_00" in text
+    assert command in text
+
+
+def test_time_that_stands_still_is_a_problem_only_where_it_needs_ticks():
+    def list_with(mark):
+        return list_problems(replace(HEALTHY, watermarks=(mark,)))
+
+    mark = WatermarkView(next(iter(ROLES)), 0, NOW - 3_600_000, 3_600.0)
+    assert list_with(mark) == []
+    assert list_with(replace(mark, needs_ticks=True)) == [
+        "time stands still in sales: start fluvial run or fluvial ticker"
     ]
