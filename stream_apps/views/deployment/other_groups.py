@@ -1,6 +1,5 @@
 """Finds other worker groups that store the same table. Only in division 0 do they all read the same marks."""
 
-from collections.abc import Iterable
 from contextlib import closing
 
 from fluvial.formats.division import remove_division_number
@@ -18,7 +17,8 @@ def list_unmarked_groups(settings: Settings, table_topic: str) -> list[str]:
         TransportError: Kafka does not answer.
     """
     kafka = settings.kafka
-    topics = KafkaAdmin.connect(kafka).metadata().topics
+    admin = KafkaAdmin.connect(kafka)
+    topics = admin.metadata().topics
     counts = {
         name: len(topic.partitions) for name, topic in topics.items() if remove_division_number(name) == table_topic
     }
@@ -26,14 +26,10 @@ def list_unmarked_groups(settings: Settings, table_topic: str) -> list[str]:
         return []
     counts.pop(read_deployment(settings).division.name_task_topic(table_topic), None)
     groups = []
-    for group in sorted(_list_groups_with_tables(kafka.topic_prefix, topics) - {settings.worker.group}):
+    for group in sorted(admin.list_group_protocols().keys() - {settings.worker.group}):
+        if kafka.topic(f"{checkpoint_topic(group)}.segments") not in topics:  # it stores no tables
+            continue
         with closing(CommittedOffsets(kafka, group)) as committed:
             if committed.read(partitions_of(counts), ANSWER_SECONDS):
                 groups.append(group)
     return groups
-
-
-def _list_groups_with_tables(prefix: str, topics: Iterable[str]) -> set[str]:
-    suffix = f"{checkpoint_topic('')}.segments"
-    names = (topic.removeprefix(prefix) for topic in topics if topic.startswith(prefix))
-    return {name.removesuffix(suffix) for name in names if name.endswith(suffix)}
