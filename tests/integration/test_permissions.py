@@ -455,6 +455,7 @@ def test_edits_keep_grants_and_stop_no_service(secured: Secured, tmp_path: Path)
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(3600)
 def test_services_follow_every_kind_of_edit(secured: Secured, tmp_path: Path) -> None:
     def edit_view(select: str, options: str = "") -> None:
         office.selects["people"] = select
