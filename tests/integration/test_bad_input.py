@@ -84,7 +84,7 @@ def test_bad_records_pause_only_their_readers_until_the_printed_command(cluster_
             with (tmp_path / "views.sql").open("a") as declarations:
                 declarations.write(ADDED_VIEW)
             run("apply", "--yes")
-            run("storage", "backup", "backup")
+            backup = run("storage", "backup", "backup")
 
             advice = run("doctor", code=1).out
             assert re.search(r"the worker has paused clicks .* of_clicks .*\[\d\]@\d+.* BadMagic", advice)
@@ -100,6 +100,10 @@ def test_bad_records_pause_only_their_readers_until_the_printed_command(cluster_
             assert service.poll() is None
             stop(service)
 
+        [snapshot] = re.findall(r"Snapshot ([\d-]+)", backup.out)
+        run("storage", "restore", "backup", "--snapshot", snapshot, "--yes")
+        views.catch_up()
+        assert views.differences("of_clicks") == {}
         views.commands.environment = {**views.commands.environment, "FLUVIAL_WORKER__PARALLELISM": "1"}
         run("apply", "--yes")
         run("apply", "--yes", "--rebuild", "clicks")

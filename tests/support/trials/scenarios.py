@@ -130,7 +130,10 @@ def publish_only_bad_records(t: PipelineTrial) -> None:
         t.add_violation("I6: a worker continues although all records are bad")
         return
     for name in t.workers:
+        t.allow_exit(name)
         t.kill(name)
+    t.wait_until(lambda: not any(map(t.processes.is_running, t.workers)), 60)
+    for name in t.workers:
         t.start(name, FLUVIAL_WORKER__DEAD_LETTER_RATIO="1", FLUVIAL_WORKER__DEAD_LETTER_RUN="1000000000")
 
 
