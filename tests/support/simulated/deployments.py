@@ -68,6 +68,7 @@ from fluvial.testing.simulation import (
 from fluvial.transport.clients import Clients
 from fluvial.transport.deployment import deployment_topic, unpack_deployment
 from fluvial.transport.gaps import MissingOffsetsError
+from fluvial.transport.group_kinds import request_protocols
 from fluvial.transport.group_members import request_description
 from fluvial.transport.publisher import Publisher
 from fluvial.transport.reading import LogReader
@@ -300,6 +301,7 @@ class SimulatedDeployment(Simulation):
             Producer: partial(kafka_clients.SimulatedProducer, self.brokers),
             LogReader: partial(kafka_clients.SimulatedLogReader, self.brokers, self.fetching),
             request_description: partial(kafka_clients.describe_group, self.brokers),
+            request_protocols: partial(kafka_clients.list_group_protocols, self.brokers),
             Publisher: self._new_publisher,
             Registry: lambda settings: self.registry,
             connect: partial(cql_session.CqlSession, self.cassandra),

@@ -100,6 +100,12 @@ def describe_group(brokers: Brokers, kafka, name, timeout_seconds):
     )
 
 
+def list_group_protocols(brokers: Brokers, *_) -> dict[str, str]:
+    """Replaces `request_protocols`."""
+    brokers.wait_for_answer()
+    return dict.fromkeys(sorted({*brokers.group_names, *brokers.memberless_groups}), "consumer")
+
+
 class SimulatedAdmin:
     """Replaces confluent-kafka's `AdminClient`."""
 
@@ -109,7 +115,8 @@ class SimulatedAdmin:
     def list_topics(self, topic=None, timeout=None):
         self._brokers.wait_for_answer()
         names = [name for name in self._brokers.topic_ids if topic in (None, name)]
-        return SimpleNamespace(topics={name: self._describe(name) for name in names}, cluster_id="simulated")
+        topics = {name: self._describe(name) for name in names}
+        return SimpleNamespace(topics=topics, brokers={}, cluster_id="simulated")
 
     def describe_topics(self, topics, **options):
         return self._answer_each(topics.topic_names, self._describe)
