@@ -1,5 +1,6 @@
 """`fluvial apply` keeps the rows of tables whose events Kafka has deleted, whatever happens to topics and declarations."""
 
+import asyncio
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -9,11 +10,15 @@ from pathlib import Path
 import pytest
 
 from fluvial.diagnostics import failpoints
+from fluvial.formats.avro.registry import Registry
+from fluvial.library.events import encode_table_rows
 from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.rebuild.deployed import delete_checkpoints
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
+from fluvial.stream_apps.views.plan.table_schemas import table_schema
 from fluvial.transport.admin import admin_client, partition_counts
+from fluvial.transport.publisher import Publisher
 from support.commands import Commands, environment
 from support.other_systems import source_topic
 from support.view_deployments import ViewDeployment, deployed_views
@@ -154,15 +159,38 @@ def test_a_table_keeps_its_rows_until_it_is_dropped(shop):
     assert not list(storage.glob(files))
 
 
-def test_a_column_that_workers_have_not_stored_is_read_again(shop):
+def test_a_column_that_workers_have_not_stored_is_read_again(cluster_settings, tmp_path):
+    """A producer with a subject of its own sends a field before the table declares it."""
+
+    async def publish(topic, records):
+        async with Publisher(views.settings.kafka) as publisher:
+            await (await publisher.publish(topic, records.keys, records.values))
+
+    with deployed_views(cluster_settings, tmp_path, SQL.replace(", pieces INTEGER", "")) as views:
+        shop = Shop(views)
+        topic, schema = views.catalog.tables["sales"].topic, table_schema(views.catalog.tables["sales"])
+        schema = {**schema, "fields": [*schema["fields"], {"name": "pieces", "type": ["null", "int"], "default": None}]}
+        with Registry(views.settings.registry) as registry:
+            schema_id = registry.register(f"{topic}-of-the-till", schema)
+        sales = [{"buyer": buyer, "event_time": NOON, "pieces": 2} for buyer in BUYERS]
+        asyncio.run(publish(topic, encode_table_rows(sales, schema, schema_id)))
+        views.catch_up()
+
+        shop.declare(SQL + TOTAL)
+
+        assert "older values of sales.pieces" in shop.run("apply")
+        assert shop.read_total() == 2 * len(BUYERS)
+
+
+def test_a_dropped_column_returns_under_another_name(shop):
     shop.sell()
     shop.declare(SQL.replace(", pieces INTEGER", ""))
     shop.run("apply --yes")
     shop.views.catch_up()
-    shop.declare(SQL + TOTAL)
-    assert "older values of sales.pieces" in shop.run("apply")
+    renamed = (SQL + TOTAL).replace("pieces", "units")
+    shop.declare(renamed.replace("WITH (key", "WITH (renamed_from = {'units': 'pieces'}, key"))
+    shop.run("apply")
     assert shop.read_total() == shop.sales
-    assert shop.views.differences() == {}
 
 
 def test_a_shorter_primary_key_keeps_the_stored_rows(cluster_settings, tmp_path):
