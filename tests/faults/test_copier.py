@@ -119,7 +119,7 @@ async def test_two_copiers_that_are_both_active_fence_each_other(
 ) -> None:
     groups = itertools.count()
     monkeypatch.setattr(
-        copier, "Election", lambda kafka, group, topic: Election(kafka, f"{group}{next(groups)}", topic)
+        copier, "Election", lambda kafka, group, *others: Election(kafka, f"{group}{next(groups)}", *others)
     )
     monkeypatch.setattr(copier, "RETRY_SECONDS", 0.3)
     monkeypatch.setattr(copier, "MAX_FAILED_TRANSACTIONS", 1_000)

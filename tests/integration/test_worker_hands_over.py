@@ -97,11 +97,12 @@ async def test_worker_that_waits_for_the_registry_can_be_stopped(kafka: KafkaSet
 
 @pytest.mark.extended
 async def test_worker_continues_if_kafka_rejects_its_checkpoints(
-    kafka: KafkaSettings, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    kafka: KafkaSettings, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def limit_checkpoints(largest: int) -> None:
         change_topic_setting(kafka, checkpoint_topic(group), "max.message.bytes", str(largest))
 
+    monkeypatch.setattr("fluvial.diagnostics.housekeeping.REPEAT_WARNING_SECONDS", 0.0)
     with isolated_pipeline(kafka, tmp_path) as isolated, Registry(isolated.settings.registry) as registry:
         group = isolated.settings.worker.group
         settings = isolated.settings.worker.model_copy(update={"checkpoint_seconds": 0.2})

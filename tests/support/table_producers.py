@@ -46,5 +46,5 @@ def import_file(table, path, explode=()):
     schema = table_schema(table)
     [source] = open_sources(input_files([path], None), ReadOptions(explode=explode))
     into = EventTopic("t", schema, table.columns[0].name, table_topic(table).event_time, frozenset(), declared=True)
-    plan = import_plan(into, ImportRequest(), [source])
+    plan = import_plan(into, ImportRequest(keep_accents=True), [source])
     return EventEncoder(plan, Encoder(schema, 1)).encode(next(source.chunks(plan.source_columns, ())))

@@ -449,7 +449,7 @@ def test_records_fetched_before_a_rebalance_are_dropped(
 
 def test_notifier_stops_although_kafka_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     class Away:
-        _coordinator = SimpleNamespace(_send_req=None)
+        _coordinator = SimpleNamespace(_send_req=None, _do_commit_offsets=None)
 
         def subscribe(self, *_: Any, **__: Any) -> None:
             return
@@ -464,7 +464,7 @@ def test_notifier_stops_although_kafka_is_unreachable(monkeypatch: pytest.Monkey
             await asyncio.Event().wait()
 
         stop = commit
-        _client = SimpleNamespace()
+        _client = SimpleNamespace(close=None)
 
     monkeypatch.setattr("fluvial.transport.alert_consumer.AIOKafkaConsumer", lambda **_: Away())
     monkeypatch.setattr("fluvial.transport.alert_consumer.STOP_SECONDS", 0.01)
