@@ -86,6 +86,8 @@ def test_series_within_a_key_can_be_compared(opened: OpenedPage) -> None:
     show(opened, "sites")
     expect(opened.page.locator(".parts tbody tr")).to_have_count(120)
     opened.page.get_by_role("link", name="plant-1 · sensor-0000 · humidity", exact=True).click()
+    # Until then, the links are those of the former selection.
+    expect(opened.page.locator(".readout tbody th")).to_contain_text(["sensor-0000 · humidity"])
     opened.page.get_by_role("link", name="Add plant-1 · sensor-0004 · humidity").click()
     expect(opened.page.locator(".readout tbody th")).to_contain_text(
         ["sensor-0000 · humidity", "sensor-0004 · humidity"]
