@@ -42,9 +42,9 @@ def read_back(table, batch):
     return rows_of(table, decode(table, batch.values.tolist()))
 
 
-def import_file(table, path, explode=()):
+def import_file(table, path, explode=(), *, keep_accents=False):
     schema = table_schema(table)
     [source] = open_sources(input_files([path], None), ReadOptions(explode=explode))
     into = EventTopic("t", schema, table.columns[0].name, table_topic(table).event_time, frozenset(), declared=True)
-    plan = import_plan(into, ImportRequest(keep_accents=True), [source])
+    plan = import_plan(into, ImportRequest(keep_accents=keep_accents), [source])
     return EventEncoder(plan, Encoder(schema, 1)).encode(next(source.chunks(plan.source_columns, ())))
