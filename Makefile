@@ -16,7 +16,7 @@ SUITE ?= default
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows serving/query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.sql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade debezium faults faults-of-servers faults-report containers fuzz ledger bench bench-rate bench-delays bench-pipelines bench-peers bench-parts bench-nexmark bench-costs bench-views bench-many-keys bench-scale-out bench-scale bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test test-extended trials check lint types unit integration soak endurance upgrade debezium faults faults-of-servers faults-report containers fuzz ledger bench bench-rate bench-delays bench-pipelines bench-peers bench-parts bench-nexmark bench-costs bench-views bench-many-keys bench-scale-out bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -89,10 +89,13 @@ $(VENV)/.compiled: $(VENV)/.wheel
 test: ## unit tests, and the main paths on real servers that the tests start themselves. PROCESSES=1: one by one; SUITE=all: as in CI
 	@echo "The default suite takes about 12 minutes on two cores."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
-	$(BIN)/pytest -n $(PROCESSES) --suite $(SUITE) $(if $(filter default,$(SUITE)),,--hypothesis-profile extended) --durations-folder=build/durations/$(SUITE)
+	$(BIN)/pytest -n $(PROCESSES) --suite $(SUITE) --durations-folder=build/durations/$(SUITE)
 
-test-extended: ## what CI runs besides `make test`: further clusters, fault trials, examples and random cases
+test-extended: ## what CI runs besides `make test`: a test of each other feature
 	@$(MAKE) --no-print-directory test SUITE=extended
+
+trials: $(VENV)/.compiled ## long trials and further seeds, for up to an hour: PART="simulation unit" selects folders of tests/
+	$(BIN)/pytest -n $(PROCESSES) --suite trials --hypothesis-profile thorough --durations-folder=build/durations/$@ $(addprefix tests/,$(PART))
 
 unit: $(VENV)/.wheel ## for the edit loop: no servers, few random examples, under two minutes
 	$(BIN)/pytest -q -n 3 --suite unit --hypothesis-profile quick --durations-folder=build/durations/$@ tests/unit tests/contract
@@ -100,7 +103,7 @@ unit: $(VENV)/.wheel ## for the edit loop: no servers, few random examples, unde
 integration: $(VENV)/.wheel ## the part of `make test` that uses real servers
 	$(BIN)/pytest -q tests/integration tests/faults
 
-soak: $(VENV)/.wheel ## long trials with new seeds: MINUTES=60; failures are stored and become part of `make test`
+soak: $(VENV)/.wheel ## random tests with new seeds: MINUTES=60; failures are stored and become part of `make test`
 	$(BIN)/python tests/soak.py $(if $(MINUTES),--minutes $(MINUTES))
 
 endurance: $(VENV)/.wheel ## three brokers and nodes under load, changes and faults: ONLY=application or pipelines, MINUTES=60 SEED=17

@@ -36,7 +36,7 @@ signal.signal(signal.SIGTERM, signal.default_int_handler)
 # No deadline: the first example may compile a kernel, and the machine may be busy.
 _OPTIONS = {"deadline": None, "suppress_health_check": list(hypothesis.HealthCheck)}
 hypothesis.settings.register_profile("fixed", derandomize=True, max_examples=15, **_OPTIONS)
-hypothesis.settings.register_profile("extended", derandomize=True, max_examples=50, **_OPTIONS)
+hypothesis.settings.register_profile("thorough", derandomize=True, max_examples=50, **_OPTIONS)
 hypothesis.settings.register_profile("quick", derandomize=True, max_examples=5, **_OPTIONS)
 hypothesis.settings.register_profile("fresh", print_blob=True, max_examples=500, **_OPTIONS)
 hypothesis.settings.load_profile("fixed")

@@ -1,4 +1,4 @@
-"""Run all kinds of long tests with new seeds until the time limit: ``make soak MINUTES=60``.
+"""Run all kinds of random tests with new seeds until the time limit: ``make soak MINUTES=60``.
 
 Commands that fail are added to tests/found-by-soak.txt, and `make test` repeats them. Finally, the fault report is written.
 """
@@ -20,7 +20,6 @@ from support.trials import report
 KINDS = (
     "pytest -q --keep-failures tests/simulation --seeds 300",
     "pytest -q --keep-failures tests/unit tests/contract --hypothesis-profile fresh --hypothesis-seed {seed}",
-    "pytest -q --keep-failures -m soak",
     "python tests/faults/run.py --seed {seed}",
     "python tests/faults/run.py --row 24 --events 200000 --seed {seed}",
     *(

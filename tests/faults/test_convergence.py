@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.integration]
 SMALL = Size(history=300, hours=80, seconds=4.0, kills=1, workers=1, partitions=2, converge_seconds=240.0)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_tables_equal_sql_and_alerts_follow_from_them(cluster_settings: Settings, tmp_path: Path) -> None:
     outcome = ConvergenceTrial(SMALL, SEED, cluster_settings, tmp_path).run()
     print(outcome)

@@ -8,7 +8,7 @@ from fluvial.settings import Settings
 from support.trials.convergence import ConvergenceTrial, Size
 from support.trials.report import SEED
 
-pytestmark = [pytest.mark.faults, pytest.mark.integration, pytest.mark.soak]
+pytestmark = [pytest.mark.faults, pytest.mark.integration, pytest.mark.trial]
 
 LARGE = Size(history=20_000, hours=60 * 24, seconds=120.0, kills=5, workers=2, partitions=3, converge_seconds=900.0)
 

@@ -68,7 +68,7 @@ def copied(deployment: CopyDeployment) -> tuple[list[str], list[bytes]]:
     return deployment.ids(), sorted(letter["payload"] for letter in letters)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_kills_and_a_zombie_neither_lose_nor_repeat_records(cluster_settings: Settings, tmp_path: Path) -> None:
     ids: list[str] = []
     invalid: list[bytes] = []

@@ -111,6 +111,7 @@ def shop(cluster_settings, tmp_path):
             yield shop
 
 
+@pytest.mark.trial
 def test_tables_equal_sql_after_kills_a_late_payment_and_a_change(shop):
     orders, payments = random_events(random.Random(SEED), 1_500)
     worker = shop.processes.by_name["worker"]

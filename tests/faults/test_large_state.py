@@ -15,7 +15,7 @@ from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Publisher
 from support import large_stages
 
-pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.soak]
+pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.trial]
 
 WINDOWS = 1_000_000
 STALL_SECONDS, RECOVERY_SECONDS = 0.2, 5.0

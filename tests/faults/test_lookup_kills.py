@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.faults, pytest.mark.integration]
 KILLED_WITHIN_SECONDS = 180
 
 
+@pytest.mark.trial
 def test_tables_equal_sql_after_kills_amid_backdated_versions(cluster_settings: Settings, tmp_path: Path) -> None:
     with separate_deployment(cluster_settings, "lookup_kills") as settings:
         deployed = DeployedLookup(settings, tmp_path, random.Random(SEED))

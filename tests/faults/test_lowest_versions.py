@@ -13,7 +13,7 @@ import pytest
 from support.deployment import configured
 from support.view_deployments import deployed_views
 
-pytestmark = [pytest.mark.integration, pytest.mark.soak]
+pytestmark = [pytest.mark.integration, pytest.mark.trial]
 
 ROOT = Path(__file__).parents[2]
 UV = Path(sys.executable).with_name("uv")

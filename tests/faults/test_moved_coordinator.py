@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.extended]
 GROUP = "readers"
 
 
+@pytest.mark.trial
 def test_group_is_read_while_its_former_coordinator_is_down_and_after_its_return(three_brokers):
     kafka = three_brokers.settings.kafka
     asking_during_outage, asking_afterwards = (KafkaAdmin.connect(kafka, 120) for _ in range(2))

@@ -21,7 +21,7 @@ from support.transport import app_for, committed, eventually, failure_of, fresh_
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.faults,
-    pytest.mark.soak,
+    pytest.mark.trial,
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]
 

@@ -17,7 +17,7 @@ from support.transport import committed, eventually, fresh_topic
 pytestmark = [
     pytest.mark.faults,
     pytest.mark.integration,
-    pytest.mark.soak,
+    pytest.mark.trial,
     # Faust passes its loop to aiokafka, which warns about that.
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]

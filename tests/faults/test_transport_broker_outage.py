@@ -44,6 +44,7 @@ def collecting(kafka: KafkaSettings, topic: str, group: str) -> tuple[BatchApp, 
     return app, seen
 
 
+@pytest.mark.trial
 async def test_clients_continue_after_an_outage_and_can_be_stopped_during_it(
     own_broker: LocalCluster, tmp_path: Path
 ) -> None:
@@ -84,7 +85,7 @@ async def test_clients_continue_after_an_outage_and_can_be_stopped_during_it(
         assert seen == list(range(21 * n))
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 async def test_gapless_records_have_no_gap_after_an_outage_of_three_minutes(own_broker: LocalCluster) -> None:
     """Records expire after two minutes. Later ones must not reach the log without them."""
     kafka, published = own_broker.settings.kafka, 0

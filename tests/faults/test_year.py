@@ -5,7 +5,7 @@ import pytest
 from support.trials.report import SEED
 from support.trials.year.trial import Year, YearTrial
 
-pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.extended, pytest.mark.timeout(3000)]
+pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.trial, pytest.mark.timeout(3000)]
 
 
 def test_application_survives_the_changes_of_a_year(cluster_settings, tmp_path):

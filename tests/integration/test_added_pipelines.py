@@ -50,6 +50,7 @@ def settings(cluster_settings, tmp_path):
         yield configured(own, worker=worker)
 
 
+@pytest.mark.trial
 def test_all_tables_equal_sql(settings, tmp_path):
     commands = Commands(environment(settings), tmp_path)
     events = query(READINGS, file=pyarrow.csv.read_csv(microclimate()))

@@ -26,7 +26,7 @@ def yield_table_factory(cassandra, replicas=1):
         session.execute(f"DROP KEYSPACE {keyspace}", timeout=60)
 
 
-@pytest.fixture(scope="module", params=["5.0", pytest.param("4.1", marks=pytest.mark.extended)])
+@pytest.fixture(scope="module", params=["5.0", pytest.param("4.1", marks=pytest.mark.trial)])
 def create_table(request, tmp_path_factory):
     if request.param == "5.0":
         yield from yield_table_factory(request.getfixturevalue("cassandra"))
@@ -124,7 +124,7 @@ async def test_expiry_beyond_the_format_is_left_to_cql(create_table, caplog):
     assert "2038" in caplog.text
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 async def test_each_replica_stores_its_rows_and_a_missing_one_is_noticed(three_nodes):
     def read_each_node(table):
         statement = SimpleStatement(f"SELECT key FROM {table.plan.keyspace}.{table.plan.name}")

@@ -25,6 +25,7 @@ DECLARATION = Declaration(SITES)
 """
 
 
+@pytest.mark.trial
 def test_views_and_pipelines_catch_up(cluster_settings, tmp_path):
     (tmp_path / "sites.py").write_text(PIPELINE)
     is_over = threading.Event()

@@ -39,6 +39,7 @@ def test_views_over_a_recording_in_several_partitions_equal_postgresql(cluster_s
         assert (table.primary_key, table.source.format) == (("id",), "debezium")
 
 
+@pytest.mark.trial
 def test_stored_change_data_moves_into_added_partitions(cluster_settings, tmp_path):
     # It ends before the second snapshot, whose rows any change replaces.
     _, before_truncation, earlier, final, *_ = read_postgresql_results()

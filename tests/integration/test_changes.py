@@ -177,7 +177,7 @@ def test_added_aggregates_and_another_window_keep_late_events_and_leave_no_old_r
     site.run("audit", "--recompute")
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("change", ["new rollup", "raised generation"])
 def test_topics_that_apply_creates_again_are_no_loss_if_a_sink_has_started_before(site: Site, change: str) -> None:
     if change == "new rollup":
@@ -196,7 +196,7 @@ def test_topics_that_apply_creates_again_are_no_loss_if_a_sink_has_started_befor
     assert site.plan() == {}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_windows_that_lack_deleted_events_keep_their_rows_until_the_archive_has_them(site: Site) -> None:
     site.produce(range(47))
     cut = site.end_offsets()
@@ -232,7 +232,7 @@ def test_windows_that_lack_deleted_events_keep_their_rows_until_the_archive_has_
     assert {row["generation"] for row in site.rows("fine")} == {6}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_no_reader_sees_an_incomplete_row_while_running_services_rebuild_everything(site: Site) -> None:
     def has_all_events() -> bool:
         totals = [sum(row.total for row in session.execute(f"SELECT total FROM {t}")) for t in ("fine", "hours")]
@@ -364,7 +364,7 @@ def test_erased_events_do_not_return(site: Site) -> None:
     site.run("audit", "--recompute")
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_lost_table_recreated_topic_and_added_partitions_are_recovered(site: Site) -> None:
     site.produce(range(60))
     site.close_windows(62)
@@ -390,7 +390,7 @@ def test_lost_table_recreated_topic_and_added_partitions_are_recovered(site: Sit
     assert site.differences("fine", 5, "sensor_id") == []
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_running_services_follow_a_change_and_outdated_ones_continue_with_the_rest(site: Site) -> None:
     def has_hours(table: str, hours: int) -> bool:
         return len({row["window_start"] // HOUR for row in site.rows(table) if row["final"]}) == hours

@@ -32,6 +32,7 @@ def import_day(views: ViewDeployment, day: int, power: int) -> None:
     views.commands.run("import", "readings", str(path))
 
 
+@pytest.mark.trial
 def test_bad_import_is_replaced_and_stays_away(cluster_settings, tmp_path):
     def check(rows: int, peak: int) -> None:
         assert views.read("total").to_pylist() == [{"n": rows, "peak": peak}]
@@ -99,6 +100,7 @@ def test_terminal_is_asked_and_saved_events_can_be_imported_again(cluster_settin
         assert "n=200" in run("sql", "SELECT 'n=' || count(*) FROM readings").out
 
 
+@pytest.mark.trial
 def test_no_worker_of_0_4_passes_over_a_deletion(cluster_settings, tmp_path, tmp_path_factory):
     source = extract_release(RELEASE_0_4, tmp_path_factory)
     with deployed_views(cluster_settings, tmp_path, TABLE) as views:

@@ -86,6 +86,7 @@ def expire(views: ViewDeployment, name: str) -> None:
         future.result(30)
 
 
+@pytest.mark.trial
 def test_views_keep_only_their_current_rows(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, TABLES + VIEWS) as views, served_api(views.settings) as api:
         run = views.commands.run

@@ -83,6 +83,7 @@ def erase(views: ViewDeployment, option: str = "--yes") -> str:
     return re.sub(" +", " ", views.commands.run("erase", "--key", f"email={ERASED}", option).out)
 
 
+@pytest.mark.trial
 def test_a_column_that_no_view_reads_is_erased_from_all_files(cluster_settings, tmp_path):
     settings = configured(
         cluster_settings,

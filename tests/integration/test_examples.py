@@ -11,15 +11,21 @@ from support.browsing import check_page
 from support.commands import Commands, environment
 from support.deployment import separate_deployment
 from support.markdown import printed_by
+from support.seeds import choose_for_ci
 from support.sql_questions import check_questions
 
-EXAMPLES = sorted(script.parent for script in (Path(__file__).parents[2] / "examples").glob("*/run.sh"))
+FOLDER = Path(__file__).parents[2] / "examples"
+EXAMPLES = sorted(script.parent for script in FOLDER.glob("*/run.sh"))
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("example", EXAMPLES, ids=lambda folder: folder.name)
+@pytest.mark.parametrize(
+    "example",
+    choose_for_ci(EXAMPLES, FOLDER / "fleet", FOLDER / "shop"),
+    ids=lambda folder: folder.name,
+)
 def test_an_example_prints_the_tables_of_its_readme(example, cluster_settings, tmp_path):
     folder = shutil.copytree(example, tmp_path / example.name)
     readme, queries = (folder / "README.md").read_text(encoding="utf-8"), 0

@@ -22,6 +22,7 @@ CREATE MATERIALIZED VIEW medians AS SELECT device, t::DATE AS day, median(power)
 RETAINED = SQL.replace("time = 't'", "time = 't', retention = '30 days'")
 
 
+@pytest.mark.trial
 def test_results_outlive_their_events(cluster_settings, tmp_path, monkeypatch):
     monkeypatch.setattr(pacing, "IMPORT_PAUSE_MS", -60_000)
     now = datetime.now(UTC)

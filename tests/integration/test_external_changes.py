@@ -131,7 +131,7 @@ def test_added_fields_get_their_values_from_a_new_copy_without_erased_events(sho
     assert shop.plan() == {}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_an_interrupted_change_of_options_and_types_leaves_no_former_row(shop: Shop) -> None:
     shop.send([9, 10])
     shop.run()
@@ -149,7 +149,7 @@ def test_an_interrupted_change_of_options_and_types_leaves_no_former_row(shop: S
     assert shop.plan() == {}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_windows_whose_records_the_source_has_lost_keep_their_rows(shop: Shop) -> None:
     shop.send([8, 9, 10])
     shop.run()
@@ -182,7 +182,7 @@ def test_a_change_can_be_limited_to_further_records(shop: Shop) -> None:
     assert shop.rows("orders") == [(9, 8), (10, 8)]
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_copy_and_an_erasure_without_recorded_details(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     shop.send([9])
     shop.send([9], "ada")
@@ -209,7 +209,7 @@ def test_a_copy_and_an_erasure_without_recorded_details(shop: Shop, monkeypatch:
     assert shop.copied_keys() == [b"quay"] * 10
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("service", ["run", "copier"])
 def test_a_running_service_continues_the_new_copy_and_an_outdated_copier_stands_by(shop: Shop, service: str) -> None:
     shop.send([9])
@@ -233,7 +233,7 @@ def test_a_running_service_continues_the_new_copy_and_an_outdated_copier_stands_
         assert (outdated.poll(), current.poll()) == (None, None)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize(("options", "orders"), [((), 8), (("--keep-copies",), 10)], ids=["new-copy", "kept-copy"])
 def test_a_copier_that_takes_over_does_not_fail_the_change(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, options: Sequence[str], orders: int

@@ -88,7 +88,7 @@ def publish_invoice_lines(source: SourceTopic, lines: list[dict[str, str]]) -> N
         getattr(producer, f"{end_transaction}_transaction")(60)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_revenue_per_country_and_local_day_equals_sql(cluster_settings: Settings, tmp_path: Path) -> None:
     with gzip.open(invoice_lines(), "rt", newline="") as file:
         lines = list(csv.DictReader(file))

@@ -75,6 +75,7 @@ def test_outdated_storage_is_refused_until_it_is_restored(views, tmp_path):
     assert "storage.url is outdated" in moved.run("storage", "verify", code=1).err
 
 
+@pytest.mark.trial
 def test_erasure_names_a_former_folder_and_changes_no_other(views, tmp_path):
     run = views.commands.run
     kafka = views.settings.kafka

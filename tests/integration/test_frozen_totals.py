@@ -64,6 +64,7 @@ def move_horizons(views, *days_by_partition):
     asyncio.run(write())
 
 
+@pytest.mark.trial
 def test_totals_survive_more_partitions_and_lost_stores(cluster_settings, tmp_path):
     cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
     with deployed_views(cluster, tmp_path, TABLE + TOTALS + OTHERS) as views:

@@ -35,6 +35,7 @@ def publish(views, age_days, power):
     views.publish("readings", [{"meter": meter, "seen": seen, "power": power} for meter in "abcde"])
 
 
+@pytest.mark.trial
 def test_only_an_edit_changes_a_function_of_0_4(cluster_settings, tmp_path, monkeypatch):
     functions = tmp_path / "functions.py"
     functions.write_text(FUNCTIONS.format(gain=2))

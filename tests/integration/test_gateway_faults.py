@@ -106,7 +106,7 @@ async def test_client_balances_over_two_gateways_and_loses_nothing_when_one_is_k
     assert acknowledged <= {e["sequence"] for e in log.events(sensor)}
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 async def test_ten_thousand_idle_connections_do_not_affect_requests(gateways: list[GatewayProcess]) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and hard < IDLE + 1_000:

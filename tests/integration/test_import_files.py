@@ -141,7 +141,7 @@ def assert_windows_are_closed(found: dict[int, list[Record]], catalog: Catalog, 
         (microclimate, replace(MICROCLIMATE, melt=MICROCLIMATE_MEASURES)),
     ],
 )
-@pytest.mark.extended
+@pytest.mark.trial
 async def test_wide_csv_of_street_sensors_becomes_readings(
     file_of: Callable[[], Path], request_: ImportRequest, settings: Settings, target_topic: str, tmp_path: Path
 ) -> None:

@@ -124,7 +124,7 @@ def test_a_gap_of_a_worker_is_reported_for_each_view_until_its_rebuild(views):
     assert list_incomplete(views) == set()
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_gap_is_declared_repaired_by_a_confirmed_rebuild_of_its_table(views):
     run = views.commands.run
     views.publish("sales", SALES)
@@ -146,7 +146,7 @@ def test_a_gap_is_declared_repaired_by_a_confirmed_rebuild_of_its_table(views):
     assert views.read("total").to_pylist() == [{"n": 12}]
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_gap_of_a_sink_is_reported_until_a_rebuild(views):
     topic = views.settings.kafka.topic("fluvial.counts")
     written_log = read_logs(views.settings, [topic])
@@ -162,7 +162,7 @@ def test_a_gap_of_a_sink_is_reported_until_a_rebuild(views):
     assert list_incomplete(views) == set()
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_lost_log_is_remembered_although_the_new_one_begins_at_zero(views):
     run = views.commands.run
     kafka = views.settings.kafka
@@ -192,7 +192,7 @@ def test_a_lost_log_is_remembered_although_the_new_one_begins_at_zero(views):
     assert "NEEDS" not in run("plan").out
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_gap_of_a_copier_is_reported_and_stops_new_views(cluster_settings, tmp_path):
     with source_topic(cluster_settings.kafka, 1) as source:
         sql = SQL.replace("WITH (", f"WITH (external = '{source.name}', format = 'json', ")
@@ -215,7 +215,7 @@ def test_a_gap_of_a_copier_is_reported_and_stops_new_views(cluster_settings, tmp
             assert list_incomplete(views) == {"buyers"}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_wait_ends_when_a_worker_has_skipped_to_the_end_of_the_log(views):
     rows_before_gap = len(views.read("counts"))
     views.publish("sales", SALES)

@@ -81,6 +81,7 @@ def read_installation(venv: Path) -> tuple[set[str], dict[Path, bytes]]:
     return {path.name for path in packages.glob("*.dist-info")}, contents
 
 
+@pytest.mark.trial
 def test_installations_are_equal_and_run_the_examples(
     repository: Path, cluster_settings: Settings, tmp_path: Path
 ) -> None:

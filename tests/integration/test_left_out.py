@@ -122,6 +122,7 @@ def damage_checkpoints_of_visits(views):
     write_records(kafka, checkpoints, damaged_chunks, 0)
 
 
+@pytest.mark.trial
 def test_damaged_checkpoints_hold_back_only_their_views(shops):
     views = shops.views
     damage_checkpoints_of_visits(views)
@@ -153,6 +154,7 @@ def test_a_table_without_its_state_does_not_start_again_unasked(cluster_settings
         assert "Table visits lacks up to" in views.commands.run("plan").out
 
 
+@pytest.mark.trial
 def test_a_type_can_be_narrowed_with_and_without_the_log(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, OLDER_SQL.replace("BIGINT", "INTEGER")) as views:
         shops = Shops(views)

@@ -46,6 +46,7 @@ def clusters(tmp_path: Path) -> Iterator[Clusters]:
         cluster.wipe()
 
 
+@pytest.mark.trial
 def test_data_survive_kills_and_restarts(clusters: Clusters, tmp_path: Path) -> None:
     cluster = clusters(ClusterSpec(ports="any", node_heap_mb=768))
     cluster.start()
@@ -85,7 +86,7 @@ def test_data_survive_kills_and_restarts(clusters: Clusters, tmp_path: Path) -> 
     assert isinstance(read_status(settings).registry, NotAnswering)
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 def test_failure_of_one_of_three_brokers(clusters: Clusters) -> None:
     cluster = clusters(ClusterSpec(ports="any", brokers=3, nodes=0, registry=False, broker_heap_mb=384))
     cluster.start()
@@ -139,7 +140,7 @@ def test_ctrl_c_stops_a_cluster_in_the_foreground(tmp_path: Path) -> None:
         LocalCluster(tmp_path / "c").stop()
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 def test_failure_of_one_node_and_restart_of_all(clusters: Clusters) -> None:
     cluster = clusters(ClusterSpec(ports="any", brokers=0, nodes=3, registry=False, node_heap_mb=768))
     cluster.start()

@@ -78,6 +78,7 @@ def list_advice(views):
     return "\n".join(advice.what for advice in findings if advice.area in ("stores", "views"))
 
 
+@pytest.mark.trial
 def test_without_storage_rows_come_from_the_topic_or_the_loss_is_named(cluster_settings, tmp_path):
     with deployed_with_frozen_rows(configured(cluster_settings, storage={"url": None}), tmp_path) as views:
         run = views.commands.run
@@ -148,6 +149,7 @@ def test_saved_rows_outlive_the_topic_cassandra_and_the_deployment(cluster_setti
         assert list_advice(views) == ""
 
 
+@pytest.mark.trial
 def test_an_interrupted_refill_is_repeated_and_keeps_keys_of_any_type(cluster_settings, tmp_path, monkeypatch):
     def interrupt(*_):
         raise FluvialError("interrupted")
@@ -162,6 +164,7 @@ def test_an_interrupted_refill_is_repeated_and_keeps_keys_of_any_type(cluster_se
         assert views.differences() == {}
 
 
+@pytest.mark.trial
 def test_rows_that_a_view_deletes_while_saving_fails_are_no_loss(cluster_settings, tmp_path, monkeypatch):
     rare = "CREATE MATERIALIZED VIEW rare AS SELECT device, count(*) AS n FROM readings GROUP BY ALL HAVING n < 4;"
     storage = tmp_path / "storage"

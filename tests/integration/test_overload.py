@@ -42,6 +42,7 @@ runpy.run_module("fluvial", run_name="__main__")
 STALL_SECONDS = 6
 
 
+@pytest.mark.trial
 def test_run_with_a_tenth_of_a_core_is_only_late(cluster_settings, tmp_path):
     rng = random.Random(1)
     positions = [

@@ -104,7 +104,7 @@ class Secured:
             return load_settings()
 
 
-@pytest.fixture(scope="module", params=["5.0", pytest.param("4.1", marks=pytest.mark.soak)])
+@pytest.fixture(scope="module", params=["5.0", pytest.param("4.1", marks=pytest.mark.trial)])
 def secured(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     folder = tmp_path_factory.mktemp("secured")
     spec = ClusterSpec(ports="any", broker_heap_mb=512, node_heap_mb=768, secure=True, cassandra=request.param)
@@ -214,7 +214,7 @@ def test_services_need_no_other_permissions(secured: Secured) -> None:
         secured.commands("replay").run("replay", "sensor_minute", "--from", "-1h", "--into", "checked")
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 def test_services_follow_a_rebuild_with_their_permissions(secured: Secured) -> None:
     start = int(time.time()) // 3600 * 3600 - 7200
     with (secured.folder / "late.csv").open("w") as f:
@@ -276,6 +276,7 @@ def test_registry_accepts_tokens_of_the_token_server(secured: Secured) -> None:
         assert registry.compatibility(f"{READINGS}-value") is not None
 
 
+@pytest.mark.trial
 def test_the_shop_example_only_reads_the_topics_of_its_services(secured: Secured) -> None:
     shop = {
         "FLUVIAL_WORKER__DECLARATIONS": str(SHOP / "declaration.py"),
@@ -304,6 +305,7 @@ def test_the_shop_example_only_reads_the_topics_of_its_services(secured: Secured
         write_records(copier, "example-orders", {"key": b"{}"})
 
 
+@pytest.mark.trial
 def test_views_and_their_changes_need_no_other_permissions(secured: Secured, tmp_path: Path) -> None:
     declarations = tmp_path / "views.sql"
     declarations.write_text(VIEWS)
@@ -454,7 +456,7 @@ def test_edits_keep_grants_and_stop_no_service(secured: Secured, tmp_path: Path)
     assert "No changes" in office.log_in("status").run("plan").out
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 @pytest.mark.timeout(3600)
 def test_services_follow_every_kind_of_edit(secured: Secured, tmp_path: Path) -> None:
     def edit_view(select: str, options: str = "") -> None:

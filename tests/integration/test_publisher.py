@@ -315,7 +315,7 @@ async def test_transactions_may_follow_a_slow_commit_but_not_a_repeated_one(kafk
         await eventually(lambda: [m.value() for m in read_to_end(kafka, topic, 1)] == [b"quick", b"slow", b"repeated"])
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 async def test_backlog_passes_a_link_that_needs_several_request_timeouts_for_it(kafka: KafkaSettings) -> None:
     rng = random.Random(1)
     values = [rng.randbytes(100) for _ in range(20_000)]

@@ -283,7 +283,7 @@ def test_live_rows_after_replays_are_correct(deployment: Deployment, live: None)
     assert {at: values(after[at]) for at in expected} == {at: values(row) for at, row in expected.items()}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_erased_sensor_is_restored_neither_by_the_worker_nor_by_a_replay(
     deployment: Deployment, live: None, tmp_path: Path
 ) -> None:

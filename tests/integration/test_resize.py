@@ -92,6 +92,7 @@ def test_running_workers_follow_resizes_and_interruptions(cluster_settings: Sett
         assert internal_topics == views.catalog.with_division(division).plans().keys()
 
 
+@pytest.mark.trial
 def test_added_partitions_move_the_state(cluster_settings: Settings, tmp_path: Path) -> None:
     rng = random.Random(2)
     with deployed_views(cluster_settings, tmp_path, SQL) as views:

@@ -46,6 +46,7 @@ def views(cluster_settings, tmp_path) -> Iterator[ViewDeployment]:
         yield views
 
 
+@pytest.mark.trial
 def test_an_archive_fills_a_gap_and_edits_keep_each_event_once(views):
     topic = views.catalog.tables["sales"].topic
     assert "No changes" in views.commands.run("plan").out
@@ -101,6 +102,7 @@ def test_backups_notice_unrouted_records_and_a_lost_division_is_found(views, tmp
     assert views.differences() == {}
 
 
+@pytest.mark.trial
 def test_lost_checkpoints_are_replaced_and_a_table_comes_and_goes(views):
     kafka = views.settings.kafka
     views.publish("sales", SALES)
@@ -119,6 +121,7 @@ def test_lost_checkpoints_are_replaced_and_a_table_comes_and_goes(views):
     until(lambda: not count_partitions(kafka, kafka.topic("notes.fluvial-tasks.1")), 60)
 
 
+@pytest.mark.trial
 def test_an_archive_that_an_erasure_has_missed_does_not_bring_the_id_back(views):
     run = views.commands.run
     assert "after resize" in run("storage", "snapshots").out

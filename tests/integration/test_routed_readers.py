@@ -142,6 +142,7 @@ def test_readers_follow_resizes(cluster_settings, tmp_path):
         assert [one for one in examine(settings, views.catalog) if one.area in ("stores", "views", "partitions")] == []
 
 
+@pytest.mark.trial
 def test_audit_notices_a_row_that_a_resize_has_lost(cluster_settings, tmp_path, monkeypatch):
     def skip_a_record(mover, stages, origin_offsets):
         with ThreadPoolExecutor() as pool:  # this thread has a running event loop

@@ -25,12 +25,12 @@ def test_cases_survive_a_restart_expiry_a_rebuild_and_a_resize(cluster_settings,
     run_scenarios(cluster_settings, tmp_path, [kill_and_restart, expire, rebuild_views, resize])
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 def test_cases_survive_changes_and_losses_in_one_task(cluster_settings, tmp_path):
     run_scenarios(cluster_settings, tmp_path, [catch_up, lose_topics_of_views, expire, *CHANGES_AND_LOSSES, catch_up])
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 def test_cases_survive_all_scenarios_in_several_tasks(cluster_settings, tmp_path):
     before_expiry = [resize, lose_topics_of_views]
     after_expiry = [rebuild_views, *reversed(CHANGES_AND_LOSSES), expire, resize, kill_and_restart]

@@ -74,6 +74,7 @@ def views(cluster_settings, tmp_path):
         yield views
 
 
+@pytest.mark.trial
 def test_a_reader_follows_log_checkpoints_and_erasures(views, tmp_path):
     with Database(views.session, views.settings, views.catalog) as database:
         assert count_readings(database) == 4_000, "before any worker has run"

@@ -77,6 +77,7 @@ def test_reader_shares_a_repartitioned_view_of_running_workers(cluster_settings,
         assert (views.differences(), count_copies(views)) == ({}, 1)
 
 
+@pytest.mark.trial
 def test_reader_follows_the_plan_and_the_rebuild_of_a_view(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, TABLE + BY_SHOP) as before:
         run = before.commands.run
@@ -98,6 +99,7 @@ def test_reader_follows_the_plan_and_the_rebuild_of_a_view(cluster_settings, tmp
         assert (views.differences(), count_copies(views)) == ({}, 1)
 
 
+@pytest.mark.trial
 def test_reader_falls_back_to_its_own_copy_and_continues_a_slow_view(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, TABLE + BY_SHOP) as before:
         run = before.commands.run

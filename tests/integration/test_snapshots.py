@@ -124,6 +124,7 @@ def test_erasure_reaches_a_dropped_table_in_snapshots_and_backups(views, tmp_pat
     assert not [path for path in tmp_path.glob("**/tables/orders/**/*") if path.is_file()]
 
 
+@pytest.mark.trial
 def test_erasure_reaches_a_replaced_table_and_a_snapshot_that_is_being_taken(views, monkeypatch):
     def capture_before_erasure(*arguments):
         monkeypatch.undo()
@@ -141,6 +142,7 @@ def test_erasure_reaches_a_replaced_table_and_a_snapshot_that_is_being_taken(vie
     assert [summary.reason for summary in own_keeper.folder.list_summaries()] == ["after erase"]
 
 
+@pytest.mark.trial
 def test_table_is_dropped_without_a_snapshot_and_returns_from_the_lists_of_a_backup(views, tmp_path):
     run = views.commands.run
     run("storage", "backup", "backup")
@@ -179,7 +181,7 @@ def test_workers_keep_a_week_of_snapshots_and_report_the_backup(views, monkeypat
         clients=SimpleNamespace(is_simulated=True, wall_clock=clock.time),
         factory=SimpleNamespace(plans=plans),
         stages={topic: SimpleNamespace(plan=plan, partition=0) for topic, plan in plans.items()},
-        list_states=list,
+        list_unpaused_states=list,
     )
     tasks = SnapshotTasks(SimpleNamespace(context=context), views.settings)
     for days, count in ((0, 1), (0.5, 1), (1.1, 2), (7.1, 2), (15, 1)):
@@ -206,6 +208,7 @@ def test_lost_kafka_is_restored_from_the_newer_storage_and_only_once(views):
     assert views.differences() == {}
 
 
+@pytest.mark.trial
 @pytest.mark.skipif(os.environ.get("FLUVIAL_TEST_SERVERS", "local") != "local", reason="starts local servers")
 def test_backup_in_s3_is_restored_onto_new_servers(views, tmp_path):
     def restore(commands, orders, expected_text):
@@ -237,6 +240,7 @@ def test_backup_in_s3_is_restored_onto_new_servers(views, tmp_path):
             restore(early, MANY_ORDERS + 1, "will get the tasks of the backup")
 
 
+@pytest.mark.trial
 def test_script_accepts_the_losses_of_a_restore_in_the_next_apply(views, tmp_path):
     run = views.commands.run
     run("storage", "backup", "backup")

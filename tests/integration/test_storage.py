@@ -145,6 +145,7 @@ def test_files_move_from_kafka_to_s3_and_an_outage_loses_nothing(cluster_setting
             views.commands.run("storage", "backup", f"{minio.url}-backup")
 
 
+@pytest.mark.trial
 def test_grouped_files_are_queried_backed_up_and_restored(cluster_settings, tmp_path, monkeypatch):
     use_small_groups(monkeypatch, 1)
     storage = tmp_path / "storage"

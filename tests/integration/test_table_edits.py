@@ -146,7 +146,7 @@ def test_edits_can_be_undone_and_overtaken_and_interrupted(cluster_settings, tmp
         assert editor.read("t") == [{"id": 1, "cents": -5}]
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_no_null_outlasts_a_new_not_null_beside_a_worker_with_the_former_declaration(cluster_settings, tmp_path):
     sql = "CREATE TABLE t (id INT PRIMARY KEY, cents INT);"
     with deployed_views(cluster_settings, tmp_path, sql) as views, views.commands.started("worker") as worker:
@@ -208,7 +208,7 @@ def test_workers_refuse_only_the_unapplied_edits_that_lose_values(cluster_settin
 
 
 @pytest.mark.parametrize(
-    ("seed", "steps"), [pytest.param(0, 4, marks=pytest.mark.extended), pytest.param(10, 12, marks=pytest.mark.soak)]
+    ("seed", "steps"), [pytest.param(0, 4, marks=pytest.mark.extended), pytest.param(10, 12, marks=pytest.mark.trial)]
 )
 def test_random_edits_equal_alter_table(cluster_settings, tmp_path, seed, steps):
     kinds = ["changing", "events"] * 2

@@ -104,6 +104,7 @@ def test_rows_follow_their_keys_into_added_partitions_and_outlive_their_topics(s
     assert not any("@" in topic for topic in shop.list_checkpointed_topics())
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize("first_command", ["plan", "init"])
 def test_topics_keep_their_partitions_without_the_setting_even_if_they_are_lost(shop, first_command):
     environment = dict(shop.views.commands.environment)
@@ -122,6 +123,7 @@ def test_topics_keep_their_partitions_without_the_setting_even_if_they_are_lost(
     assert shop.views.differences() == {}
 
 
+@pytest.mark.trial
 def test_lost_checkpoints_are_replaced_from_the_files(shop):
     settings = shop.views.settings
     shop.declare(SQL + TOTAL)
@@ -182,6 +184,7 @@ def test_a_column_that_workers_have_not_stored_is_read_again(cluster_settings, t
         assert shop.read_total() == 2 * len(BUYERS)
 
 
+@pytest.mark.trial
 def test_a_dropped_column_returns_under_another_name(shop):
     shop.sell()
     shop.declare(SQL.replace(", pieces INTEGER", ""))

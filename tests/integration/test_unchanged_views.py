@@ -27,6 +27,7 @@ SELECT owner, median(amount) AS amount FROM payments JOIN accounts USING (accoun
 """
 
 
+@pytest.mark.trial
 def test_results_survive_rebuilds_columns_duckdb_and_resizes(cluster_settings, tmp_path, monkeypatch):
     cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
     with deployed_views(cluster, tmp_path, SQL) as views:

@@ -24,6 +24,7 @@ from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.horizons import set_horizon
 from support.old_releases import RELEASE_0_4, RELEASE_0_5, extract_release, started_release
+from support.seeds import mark_as_trials
 from support.upgrade_steps import follow_upgrade_steps
 from support.view_deployments import ViewDeployment
 from support.waiting import until
@@ -94,7 +95,7 @@ def deployed_by_release(release, cluster_settings, folder, partitions, paralleli
             yield ViewDeployment(settings, commands, session), partial(release.run, commands)
 
 
-@pytest.fixture(params=[1, 4])
+@pytest.fixture(params=[4, *mark_as_trials(1)])
 def deployment_of_0_4(request, cluster_settings, tmp_path, tmp_path_factory):
     with (
         started_release(extract_release(RELEASE_0_4, tmp_path_factory)) as release,
@@ -222,7 +223,7 @@ def test_deployment_of_0_5_continues_in_its_tasks_with_its_snapshot_and_its_back
     snapshot_id = run_old("apply", "--drop-removed", "--yes").partition("--snapshot ")[2].split()[0]
     old_rebuilds = read_deployment(views.settings).rebuilds
 
-    # As long as no command of this version has changed the deployment, both take over from each other.
+    # Both versions take over from each other.
     assert "No changes" in run("plan").out
     for number, run_services in enumerate((run, run_old)):
         import_rows(run_services, views, "readings", list_readings(5 + number, 50), {"unit": "W"})
@@ -235,6 +236,10 @@ def test_deployment_of_0_5_continues_in_its_tasks_with_its_snapshot_and_its_back
     first_check, *_ = follow_upgrade_steps(views.commands, replace_services=views.catch_up)
     assert "No changes" in first_check
     assert read_deployment(views.settings).rebuilds == old_rebuilds
+
+    # The steps have written nothing that 0.5 cannot read.
+    run_old("run", "--until-caught-up")
+    assert "No changes" in run_old("plan")
 
     declare(SQL)
     run("storage", "restore", "--snapshot", snapshot_id, "--yes")

@@ -34,6 +34,7 @@ def list_sales(seconds):
     ]
 
 
+@pytest.mark.trial
 def test_small_cache_changes_no_row(cluster_settings, tmp_path):
     cache = tmp_path / "cache"
     storage = tmp_path / "storage"

@@ -130,7 +130,7 @@ def test_a_view_with_an_unknown_plan_is_rebuilt(cluster_settings, tmp_path, monk
         assert shop.rows("items") == [("rum", 18), ("tea", 5), (None, 8)]
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_views_with_a_faulty_plan_are_named_and_corrected_one_by_one(cluster_settings, tmp_path):
     means = "SELECT item, round(avg(pieces * 0.01), 2) AS mean FROM sales GROUP BY ALL"
     with deployed_views(
@@ -183,7 +183,7 @@ def test_an_earlier_plan_is_not_taken_for_an_edit(cluster_settings, tmp_path):
         assert shop.rows("large") == [("b", 8)]
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(cluster_settings, tmp_path, monkeypatch):
     with deployed_views(cluster_settings, tmp_path, sql_of(items=LATEST, totals=ITEMS)) as views:
         view, _ = views.catalog.views
@@ -224,7 +224,7 @@ def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(clu
         assert own_topic not in existing_topics(settings.kafka)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("shop", [sql_of(items=ITEMS, latest=LATEST)], indirect=True, ids=["two views"])
 @with_two_partitions
 def test_the_shuffle_topic_outlasts_a_view_and_its_views_outlast_the_topic(shop):
@@ -326,7 +326,7 @@ def test_views_are_added_changed_upstream_and_removed_while_services_run(shop):
     }
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @with_two_partitions
 def test_views_are_added_and_changed_after_their_events_are_deleted(shop):
     shop.expire("sales")
@@ -385,7 +385,7 @@ def test_a_lost_table_and_another_record_key_are_noticed(shop):
 CITIES = "SELECT city, sum(pieces) AS total FROM buyers LEFT JOIN sales USING (buyer) GROUP BY ALL"
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("shop", [sql_of(TABLES + BUYERS, days=DAYS, cities=CITIES)], indirect=True, ids=["join"])
 @with_two_partitions
 def test_erased_rows_never_come_back(shop):
@@ -415,7 +415,7 @@ def test_erased_rows_never_come_back(shop):
     assert shop.rows("days", "who") == [("d",)]
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("shop", [sql_of(items=ITEMS, everything="FROM sales")], indirect=True, ids=["two views"])
 def test_a_removed_view_leaves_no_checkpoints_and_its_table_can_be_erased(shop):
     shop.declare(days=DAYS)
@@ -473,7 +473,7 @@ def test_the_audit_of_a_pipeline_ignores_the_marks_of_views(cluster_settings, tm
         assert "all equal; 2 rows of views are equal" in shop.run("audit", "--recompute")
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_views_are_rebuilt_erased_and_audited_while_events_arrive(shop):
     is_over = threading.Event()
 
@@ -498,7 +498,7 @@ def test_views_are_rebuilt_erased_and_audited_while_events_arrive(shop):
     assert "Problems found: 0 in the ledger, 1 in the views" in output
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @with_two_partitions
 def test_running_services_wait_for_apply_when_partitions_are_added(shop):
     views = shop.views

@@ -20,7 +20,7 @@ from support.bulk_loads import stream_row_deletions
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.soak]
+pytestmark = [pytest.mark.integration, pytest.mark.trial]
 
 DECLARATIONS = """
 CREATE TABLE beats (site VARCHAR NOT NULL, device BIGINT NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'device', time = 't');

@@ -45,6 +45,7 @@ def test_oversized_rows_are_dead_letters_until_they_are_corrected_or_erased(clus
         views.commands.run("audit", "--recompute")
 
 
+@pytest.mark.trial
 def test_oversized_group_comes_back_with_more_memory(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, MEDIAN, partitions=DEFAULT_PARTITIONS) as views:
         book(views, 256, {"ada": 3, "giant": 900_000})

@@ -121,7 +121,7 @@ def assert_api_reads(views, names, ids):
 
 
 @pytest.mark.parametrize(
-    "departures", [pytest.param(105_000, marks=pytest.mark.extended), pytest.param(1_000_000, marks=pytest.mark.soak)]
+    "departures", [pytest.param(105_000, marks=pytest.mark.extended), pytest.param(1_000_000, marks=pytest.mark.trial)]
 )
 def test_queues_are_read_after_many_departures(cluster_settings, tmp_path, departures):
     ids = list(range(40))

@@ -114,7 +114,7 @@ def test_commands_work_with_only_views(cluster_settings, tmp_path):
         assert {(line.pipeline, line.adds_up) for line in ledger} == {("total", True), ("small", True)}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_live_views_survive_a_kill_beside_pipelines(cluster_settings, tmp_path):
     sql = """CREATE MATERIALIZED VIEW heating AS SELECT heated, median(celsius) AS typical FROM rooms GROUP BY ALL;"""
     readings = [

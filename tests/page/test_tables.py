@@ -111,7 +111,7 @@ def test_list_of_ten_thousand_series_draws_only_visible_rows(opened: OpenedPage)
     assert page.locator(".row").count() < 60
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 def test_ten_thousand_series_scroll_smoothly(opened: OpenedPage) -> None:
     page = ready(opened)
     page.get_by_role("listbox").press("End")
@@ -125,7 +125,7 @@ def test_chart_loads_100000_points(opened: OpenedPage) -> None:
     expect(ready(opened, LONG_CHART).locator(".facts").last).to_contain_text("100,801 rows")
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 def test_chart_of_100000_points_is_responsive(opened: OpenedPage) -> None:
     page = ready(opened, LONG_CHART)
     expect(page.locator(".facts").last).to_contain_text("100,801 rows")

@@ -16,6 +16,7 @@ from fluvial.transport.messages import PlainRecord
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.passed_ranges import PassedRange, store_passed_ranges
 from support.deployment import configured
+from support.seeds import mark_as_trials
 from support.simulated.expiring_shop import CUSTOMERS, TABLES, ExpiringShop, declare_views
 from support.simulated.stored_tables import _draw_plan
 from support.simulated.view_operations import declare
@@ -92,7 +93,7 @@ class FloodedShop(ExpiringShop):
 
 
 @pytest.mark.parametrize(
-    ("flooded", "parallelism"), [("orders", None), ("orders", PARTITIONS + 1), ("fluvial.shops", None)]
+    ("flooded", "parallelism"), [("fluvial.shops", None), *mark_as_trials(("orders", None), ("orders", PARTITIONS + 1))]
 )
 def test_only_the_readers_of_bad_records_wait(seed, flooded, parallelism):
     shop = FloodedShop(seed, flooded, parallelism)
@@ -163,7 +164,7 @@ class MistakenShop(FloodedShop):
 
 @pytest.mark.parametrize(
     ("mistake", "parallelism"),
-    [("check", None), ("check", 3), ("schema", None), ("schema", 3), ("schema and keys", 3)],
+    [("check", None), ("schema and keys", 3), *mark_as_trials(("check", 3), ("schema", None), ("schema", 3))],
 )
 def test_a_corrected_cause_loses_nothing(seed, mistake, parallelism):
     shop = MistakenShop(seed, mistake, parallelism)

@@ -185,6 +185,7 @@ def test_added_aggregates_leave_the_history_of_other_columns_alone(run_shop):
     assert any(effect.startswith("compute mean, top without the expired") for effect in changes["shops"].effects)
 
 
+@pytest.mark.trial
 def test_new_views_see_the_frozen_rows_of_the_views_that_they_read(run_shop):
     changes = run_shop(READERS, ("of_hours", "of_medians", "of_large"), None, None)
 
@@ -212,6 +213,7 @@ def test_seeds_refuse_to_freeze_open_rows_that_the_plan_has_not_shown():
             expired.require_planned(Change(view.name, "rebuild", 1))
 
 
+@pytest.mark.trial
 def test_both_work_with_tasks(run_shop):
     versions = {name: AGGREGATES[name] for name in ("hours", "of_hours")}
     versions |= {name: READERS[name] for name in ("medians", "of_medians")}

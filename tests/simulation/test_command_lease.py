@@ -158,9 +158,9 @@ class OverlappingCommands(Resizes):
     ("step", "failpoints"),
     [
         ("overlap rebuild", REBUILD_FAILPOINTS),
-        ("overlap resize", RESIZE_FAILPOINTS),
-        ("suspend rebuilds", REBUILD_FAILPOINTS),
-        ("suspend resizes", RESIZE_FAILPOINTS),
+        pytest.param("overlap resize", RESIZE_FAILPOINTS, marks=pytest.mark.trial),
+        pytest.param("suspend rebuilds", REBUILD_FAILPOINTS, marks=pytest.mark.trial),
+        pytest.param("suspend resizes", RESIZE_FAILPOINTS, marks=pytest.mark.trial),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

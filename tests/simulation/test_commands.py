@@ -18,9 +18,9 @@ SCENARIOS = (
     ("replay", "erase"),
     ("apply", "apply", "replay"),
 )
-FIXED_SEEDS = split_seeds(range(40), default=1)
+FIXED_SEEDS = split_seeds(range(40), default=1, ci=2)
 VIEW_SEEDS = (3, 0, 2, 9, 16, 22)
-FIXED_VIEW_SEEDS = split_seeds(VIEW_SEEDS, default=1, unit=0)
+FIXED_VIEW_SEEDS = split_seeds(VIEW_SEEDS, default=1, unit=0, ci=1)
 # A run takes about as long as so many without commands. `--seeds` is divided by it.
 SEED_COST = 10
 
@@ -66,12 +66,12 @@ def test_views_equal_sql_after_each_step(view_seed: int) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("number", [3, *(pytest.param(number, marks=pytest.mark.soak) for number in range(4, 20))])
+@pytest.mark.parametrize("number", [3, *(pytest.param(number, marks=pytest.mark.trial) for number in range(4, 20))])
 def test_deleted_events_stay_deleted(number: int) -> None:
     assert run_views(number, ["delete", "expire", "leave out and delete", "rebuild table"]) == []
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_views_with_topics_of_their_own_move_to_the_shared_one() -> None:
     deployment = UpgradedViews(3, ["expire", "rebuild one"])
 
@@ -95,12 +95,12 @@ def test_fixed_seeds_take_each_step_after_kafka_has_deleted_records() -> None:
     assert with_whole_log >= {"add", "change", "damage"}  # these end differently then
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_removed_view_does_not_resume_without_the_state_of_a_partition() -> None:
     assert run_views(42, ["expire", "drop", "damage", "roll back and apply"]) == []
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_discarded_state_of_a_left_out_view_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     steps = ["expire", "leave out"]
     assert run_views(10, steps) == []

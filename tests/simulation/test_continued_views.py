@@ -25,6 +25,7 @@ from fluvial.testing.loop import NO_PROCESS, current_process
 from fluvial.testing.simulation import CHECKPOINTS
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.gaps import MissingOffsetsError
+from support.seeds import mark_as_trials
 from support.simulated.expiring_shop import (
     CUSTOMERS,
     RETENTION_SECONDS,
@@ -178,7 +179,8 @@ LOSSES = ("lose_everything", "lose_kafka", "set_kafka_back", "lose_checkpoints",
 
 
 @pytest.mark.parametrize(
-    ("loss", "tasks"), [*((loss, None) for loss in LOSSES), ("lose_everything", 2), ("lose_storage", 2)]
+    ("loss", "tasks"),
+    [("lose_everything", 2), *mark_as_trials(*((loss, None) for loss in LOSSES), ("lose_storage", 2))],
 )
 def test_views_equal_sql_over_expired_events_after_a_restore(loss, tasks, monkeypatch):
     monkeypatch.setattr(RestoredShop, "parallelism", tasks)

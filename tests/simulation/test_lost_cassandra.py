@@ -150,6 +150,7 @@ class LostCassandra(SqlDeployment):
                 yield f"{view.name} differs from SQL: {difference}"
 
 
+@pytest.mark.trial
 def test_rows_come_back_after_expiry_a_rebuild_and_an_erasure(seed, monkeypatch):
     monkeypatch.setattr(task, "SAVE_SECONDS", 15.0)
     deployment = LostCassandra(seed)

@@ -13,7 +13,7 @@ from fluvial.testing.simulation import Simulation
 from support.simulated.planted_bugs import PLANTS
 from support.simulated.runs import Outcome, Plan, draw_plan, run_plan, simulated
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.trial
 
 #: A bug must be detected within this number of suitable runs.
 MAX_RUNS = 40

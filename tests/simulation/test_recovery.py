@@ -17,6 +17,7 @@ from fluvial.stream_apps.views.routing.positions import set_router_start
 from support.deletions import select_events
 from support.deployment import configured
 from support.expiring import START_MS
+from support.seeds import choose_for_ci, mark_as_trials
 from support.simulated.command_line import SYSTEMS
 from support.simulated.recovery import BACKUP, RECENT_DAYS, Recovery
 
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.extended
 
 FIXED_SEEDS = (1,)
 SEED_COST = 1_000
-ROUTED_CASES = ("all-lost",)
+CI_CASES = ("edited-view", "deletion", "each-loss")
 STEPS = {
     "edited-table": [("undo_edit", "check"), ("undo_edit", "retention"), ("rebuild_table",)],
     "edited-view": [("undo_edit", "dropped column"), ("undo_edit", "dropped view")],
@@ -54,10 +55,9 @@ class ResizedRecovery(Recovery):
 @pytest.mark.parametrize(
     ("kind", "case"),
     [
-        *((Recovery, case) for case in STEPS),
-        *(pytest.param(RoutedRecovery, case, marks=() if case in ROUTED_CASES else pytest.mark.soak) for case in STEPS),
-        (ResizedRecovery, "deletion"),
-        pytest.param(ResizedRecovery, "edited-table", marks=pytest.mark.soak),
+        *choose_for_ci([(Recovery, case) for case in STEPS], *((Recovery, case) for case in CI_CASES)),
+        *choose_for_ci([(RoutedRecovery, case) for case in STEPS], (RoutedRecovery, "all-lost")),
+        *mark_as_trials((ResizedRecovery, "deletion"), (ResizedRecovery, "edited-table")),
     ],
 )
 def test_views_equal_sql_after_each_recovery(kind, case, seed):
@@ -159,19 +159,21 @@ class BackupOfLists(SurvivingCassandra):
 @pytest.mark.parametrize(
     ("kind", "steps", "expected_text"),
     [
-        pytest.param(NewServers, [], "continue its state", marks=pytest.mark.soak),
-        pytest.param(BackupOfLists, [], f"rows from {BACKUP}", marks=pytest.mark.soak),
+        pytest.param(NewServers, [], "continue its state", marks=pytest.mark.trial),
+        pytest.param(BackupOfLists, [], f"rows from {BACKUP}", marks=pytest.mark.trial),
         (EarlyWorkers, [], "continue its state"),
-        pytest.param(DeclinedRestore, [], "continue its state", marks=pytest.mark.soak),
-        pytest.param(SurvivingCassandra, [], "continue its state", marks=pytest.mark.soak),
-        (HalfReplacedTasks, [("resize",), ("set_parallelism", "4")], "continue its state"),
+        pytest.param(DeclinedRestore, [], "continue its state", marks=pytest.mark.trial),
+        pytest.param(SurvivingCassandra, [], "continue its state", marks=pytest.mark.trial),
+        pytest.param(
+            HalfReplacedTasks, [("resize",), ("set_parallelism", "4")], "continue its state", marks=pytest.mark.trial
+        ),
         pytest.param(
             EarlyWorkers,
             [("resize",), ("set_parallelism", "1"), ("resize",), ("set_parallelism",)],
             "continue its state",
-            marks=pytest.mark.soak,
+            marks=pytest.mark.trial,
         ),
-        pytest.param(InitializedServers, [("resize",)], "continue its state", marks=pytest.mark.soak),
+        pytest.param(InitializedServers, [("resize",)], "continue its state", marks=pytest.mark.trial),
     ],
 )
 def test_backup_is_restored_onto_servers_with_a_parallelism(kind, steps, expected_text, seed):
@@ -229,7 +231,8 @@ class RoutedUnerasedRecovery(UnerasedRecovery):
     parallelism = 3
 
 
-@pytest.mark.parametrize("kind", [UnerasedRecovery, pytest.param(RoutedUnerasedRecovery, marks=pytest.mark.soak)])
+@pytest.mark.trial
+@pytest.mark.parametrize("kind", [UnerasedRecovery, pytest.param(RoutedUnerasedRecovery, marks=pytest.mark.trial)])
 def test_undone_retention_stays_undone_after_kafka_is_set_back(kind, seed):
     steps = [("undo_edit", "retention"), ("set_kafka_back", "restore"), ("_require_stored_views",)]
 

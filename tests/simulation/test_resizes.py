@@ -13,11 +13,12 @@ from fluvial.stream_apps.views.moving.mover import StateMover
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.testing.kafka import Log
 from fluvial.testing.simulation import WORKERS_GROUP
+from support.seeds import mark_as_trials
 from support.simulated.resizes import Resizes, draw_resizes
 
 pytestmark = pytest.mark.extended
 
-FIXED_SEEDS = (4, 6, 7, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(36) if seed not in (4, 6, 7)))
+FIXED_SEEDS = (7, *mark_as_trials(*range(7), *range(8, 36)))
 SEED_COST = 1_000
 
 
@@ -60,7 +61,7 @@ def test_every_published_row_was_true(seed):
     assert run(draw_resizes(seed)) == []
 
 
-@pytest.mark.parametrize("failure", ["undone before the commit", pytest.param("first pass", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("failure", ["undone before the commit", pytest.param("first pass", marks=pytest.mark.trial)])
 def test_a_failed_resize_leaves_nothing(failure, monkeypatch):
     def refuse(*_):
         raise MoveError("the state cannot move")
@@ -75,10 +76,12 @@ def test_a_failed_resize_leaves_nothing(failure, monkeypatch):
     assert "orders.fluvial-tasks.1" in deployment.kafka.topics.keys() - deployment.brokers.topic_ids.keys()
 
 
+@pytest.mark.trial
 def test_workers_of_other_tables_also_wait_after_added_partitions():
     assert run(CalmResizes(["grow unassigned table"])) == []
 
 
+@pytest.mark.trial
 def test_planted_bugs_are_detected(monkeypatch):
     """The last epoch has later orders than customers, and active alerts don't move. Neither shows in the final tables."""
     top_up = FormerTasks._top_up

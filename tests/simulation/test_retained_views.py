@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from support.seeds import mark_as_trials
 from support.simulated.retained_views import OPERATIONS, RetainedViews
 
 pytestmark = pytest.mark.extended
@@ -14,7 +15,7 @@ FIXED_OPERATIONS = {
     1: ["add column", "rebuild"],
     2: ["resize", "add reader"],
 }
-FIXED_SEEDS = tuple(FIXED_OPERATIONS)
+FIXED_SEEDS = (*mark_as_trials(0, 1), 2)
 SEED_COST = 1_000
 
 

@@ -9,8 +9,8 @@ class RoutedCommands(OperatedViews):
     parallelism = 3
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("number", [1, *(pytest.param(number, marks=pytest.mark.soak) for number in range(2, 5))])
+@pytest.mark.trial
+@pytest.mark.parametrize("number", range(1, 5))
 def test_routed_views_follow_erasures_and_deletions(number: int) -> None:
     deployment = RoutedCommands(number, ["delete", "erase"])
 

@@ -50,7 +50,7 @@ class RoutedViews(OperatedViews):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("number", [3, *(pytest.param(number, marks=pytest.mark.soak) for number in range(4, 20))])
+@pytest.mark.parametrize("number", [3, *(pytest.param(number, marks=pytest.mark.trial) for number in range(4, 20))])
 def test_routed_views_equal_sql(number: int) -> None:
     deployment = RoutedViews(number, ["add partitions", "expire", "lose positions"])
 

@@ -13,7 +13,7 @@ from support.simulated.plan_filters import with_late_events
 from support.simulated.runs import draw_plan, run_plan, run_seed
 from support.simulated.topologies import REPARTITIONS, TOPOLOGIES
 
-FIXED_SEEDS = split_seeds(range(1, 37), default=4)
+FIXED_SEEDS = split_seeds(range(1, 37), default=4, ci=12)
 
 
 def test_new_seeds_match_the_oracle(seed: int, request: pytest.FixtureRequest) -> None:
@@ -25,7 +25,7 @@ def test_new_seeds_match_the_oracle(seed: int, request: pytest.FixtureRequest) -
         pytest.fail(str(outcome if keep_log else run_seed(seed, keep_log=True)), pytrace=False)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_seed_gives_the_same_run_in_every_process() -> None:
     program = (
         "import logging, sys; logging.disable(logging.CRITICAL)\n"
@@ -43,7 +43,7 @@ def test_seed_gives_the_same_run_in_every_process() -> None:
     assert digests == " ".join(run_seed(seed).digest for seed in (11, 12, 13)) + "\n"
 
 
-@pytest.mark.parametrize("number", split_seeds(range(1, 9), default=1))
+@pytest.mark.parametrize("number", split_seeds(range(1, 9), default=1, ci=2))
 def test_repartitions_and_rollups_read_everything_once(number: int) -> None:
     run = run_plan(replace(draw_plan(number), topology=REPARTITIONS))
     assert not run.violations, str(run)

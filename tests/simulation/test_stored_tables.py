@@ -39,6 +39,7 @@ def test_views_and_tables_equal_sql_after_each_step(seed, monkeypatch):
         assert set(+deployment.occurrences) == faults
 
 
+@pytest.mark.trial
 def test_added_and_rebuilt_readers_share_the_running_views(seed):
     deployment = AddedReaders(seed, ["add reader", "rebuild reader"])
 
@@ -53,6 +54,7 @@ def test_kafka_holds_the_files_without_a_store(monkeypatch):
     assert run_steps(2, ["add view"], storage_url=None).find_violations() == []
 
 
+@pytest.mark.trial
 def test_changes_that_are_lost_during_a_backfill_are_found(monkeypatch):
     receive_rows = EpochInput.receive_rows
     monkeypatch.setattr(
@@ -63,6 +65,7 @@ def test_changes_that_are_lost_during_a_backfill_are_found(monkeypatch):
     assert any("differs from SQL" in str(run_steps(seed, ["add view"]).find_violations()) for seed in (1, 3, 4))
 
 
+@pytest.mark.trial
 def test_removal_of_needed_files_is_found(monkeypatch):
     monkeypatch.setattr(removal.LinkedNames, "update", lambda *arguments: None)
     monkeypatch.setattr(removal, "select_listed", lambda *arguments: set())
@@ -70,6 +73,7 @@ def test_removal_of_needed_files_is_found(monkeypatch):
     assert "missing" in run_steps(2, []).find_violations()[0]
 
 
+@pytest.mark.trial
 def test_files_that_are_never_removed_are_found(monkeypatch):
     monkeypatch.setattr(removal.FileRemover, "add_candidates", lambda *arguments: None)
 

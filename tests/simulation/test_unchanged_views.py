@@ -151,7 +151,9 @@ class UnchangedShop(ExpiringShop):
     ("names", "steps", "storage_url", "tasks"),
     [
         pytest.param(OTHER_VIEWS, ["rebuild_views"], None, None, id="kinds of views"),
-        pytest.param(FEW_VIEWS, ["interrupt_rebuild", "change_duckdb"], None, None, id="no storage"),
+        pytest.param(
+            FEW_VIEWS, ["interrupt_rebuild", "change_duckdb"], None, None, id="no storage", marks=pytest.mark.trial
+        ),
         pytest.param(
             FEW_VIEWS,
             ["add_columns", "rename_columns", "drop_columns"],
@@ -159,7 +161,7 @@ class UnchangedShop(ExpiringShop):
             None,
             id="columns",
         ),
-        pytest.param(["balances", "medians"], ["rebuild_tables"], STORAGE_URL, 2, id="tasks"),
+        pytest.param(["balances", "medians"], ["rebuild_tables"], STORAGE_URL, 2, id="tasks", marks=pytest.mark.trial),
     ],
 )
 def test_unchanged_views_equal_sql_over_expired_events(names, steps, storage_url, tasks, monkeypatch):

@@ -18,6 +18,7 @@ from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.checkpoints.table_lists import read_list
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.loop import NO_PROCESS, current_process
+from support.seeds import choose_for_ci
 from support.simulated.shop import write_sql
 from support.simulated.view_operations import OperatedViews, declare
 
@@ -153,7 +154,10 @@ def test_stored_rows_survive_a_kafka_that_is_set_back(command):
     assert deployment.find_violations() == []
 
 
-@pytest.mark.parametrize(("run_seed", "mistake"), list(enumerate(MISTAKES, 2)))
+@pytest.mark.parametrize(
+    ("run_seed", "mistake"),
+    choose_for_ci(enumerate(MISTAKES, 2), (2, "check")),
+)
 def test_views_equal_sql_after_an_undo(run_seed, mistake, monkeypatch):
     monkeypatch.setattr(expiry_pacing, "IMPORT_PAUSE_MS", 0)
     deployment = MistakenViews(run_seed, MISTAKES[mistake])

@@ -17,7 +17,7 @@ from support.dataflows import declare, random_records, use_tiny_thresholds
 from support.random_views import ClockGrammar, draw_view
 from support.seeds import split_seeds
 
-FIXED_SEEDS = split_seeds(range(1, 17), default=1, unit=0)
+FIXED_SEEDS = split_seeds(range(1, 17), default=1, unit=0, ci=3)
 SEED_COST = 20
 # Each new reading replaces a row by one with another primary key.
 NEWEST = "SELECT DISTINCT meter, max(t) AS newest FROM readings GROUP BY meter"
@@ -100,7 +100,7 @@ def test_incremental_steps_survive_faults(select, monkeypatch):
     assert any("end of all faults" in line for line in trace)
 
 
-@pytest.mark.parametrize("faults", [1, *(pytest.param(number, marks=pytest.mark.extended) for number in range(2, 9))])
+@pytest.mark.parametrize("faults", split_seeds(range(1, 9), default=1, ci=2))
 def test_alerts_fire_and_resolve_once(faults):
     declaration = Declaration.from_sql("""
         CREATE TABLE moves (door VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'door', time = 't', identity = 't');
@@ -118,7 +118,7 @@ LEDGER = {
 }
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_rows_of_no_epoch_are_found(monkeypatch):
     declaration = declare("FROM total WHERE total <> 0", **LEDGER)
     readings = random_records(random.Random(1), 30)["readings"]
@@ -162,7 +162,7 @@ def plant_refresh_by_clock(monkeypatch):
     monkeypatch.setattr(MarkRequests, "_add_marks", refresh_now)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_refresh_by_clock_is_found(monkeypatch):
     readings = sorted(random_records(random.Random(1), 40)["readings"], key=lambda reading: reading["t"])
 

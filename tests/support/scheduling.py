@@ -83,7 +83,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--suite", choices=("unit", "default", "extended", "all"), help="select the tests of a target of make"
+        "--suite", choices=("unit", "default", "extended", "all", "trials"), help="select the tests of a target of make"
     )
 
 
@@ -100,17 +100,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def find_suites(item: pytest.Item) -> set[str]:
-    """Return the suites that run a test. CI runs "default" and "extended", and so everything that is not marked ``soak``."""
+    """Return the suites that run a test. CI runs "default" and "extended", and so all that is not marked ``trial``."""
     markers = {marker.name for marker in item.iter_markers()}
-    if "soak" in markers:
-        return set()
-    if "extended" in markers:
-        return {"extended"}
-    suites = {"default"}
-    if not markers & {"slow", "integration"}:
+    if "trial" in markers:
+        return {"trials"}
+    suites = {"extended" if "extended" in markers else "default"}
+    if not markers & {"extended", "slow", "integration"}:
         suites.add("unit")
     if hasattr(item.module, "given") and _draws_examples(item.function, set()):
-        suites.add("extended")  # with more examples
+        suites.add("trials")  # with more examples
     return suites
 
 

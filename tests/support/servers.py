@@ -191,7 +191,7 @@ def servers(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactor
         running = ContainerServers()
     elif kind == LOCAL:
         shared = os.environ.get(SHARED)
-        is_long_run = pytestconfig.getoption("--suite") in ("extended", "all")
+        is_long_run = pytestconfig.getoption("--suite") in ("extended", "all", "trials")
         java_options = _DISPOSABLE_SERVERS + (OPTIMISING_COMPILER if is_long_run else "")
         folder = Path(shared or tmp_path_factory.mktemp("cluster"))
         running = LocalServers(folder, shared=bool(shared), java_options=java_options)

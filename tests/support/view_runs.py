@@ -157,8 +157,9 @@ def check_views(catalog, seed, views=None, originals=()):
                 assert_same_rows(rows[view.name], expected[view.name])
 
 
-def split_groups(default, extended, size):
+def split_groups(default, extended, size, trials=()):
     """Return parameters with the cases that run together: one group for `make test`, and groups of a size for the rest."""
     groups = [(default, pytest.mark.slow)] if default else []
-    groups += [(extended[first : first + size], pytest.mark.extended) for first in range(0, len(extended), size)]
+    for cases, mark in ((extended, pytest.mark.extended), (trials, pytest.mark.trial)):
+        groups += [(cases[first : first + size], mark) for first in range(0, len(cases), size)]
     return [pytest.param(cases, marks=mark, id=f"{cases[0]}-{cases[-1]}") for cases, mark in groups]

@@ -1,4 +1,4 @@
-"""CI runs every test that is not marked for the soak, and each run records what its files cost."""
+"""CI runs every test that is not marked as a trial, and each run records what its files cost."""
 
 import csv
 import shutil
@@ -38,13 +38,14 @@ def with_a_helper():
     ("markers", "function", "suites"),
     [
         ((), without_examples, {"unit", "default"}),
-        ((), with_examples, {"unit", "default", "extended"}),
-        ((), with_inner_examples, {"unit", "default", "extended"}),
-        ((), with_a_helper, {"unit", "default", "extended"}),
+        ((), with_examples, {"unit", "default", "trials"}),
+        ((), with_inner_examples, {"unit", "default", "trials"}),
+        ((), with_a_helper, {"unit", "default", "trials"}),
         (("slow",), without_examples, {"default"}),
         (("integration",), without_examples, {"default"}),
         (("integration", "extended"), without_examples, {"extended"}),
-        (("extended", "soak"), with_examples, set()),
+        (("extended",), with_examples, {"extended", "trials"}),
+        (("extended", "trial"), without_examples, {"trials"}),
     ],
 )
 def test_markers_decide_the_suites(markers, function, suites):

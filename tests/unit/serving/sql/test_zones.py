@@ -14,6 +14,7 @@ from fluvial.settings import Settings
 from support.api import api_client
 from support.commands import Commands, environment
 from support.mysql import connect, fetch, serving
+from support.seeds import mark_as_trials
 from support.sql_tables import TABLES, CompleteTables, MemoryStore, memory_database, row_of, sql_api
 
 # Clocks change by an hour, by half an hour, at midnight, and by a whole day.
@@ -63,7 +64,7 @@ def test_the_long_day_has_25_hours(around_changes, test):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("zone", "day"), CHANGES)
+@pytest.mark.parametrize(("zone", "day"), [*CHANGES[:2], *mark_as_trials(*CHANGES[2:])])
 def test_generated_conditions_select_what_a_full_scan_does(around_changes, zone, day):
     database, rows = around_changes
     complete = CompleteTables(rows)

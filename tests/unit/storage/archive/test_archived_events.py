@@ -115,7 +115,7 @@ print([tuple(row) for row in spark.sql(sys.argv[2]).collect()])
 """
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 def test_spark_returns_the_counts_and_sums_of_the_log(tmp_path: Path, readings: dict[str, tuple[int, float]]) -> None:
     if find_spec("pyspark") is None or which("java") is None:
         pytest.skip("needs the package pyspark, and java on the PATH")

@@ -191,7 +191,7 @@ def test_absurd_times_do_not_stop_the_conversion() -> None:
     assert in_microseconds(rows)["at"].cast(pa.int64()).to_pylist() == [5_000, None, MAX_MS * 1000, -MAX_MS * 1000]
 
 
-@pytest.mark.soak
+@pytest.mark.trial
 def test_java_reader_finds_the_rows_of_a_time_filter(tmp_path: Path, catalog: "Catalog") -> None:
     """Spark and Flink use this reader. Unlike pyiceberg, it does not convert the statistics of files in milliseconds."""
     old_table = pq.read_table(next(OLD_ARCHIVE.rglob("*.parquet")), partitioning=None)

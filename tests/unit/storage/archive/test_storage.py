@@ -81,7 +81,7 @@ def hdfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectServer]:
         yield server
 
 
-@pytest.fixture(params=["local", "s3", "gs", "az", pytest.param("hdfs", marks=pytest.mark.soak)])
+@pytest.fixture(params=["local", "s3", "gs", "az", pytest.param("hdfs", marks=pytest.mark.trial)])
 def place(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     if request.param == "local":
         return str(tmp_path)

@@ -185,7 +185,7 @@ async def call_directly(function, *arguments):
     return function(*arguments)
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 100), marks=pytest.mark.extended)], ids=str)
+@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 100), marks=pytest.mark.trial)], ids=str)
 def test_no_order_of_records_loses_a_checkpoint_or_leaves_garbage(seeds, monkeypatch):
     monkeypatch.setattr(asyncio, "to_thread", call_directly)
     monkeypatch.setattr(segments, "MAX_SMALL_LINKS", 2)

@@ -230,7 +230,7 @@ def by_window(rows: Any) -> list[Any]:
 
 
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
-@pytest.mark.parametrize("seed", split_seeds(range(12), default=2))
+@pytest.mark.parametrize("seed", split_seeds(range(12), default=2, ci=2))
 def test_live_rows_are_the_oracles_whatever_the_batches_restarts_and_alerts(window, seed):
     rng = random.Random(seed)
     rules = [AlertRule("high", "minutes", Threshold(above=2), "sum")] * (seed % 2)
@@ -265,7 +265,7 @@ def test_live_rows_are_the_oracles_whatever_the_batches_restarts_and_alerts(wind
 
 
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
-@pytest.mark.parametrize("seed", split_seeds(range(6), default=1, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(6), default=1, unit=0, ci=1))
 def test_a_table_and_its_rollup_equal_sql(window, seed):
     rng = random.Random(seed)
     pipeline = replace(COUNTS, window=window)

@@ -54,7 +54,7 @@ def measure_state(pipeline: Pipeline, events: int, interval_ms: int, sensor_of: 
     return peaks
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_thirty_times_the_usual_number_of_short_lived_keys():
     """The extents of forgotten keys (R121) fill during the first third."""
     peaks = measure_state(SENSOR_MINUTE, 30 * USUAL_KEYS, DAY_MS // 10_000, lambda offsets: offsets)

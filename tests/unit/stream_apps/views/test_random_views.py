@@ -22,7 +22,8 @@ def split_by_parity(count, default):
     for parity in (0, 1):
         seeds = range(parity, count, 2)
         default_count = sum(seed < default for seed in seeds)
-        groups += split_groups(seeds[:default_count], seeds[default_count:], GROUP_SIZE)
+        ci_count = default_count + GROUP_SIZE // 2
+        groups += split_groups(seeds[:default_count], seeds[default_count:ci_count], GROUP_SIZE, seeds[ci_count:])
     return groups
 
 
@@ -55,13 +56,13 @@ def test_random_incremental_views_equal_sql(seeds, monkeypatch):
         assert view.topics.keys() == view.original.topics.keys(), view.name
 
 
-# The last seeds draw productions that the first ones miss.
-@pytest.mark.parametrize("seeds", split_groups([0, 1], [*range(2, 26), 31, 67], GROUP_SIZE))
+# Seeds 31 and 67 draw productions that the first ones miss.
+@pytest.mark.parametrize("seeds", split_groups([0, 1], [*range(2, 10), 31, 67], GROUP_SIZE, range(10, 26)))
 def test_random_unusual_views_equal_sql(seeds):
     assert len(check_seeds(seeds, UnusualGrammar, depths=(1, 1, 1, 2, 3))) == len(seeds)
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(6), default=1, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(6), default=1, unit=0, ci=2))
 def test_random_view_in_macros_and_saved_queries_equals_its_plain_text(seed):
     select, earlier = draw_view(seed, (1, 2, 2)[seed % 3], (IncrementalGrammar, UnusualGrammar)[seed % 2])
 

@@ -109,7 +109,7 @@ def test_same_log_gives_the_records_that_the_release_has_published(recording, mo
             assert group_by_topic(worker.process(place), stage.plan) == group_by_topic(expected, stage.plan), place
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("recording", CASES)
 def test_own_marks_and_shuffles_lead_to_the_rows_of_the_release(recording):
     assert recording["rows"]

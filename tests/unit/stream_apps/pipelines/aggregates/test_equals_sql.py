@@ -138,7 +138,7 @@ def assert_equal(rows: list[dict[str, Any]], expected: list[dict[str, Any]], err
             assert row[name] == close, (name, expected_row)
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(3), default=1))
+@pytest.mark.parametrize("seed", split_seeds(range(3), default=1, ci=1))
 @pytest.mark.parametrize("kind", WINDOWS)
 @pytest.mark.slow
 def test_rows_equal_sql(kind: str, seed: int) -> None:

@@ -84,7 +84,7 @@ def test_calendar_equals_the_oracle_at_any_time(zone: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.trial
 def test_days_of_every_zone_equal_the_oracle() -> None:
     for zone in resources.files("tzdata").joinpath("zones").read_text().split():
         assert_equals_oracle(Calendar("day", zone), 100)

@@ -36,7 +36,7 @@ from fluvial.stream_apps.pipelines.declare.windows import Calendar
 from support import sql
 from support.aggregates import MEASURES, Rises, measures, write_schema
 from support.repairs import SteppedWorker, assert_same_tables, in_order
-from support.seeds import split_seeds
+from support.seeds import mark_as_trials, split_seeds
 
 UNTIL_MS = 400 * DAY_MS
 WINDOWS = {
@@ -112,7 +112,7 @@ def test_tables_equal_sql_for_events_in_any_order_with_duplicates(seed: int) -> 
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *mark_as_trials(1, 2)])
 @pytest.mark.parametrize("window", WINDOWS)
 def test_windows_converge_despite_failures(window: str, seed: int, tmp_path: Path) -> None:
     pipelines = [
@@ -166,14 +166,14 @@ def is_single(rows: Any) -> Any:
     return rows["events"] == 1
 
 
-@pytest.mark.parametrize("seed", split_seeds([3, 1, 2], default=1, unit=0))
+@pytest.mark.parametrize("seed", split_seeds([3, 1, 2], default=1, unit=0, ci=1))
 def test_corrections_reach_all_pipelines_downstream(seed: int, tmp_path: Path) -> None:
     declaration, events = Declaration(rollups(), write_schema(tmp_path)), disordered(seed)
 
     assert_same_tables(run_with_failures(declaration, events, seed, UNTIL_MS), in_order(declaration, events, UNTIL_MS))
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("seed", range(2))
 def test_shipped_tables_of_posts_converge(seed: int) -> None:
     rng = random.Random(seed)

@@ -74,9 +74,7 @@ class DeletingCluster(ExpiringCluster):
             self.restart(place)
 
 
-@pytest.mark.parametrize(
-    "seed", [*split_seeds(range(10), default=2), *(pytest.param(n, marks=pytest.mark.soak) for n in range(10, 60))]
-)
+@pytest.mark.parametrize("seed", split_seeds(range(60), default=2, ci=3))
 def test_views_equal_sql_after_deletions_and_corrections(seed, monkeypatch):
     rng = random.Random(seed)
     if seed % 4 > 1:
@@ -134,7 +132,7 @@ def test_expired_events_stay_in_the_results(seed):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 40))])
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.trial) for seed in range(4, 40))])
 def test_random_views_follow_deletions(seed, monkeypatch):
     rng = random.Random(seed)
     if seed % 2:

@@ -125,7 +125,7 @@ def test_totals_keep_their_expired_events():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("counts", [UP, DOWN], ids=["up", "down"])
+@pytest.mark.parametrize("counts", [UP, pytest.param(DOWN, marks=pytest.mark.trial)], ids=["up", "down"])
 @pytest.mark.parametrize("selects", [REMAINDERS, WITHOUT_KEYS], ids=["remainders", "without keys"])
 def test_views_equal_sql_after_expiry(selects, counts, monkeypatch):
     if counts == DOWN:
@@ -133,7 +133,7 @@ def test_views_equal_sql_after_expiry(selects, counts, monkeypatch):
     assert all(run_resizes(plan_views(selects, EXPIRING), counts, seed=1).rows.values())
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize(("grammar_class", "version"), [(Grammar, 1), (IncrementalGrammar, 6)])
 def test_random_views_equal_sql(grammar_class, version):
     selects = {}
@@ -181,7 +181,7 @@ def open_application(name, partitions, size):
     return cluster, send
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize(("name", "counts"), [("social", UP), ("buildings", DOWN)])
 def test_application_keeps_its_rows_counts_and_shared_work(name, counts):
     def count_events():

@@ -56,7 +56,7 @@ def restart(cluster, settled):
         cluster.restart(place)
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(8), default=1, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(8), default=1, unit=0, ci=2))
 def test_views_settle_and_continue_after_expiry(seed, monkeypatch):
     if seed >= len(VIEWS):
         use_tiny_thresholds(monkeypatch)
@@ -141,7 +141,7 @@ FOLLOWING_VIEWS = [
 ]
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(5), default=1, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(5), default=1, unit=0, ci=2))
 def test_views_follow_the_difference_of_their_tables(seed, monkeypatch):
     """The later tables have more rows, other versions and fewer events. With odd seeds, their logs have diverged too."""
     use_tiny_thresholds(monkeypatch)

@@ -18,6 +18,7 @@ from fluvial.stream_apps.views.plan.costs import name_strategy
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from support.dataflows import assert_same_rows, erase, plan, rows_by_sql, shared_workspace, use_tiny_thresholds
+from support.seeds import mark_as_trials
 from support.view_runs import check_views, plan_catalog
 
 COLUMNS = """meter VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, phase SMALLINT, person VARCHAR, power DOUBLE, ratio FLOAT,
@@ -114,7 +115,7 @@ def final_rows(view, outcomes):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, *mark_as_trials(1, 2, 3)])
 @pytest.mark.parametrize("version", [5, 6], ids=["packs", "events"])
 @pytest.mark.parametrize("name", VIEWS)
 def test_rows_equal_sql_after_an_erasure_and_do_not_depend_on_batches(name, version, seed, monkeypatch):

@@ -107,7 +107,7 @@ def test_home_reaches_the_result_without_its_key(name):
     assert any(home for home, _ in rows)
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(24), default=1, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(24), default=1, unit=0, ci=6))
 def test_tasks_publish_what_partitions_would(seed):
     rng = random.Random(seed)
     select, earlier = draw_view(seed, (1, 1, 2)[seed % 3], (Grammar, IncrementalGrammar)[seed % 2])

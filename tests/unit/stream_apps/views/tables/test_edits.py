@@ -133,7 +133,7 @@ class Deployment:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", ["changing", "events"])
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 30))])
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.trial) for seed in range(4, 30))])
 def test_random_edits_equal_alter_table(kind, seed):
     chance = random.Random(seed)
     model = EditedTable("t", kind, seed)
@@ -306,7 +306,7 @@ WITHOUT_IDENTITY = "CREATE TABLE t (id INT, a INT)"
 
 
 @pytest.mark.parametrize("sql", [WITH_IDENTITY, WITHOUT_IDENTITY])
-@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(8, 60))])
+@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.trial) for seed in range(8, 60))])
 def test_no_rebuild_revives_deleted_events(sql, seed):
     chance = random.Random(seed)
     deployment = Deployment(sql)

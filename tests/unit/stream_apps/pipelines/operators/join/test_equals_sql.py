@@ -47,7 +47,7 @@ def run_disturbed(rng, pipelines, orders, payments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", split_seeds(range(10), default=3))
+@pytest.mark.parametrize("seed", split_seeds(range(10), default=3, ci=3))
 def test_tables_equal_sql_with_random_interleavings_and_restarts(seed, monkeypatch):
     rng = random.Random(seed)
     if seed % 2:  # the limits that a flood of late events reaches
@@ -83,7 +83,7 @@ def test_tables_equal_sql_after_kills_zombies_and_rebalances(seed, caplog):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", split_seeds(range(10), default=2))
+@pytest.mark.parametrize("seed", split_seeds(range(10), default=2, ci=2))
 def test_an_interval_that_reaches_backwards_equals_sql(seed, monkeypatch):
     rng = random.Random(seed)
     if seed % 2:
