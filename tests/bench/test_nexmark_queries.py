@@ -26,6 +26,7 @@ def test_each_query_is_a_view_or_has_a_reason():
     assert sorted([*QUERIES, *LEFT_OUT]) == sorted(f"q{number}" for number in range(24))
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.slow if name == "q4" else pytest.mark.extended) for name in QUERIES]
 )

@@ -126,7 +126,7 @@ async def count_copies(cluster: Settings, folder: Path, network_type: type[LateC
     return Counter(copies[id_] for id_ in ids)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("network_type", [LateCommit, LateCommitAfterTimeout, RandomFaults])
 async def test_each_record_is_copied_once(
     cluster_settings: Settings, tmp_path: Path, network_type: type[LateCommit | RandomFaults]

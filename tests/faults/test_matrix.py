@@ -36,6 +36,7 @@ SHORT = Scenario(
 )
 
 
+@pytest.mark.trial
 def test_invariants_hold_after_kills(cluster_settings: Settings, tmp_path: Path) -> None:
     outcome = PipelineTrial(SHORT, SEED, cluster_settings, tmp_path).run()
     assert outcome.events > 1_000

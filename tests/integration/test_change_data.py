@@ -66,6 +66,7 @@ def test_stored_change_data_moves_into_added_partitions(cluster_settings, tmp_pa
         assert count_rows(views.read("revenue").to_pylist()) == count_rows(final["revenue"])
 
 
+@pytest.mark.trial
 def test_encodings_and_doubts_outlast_restarts(cluster_settings, tmp_path):
     sql = """CREATE TABLE fares (id BIGINT PRIMARY KEY, yen DECIMAL(12, 0), note TEXT)
     WITH (external = '{}', format = 'debezium');

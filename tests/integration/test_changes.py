@@ -254,7 +254,7 @@ def test_no_reader_sees_an_incomplete_row_while_running_services_rebuild_everyth
     assert {row["generation"] for table in ("fine", "hours") for row in site.rows(table)} == {1}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_alerts_follow_from_the_new_windows_and_not_from_old_rows(site: Site) -> None:
     site.declare(bounds=(150,), pipelines="FINE,")
     site.run("init")
@@ -267,7 +267,7 @@ def test_alerts_follow_from_the_new_windows_and_not_from_old_rows(site: Site) ->
     site.run("alerts", "check", "--from", iso_from_ms(START))
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_old_and_new_windows_meet_without_overlap_where_the_log_begins(site: Site) -> None:
     site.declare(minutes=15)
     site.produce(range(47))
@@ -283,7 +283,7 @@ def test_old_and_new_windows_meet_without_overlap_where_the_log_begins(site: Sit
     assert site.differences("hours", 60) == []
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_no_rebuild_undoes_a_replay_if_nothing_is_repaired(site: Site) -> None:
     site.declare(pipelines="FINE,")
     site.configure(repair=False)
@@ -306,7 +306,7 @@ def test_no_rebuild_undoes_a_replay_if_nothing_is_repaired(site: Site) -> None:
     assert site.differences("fine", 5, "sensor_id", more=", max(value) AS peak") == []
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_replays_of_sessions_are_repeated_after_a_confirmation(site: Site) -> None:
     site.declare(pipelines="VISITS,")
     site.configure(repair=False)

@@ -143,7 +143,7 @@ def test_record_rejected_twice_is_one_dead_letter(isolated: Deployment, fluvial:
 
 
 @pytest.mark.parametrize("moment", ["before", "after"])
-@pytest.mark.extended
+@pytest.mark.trial
 def test_redrive_killed_around_its_commit_sends_everything_once(
     isolated: Deployment, fluvial: Run, moment: str
 ) -> None:

@@ -77,6 +77,7 @@ def test_bad_import_is_replaced_and_stays_away(cluster_settings, tmp_path):
         assert "11 rows of views are equal" in run("audit", "--recompute").out
 
 
+@pytest.mark.trial
 def test_terminal_is_asked_and_saved_events_can_be_imported_again(cluster_settings, tmp_path, monkeypatch):
     def type_in(text: str) -> None:
         terminal = io.StringIO(text)

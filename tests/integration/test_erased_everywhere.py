@@ -155,7 +155,7 @@ def site(cluster_settings, tmp_path) -> Iterator[Site]:
             yield site
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_no_route_and_no_command_returns_erased_data(site: Site) -> None:
     readers = [
         *(("query", table, ERASED, *RANGE_OPTIONS, "--format", "json") for table in TABLES),

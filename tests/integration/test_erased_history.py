@@ -140,6 +140,7 @@ def test_views_keep_only_their_current_rows(cluster_settings, tmp_path):
         assert "bob" not in str([read_files(views, "later"), *(read_stream(api, name) for name in NAMES)]).lower()
 
 
+@pytest.mark.trial
 def test_idle_partitions_delete_their_former_checkpoints_and_segments(cluster_settings, tmp_path):
     sql = TABLES + "CREATE MATERIALIZED VIEW typical AS SELECT mode(note) AS note, mode(customer) AS who FROM orders"
     with deployed_views(configured(cluster_settings, storage={"url": None}), tmp_path, sql) as views:

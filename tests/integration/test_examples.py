@@ -23,7 +23,7 @@ pytestmark = pytest.mark.integration
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "example",
-    choose_for_ci(EXAMPLES, FOLDER / "fleet", FOLDER / "shop"),
+    choose_for_ci(EXAMPLES, FOLDER / "fleet"),
     ids=lambda folder: folder.name,
 )
 def test_an_example_prints_the_tables_of_its_readme(example, cluster_settings, tmp_path):

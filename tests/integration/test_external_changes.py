@@ -167,7 +167,7 @@ def test_windows_whose_records_the_source_has_lost_keep_their_rows(shop: Shop) -
         assert shop.rows("orders", table="totals") == [(8, 10), (9, 10), (10, 10)]
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_change_can_be_limited_to_further_records(shop: Shop) -> None:
     shop.send([9])
     shop.run()
@@ -268,7 +268,7 @@ DECLARATION = Declaration(HOURS, schemas={schema!r})
 """
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_join_is_rebuilt_with_a_new_copy_of_one_side(shop: Shop) -> None:
     def declare(status: str) -> None:
         (shop.folder / "shop.py").write_text(

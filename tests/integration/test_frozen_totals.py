@@ -100,6 +100,7 @@ def test_totals_survive_more_partitions_and_lost_stores(cluster_settings, tmp_pa
         assert views.differences() == {}
 
 
+@pytest.mark.trial
 def test_totals_survive_a_newer_planner_and_a_missed_horizon(cluster_settings, tmp_path, monkeypatch):
     # As in 0.4, the frozen states do not say what they hold. So only the same plan can continue them.
     monkeypatch.setattr("fluvial.stream_apps.views.dataflow.frozen.describe_contents", lambda step: None)

@@ -62,6 +62,7 @@ def test_only_an_edit_changes_a_function_of_0_4(cluster_settings, tmp_path, monk
         assert views.read("totals")["n"].to_pylist() == [30] * 5
 
 
+@pytest.mark.trial
 def test_edit_counts_even_if_no_event_has_arrived_since_the_upgrade(cluster_settings, tmp_path, monkeypatch):
     functions = tmp_path / "functions.py"
     functions.write_text(FUNCTIONS.format(gain=2))

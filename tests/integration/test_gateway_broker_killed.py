@@ -120,6 +120,7 @@ async def wait_for_rejections(senders: list[Sender]) -> None:
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.trial
 async def test_acknowledged_events_are_in_kafka_after_the_broker_is_paused_and_killed(
     own_broker: LocalCluster,
 ) -> None:

@@ -171,7 +171,7 @@ async def test_wide_csv_of_street_sensors_becomes_readings(
     assert_windows_are_closed(found, catalog, summary)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("file_of", [lambda: DATA / "uplinks.ndjson", lorawan_frames])
 async def test_lorawan_frames_become_readings_with_the_frame_counter(
     file_of: Callable[[], Path], settings: Settings, target_topic: str, tmp_path: Path
@@ -198,7 +198,7 @@ async def test_lorawan_frames_become_readings_with_the_frame_counter(
 
 
 @pytest.mark.parametrize("file_of", [lambda: DATA / "edits.ndjson", wikipedia_edits])
-@pytest.mark.extended
+@pytest.mark.trial
 async def test_edits_become_posts_with_one_hashtag(
     file_of: Callable[[], Path], settings: Settings, target_topic: str, tmp_path: Path
 ) -> None:

@@ -79,7 +79,7 @@ def test_a_view_over_deleted_records_is_audited_and_added(views):
     assert list_incomplete(views) == set()
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_new_view_is_reported_from_the_consent_until_a_complete_rebuild(views):
     run = views.commands.run
     views.publish("sales", SALES)

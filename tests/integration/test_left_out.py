@@ -74,6 +74,7 @@ def shops(cluster_settings, tmp_path) -> Iterator[Shops]:
         yield shops
 
 
+@pytest.mark.trial
 def test_a_left_out_view_catches_up_unless_its_records_are_gone(shops):
     views = shops.views
     shops.sell(20)

@@ -90,6 +90,7 @@ def count_starts(views):
     return read_logs(views).count(f"starting {views.settings.worker.group}")
 
 
+@pytest.mark.trial
 def test_views_change_under_traffic(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, write_sql(TABLE, BEFORE)) as views, views.commands.started("run"):
         with selling(views.settings) as sales:

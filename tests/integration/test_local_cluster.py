@@ -156,6 +156,7 @@ def test_failure_of_one_node_and_restart_of_all(clusters: Clusters) -> None:
     assert _select(settings) == [1, 2, 3]
 
 
+@pytest.mark.trial
 def test_java_uses_the_class_archive(tmp_path: Path) -> None:
     jars, log = artifacts.resolve(artifacts.read_lock()["kafka"]), tmp_path / "loaded"
     command = [

@@ -68,7 +68,7 @@ def test_versions_below_those_of_deleted_rows_are_reported(views):
     assert json.loads(printed.out) == {"n": 5}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_no_wait_ends_well_if_all_unread_records_are_deleted(views):
     def assert_gap_is_reported(service):
         assert "deleted unread" in run("run", "--until-caught-up", code=1).err

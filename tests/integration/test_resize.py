@@ -55,6 +55,7 @@ def kill_apply(views: ViewDeployment, failpoint: str) -> None:
     assert read_deployment(views.settings).is_sealed
 
 
+@pytest.mark.trial
 def test_running_workers_follow_resizes_and_interruptions(cluster_settings: Settings, tmp_path: Path) -> None:
     rng = random.Random(1)
     with (

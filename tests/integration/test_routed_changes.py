@@ -81,6 +81,7 @@ def test_an_archive_fills_a_gap_and_edits_keep_each_event_once(views):
     assert "the record key of table sales has changed" in refusal.err
 
 
+@pytest.mark.trial
 def test_backups_notice_unrouted_records_and_a_lost_division_is_found(views, tmp_path):
     settings = views.settings
     backup = tmp_path / "backup"

@@ -92,6 +92,7 @@ def resize(views: ViewDeployment, tasks: int) -> None:
     assert read_deployment(views.settings).division.tasks == tasks
 
 
+@pytest.mark.trial
 def test_readers_follow_resizes(cluster_settings, tmp_path):
     def publish_during_a_read(ids: range, former_rows: int) -> None:
         pending = reader.begin_read()

@@ -55,6 +55,7 @@ def count_copies(views):
     return max(map(len, positions.values()))
 
 
+@pytest.mark.trial
 def test_reader_shares_a_repartitioned_view_of_running_workers(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, TABLE + BY_ITEM) as before:
         run = before.commands.run

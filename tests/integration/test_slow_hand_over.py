@@ -149,6 +149,7 @@ def test_stuck_worker_ends(run_scenario):
     run_scenario(scenario, while_waiting=lambda flow: None)
 
 
+@pytest.mark.trial
 def test_stuck_thread_does_not_keep_its_process_alive(views):
     publish_sales(views)
     variables = {**os.environ, **views.commands.environment, "FLUVIAL_WORKER__STALL_SECONDS": "2"}

@@ -138,7 +138,7 @@ def replay_commands(text: str) -> list[str]:
     return list(dict.fromkeys(re.findall(r"`(fluvial replay [^`]+)`", text)))
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_two_partitioners_are_named_and_the_replay_corrects_the_rows(site: Site) -> None:
     site.produce(range(0, 150, 10), ["murmur2_random", "consistent_random"])
     log, doctor, audit = site.run(), site.doctor(code=1), site.commands.run("audit", "--recompute", code=1).out

@@ -78,6 +78,7 @@ def assert_readable_by_duckdb(table_folder, count):
         assert database.execute(query).fetchone() == ("1 month -2 days 00:00:00.000003",)
 
 
+@pytest.mark.trial
 def test_all_types_survive_a_restart_and_a_restore(cluster_settings, tmp_path):
     cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
     with deployed_views(cluster, tmp_path, SQL) as views:

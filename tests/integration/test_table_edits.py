@@ -113,7 +113,7 @@ def test_losses_are_counted_and_need_consent_while_other_edits_keep_all_values(c
         assert advice.what == "table accounts is no longer declared"
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_edits_can_be_undone_and_overtaken_and_interrupted(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, "CREATE TABLE t (id INT PRIMARY KEY, cents INT);") as views:
         editor = Editor(views)
@@ -207,9 +207,8 @@ def test_workers_refuse_only_the_unapplied_edits_that_lose_values(cluster_settin
         assert "the values of column note" in editor.run("run", "--until-caught-up", code=1).err
 
 
-@pytest.mark.parametrize(
-    ("seed", "steps"), [pytest.param(0, 4, marks=pytest.mark.extended), pytest.param(10, 12, marks=pytest.mark.trial)]
-)
+@pytest.mark.trial
+@pytest.mark.parametrize(("seed", "steps"), [(0, 4), (10, 12)])
 def test_random_edits_equal_alter_table(cluster_settings, tmp_path, seed, steps):
     kinds = ["changing", "events"] * 2
     tables = [EditedTable(f"t{number}", kind, seed + number) for number, kind in enumerate(kinds)]

@@ -137,6 +137,7 @@ def test_lost_checkpoints_are_replaced_from_the_files(shop):
     assert shop.views.differences() == {}
 
 
+@pytest.mark.trial
 def test_a_table_keeps_its_rows_until_it_is_dropped(shop):
     without_sales = "CREATE TABLE buyers (buyer VARCHAR PRIMARY KEY, city VARCHAR);"
     raised = {"FLUVIAL_WORKER__GENERATION": "1"}
@@ -211,6 +212,7 @@ def test_a_shorter_primary_key_keeps_the_stored_rows(cluster_settings, tmp_path)
         assert {row["city"]: row["n"] for row in views.read("cities").to_pylist()} == {"Ulm": 2, "Graz": 5}
 
 
+@pytest.mark.trial
 def test_a_new_copy_keeps_the_rows_that_its_source_has_lost(cluster_settings, tmp_path):
     with source_topic(cluster_settings.kafka, 1) as source:
         sql = SQL.replace("WITH (", f"WITH (external = '{source.name}', format = 'json', ")

@@ -77,7 +77,7 @@ async def test_uncommitted_records_are_read_again_after_a_kill(kafka: KafkaSetti
         assert all(a[1] == b[0] for a, b in pairwise(repeated))
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 async def test_worker_suspended_beyond_its_session_rejoins_the_group(kafka: KafkaSettings, tmp_path: Path) -> None:
     with fresh_topic(kafka, partitions=2) as name:
         produce_batches(kafka, name)

@@ -24,7 +24,6 @@ from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.horizons import set_horizon
 from support.old_releases import RELEASE_0_4, RELEASE_0_5, extract_release, started_release
-from support.seeds import mark_as_trials
 from support.upgrade_steps import follow_upgrade_steps
 from support.view_deployments import ViewDeployment
 from support.waiting import until
@@ -95,7 +94,7 @@ def deployed_by_release(release, cluster_settings, folder, partitions, paralleli
             yield ViewDeployment(settings, commands, session), partial(release.run, commands)
 
 
-@pytest.fixture(params=[4, *mark_as_trials(1)])
+@pytest.fixture(params=[1, 4])
 def deployment_of_0_4(request, cluster_settings, tmp_path, tmp_path_factory):
     with (
         started_release(extract_release(RELEASE_0_4, tmp_path_factory)) as release,
@@ -171,6 +170,7 @@ def lose_state(views):
     shutil.rmtree(views.settings.storage.url)
 
 
+@pytest.mark.trial
 def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restored(deployment_of_0_4, tmp_path):
     views, run_old = deployment_of_0_4
     run = views.commands.run

@@ -152,7 +152,7 @@ def test_views_with_a_faulty_plan_are_named_and_corrected_one_by_one(cluster_set
         assert "wrong rows" not in shop.run("plan")
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_an_earlier_plan_is_not_taken_for_an_edit(cluster_settings, tmp_path):
     select = "SELECT buyer, count(*) AS sales, sum(pieces) AS total, max(pieces) AS most FROM sales GROUP BY ALL"
     with deployed_views(cluster_settings, tmp_path, sql_of(totals=select)) as views:
@@ -251,7 +251,7 @@ def test_the_shuffle_topic_outlasts_a_view_and_its_views_outlast_the_topic(shop)
     apply()
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_a_second_worker_group_begins_in_a_shortened_shuffle_topic(cluster_settings, tmp_path):
     with deployed_views(
         cluster_settings, tmp_path, sql_of(items=ITEMS, latest=LATEST), partitions=DEFAULT_PARTITIONS
@@ -345,7 +345,7 @@ def test_views_are_added_and_changed_after_their_events_are_deleted(shop):
     shop.run("audit", "--recompute", FLUVIAL_WORKER__GENERATION="1")
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_columns_of_a_table_change_unless_its_records_become_unreadable(shop):
     shop.declare(TABLES.replace("pieces INTEGER", "pieces INTEGER, till VARCHAR NOT NULL"), items=ITEMS)
     assert "new ones must allow null" in shop.run("apply", "--yes", code=1)
@@ -367,7 +367,7 @@ def test_columns_of_a_table_change_unless_its_records_become_unreadable(shop):
     assert "BIGINT from INTEGER, but not the reverse" in shop.run("apply", "--yes", code=1)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("shop", [sql_of(items=ITEMS, days=DAYS)], indirect=True, ids=["two views"])
 @with_two_partitions
 def test_a_lost_table_and_another_record_key_are_noticed(shop):

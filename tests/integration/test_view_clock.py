@@ -32,6 +32,7 @@ def source(cluster_settings):
     admin.delete_topics([topic])[topic].result()
 
 
+@pytest.mark.trial
 def test_devices_go_offline_once_all_their_events_are_copied(cluster_settings, tmp_path, source):
     def list_devices(view):
         return sorted(views.read(view)["device"].to_pylist())

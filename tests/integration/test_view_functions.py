@@ -32,6 +32,7 @@ def score(body: str) -> int:
 PATIENCE_SECONDS = 120
 
 
+@pytest.mark.trial
 def test_function_in_a_running_deployment(cluster_settings, tmp_path):
     def wait_for(view, expected):
         def has_rows():

@@ -47,6 +47,7 @@ async def sending_orders(views, acknowledged):
         await sending
 
 
+@pytest.mark.trial
 def test_slow_and_failing_views_hold_back_only_their_readers(cluster_settings, tmp_path, monkeypatch):
     run = Workspace._run_within_memory
     faults = set()

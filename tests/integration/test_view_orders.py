@@ -111,6 +111,7 @@ def read_page_by_page(session, query, limit):
     return [page.batch for page in pages]
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize("name", VIEWS)
 def test_queries_and_their_pages_have_the_order_and_the_rows_of_sql(session, reference, monkeypatch, name):
     monkeypatch.setattr("fluvial.stream_apps.views.read.queries.PAGE_ROWS", 45)

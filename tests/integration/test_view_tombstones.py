@@ -120,9 +120,8 @@ def assert_api_reads(views, names, ids):
                 assert [row[0] for row in mysql.fetch(connection, f"SELECT id FROM {name} ORDER BY id")] == ids
 
 
-@pytest.mark.parametrize(
-    "departures", [pytest.param(105_000, marks=pytest.mark.extended), pytest.param(1_000_000, marks=pytest.mark.trial)]
-)
+@pytest.mark.trial
+@pytest.mark.parametrize("departures", [105_000, 1_000_000])
 def test_queues_are_read_after_many_departures(cluster_settings, tmp_path, departures):
     ids = list(range(40))
     jobs = [

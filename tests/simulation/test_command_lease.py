@@ -154,13 +154,14 @@ class OverlappingCommands(Resizes):
         return super()._list_replacements() | {merge_settings: lambda *_: self.settings, try_user_code: lambda _: None}
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize(
     ("step", "failpoints"),
     [
         ("overlap rebuild", REBUILD_FAILPOINTS),
-        pytest.param("overlap resize", RESIZE_FAILPOINTS, marks=pytest.mark.trial),
-        pytest.param("suspend rebuilds", REBUILD_FAILPOINTS, marks=pytest.mark.trial),
-        pytest.param("suspend resizes", RESIZE_FAILPOINTS, marks=pytest.mark.trial),
+        ("overlap resize", RESIZE_FAILPOINTS),
+        ("suspend rebuilds", REBUILD_FAILPOINTS),
+        ("suspend resizes", RESIZE_FAILPOINTS),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.extended
 
 FIXED_SEEDS = (1,)
 SEED_COST = 1_000
-CI_CASES = ("edited-view", "deletion", "each-loss")
+CI_CASES = ("deletion", "each-loss")
 STEPS = {
     "edited-table": [("undo_edit", "check"), ("undo_edit", "retention"), ("rebuild_table",)],
     "edited-view": [("undo_edit", "dropped column"), ("undo_edit", "dropped view")],

@@ -61,7 +61,8 @@ def test_every_published_row_was_true(seed):
     assert run(draw_resizes(seed)) == []
 
 
-@pytest.mark.parametrize("failure", ["undone before the commit", pytest.param("first pass", marks=pytest.mark.trial)])
+@pytest.mark.trial
+@pytest.mark.parametrize("failure", ["undone before the commit", "first pass"])
 def test_a_failed_resize_leaves_nothing(failure, monkeypatch):
     def refuse(*_):
         raise MoveError("the state cannot move")

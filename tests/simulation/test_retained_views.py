@@ -4,7 +4,6 @@ import random
 
 import pytest
 
-from support.seeds import mark_as_trials
 from support.simulated.retained_views import OPERATIONS, RetainedViews
 
 pytestmark = pytest.mark.extended
@@ -15,10 +14,11 @@ FIXED_OPERATIONS = {
     1: ["add column", "rebuild"],
     2: ["resize", "add reader"],
 }
-FIXED_SEEDS = (*mark_as_trials(0, 1), 2)
+FIXED_SEEDS = tuple(FIXED_OPERATIONS)
 SEED_COST = 1_000
 
 
+@pytest.mark.trial
 def test_views_keep_their_history_through_operations(seed):
     all_operations = random.Random(f"operations {seed}").sample(OPERATIONS, len(OPERATIONS))
     operations = FIXED_OPERATIONS.get(seed, all_operations)

@@ -46,7 +46,7 @@ def test_other_types_and_results(select):
     assert any("end of all faults" in line for line in trace)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("number", range(1, 4))
 def test_random_view_with_a_clock_survives_faults(number):
     select, earlier = draw_view(number, 1, ClockGrammar)

@@ -171,7 +171,7 @@ def killed(place: str, end: int, point: str) -> None:
     ("point", "archived"),
     [("archive.before-publish", 5), ("archive.before-rename", 5), ("archive.after-publish", 9)],
 )
-@pytest.mark.extended
+@pytest.mark.trial
 def test_killed_archiver_leaves_no_gap_and_no_duplicate(place: str, point: str, archived: int) -> None:
     if point == "archive.before-rename" and not place.startswith("hdfs:"):
         return

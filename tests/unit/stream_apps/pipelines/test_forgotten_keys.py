@@ -351,7 +351,7 @@ RULES = [
 ]
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
 @pytest.mark.parametrize("pipeline", [MINUTES, BY_KEY], ids=["partition time", "key time"])
 @pytest.mark.parametrize("seed", range(3))

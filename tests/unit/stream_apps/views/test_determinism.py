@@ -52,7 +52,7 @@ def replay(worker, deployment, place, cuts):
     return published, stage.ledger()
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(11), default=1, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(11), default=1, unit=0, ci=4))
 def test_output_is_independent_of_batches_and_restores(seed, monkeypatch):
     use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)

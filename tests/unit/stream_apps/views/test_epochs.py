@@ -61,7 +61,7 @@ def draw_view_with_barriers(seed):
     return next(one for one in views if (view := plan(one[0], **one[1])).has_barriers and view.has_transient_rows)
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(9), default=2, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(9), default=2, unit=0, ci=4))
 def test_each_finished_epoch_equals_sql(seed, monkeypatch):
     """Barriers are late, lost and repeated, and overtake each other."""
     if seed % 3:

@@ -28,7 +28,7 @@ def count_stored_rows(partitions):
     return sum(len(rows) for node in nodes for store in node.stores for rows in store.scan())
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("number", range(len(SELECTS)))
 def test_erasure_amid_unfinished_work(number, monkeypatch):
     use_tiny_thresholds(monkeypatch)

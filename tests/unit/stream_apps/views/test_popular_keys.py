@@ -111,7 +111,7 @@ def count_changes_read(view, size, monkeypatch):
     return sum(counts)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("name", POPULAR_VIEWS)
 def test_changes_read_about_the_same_at_ten_times_the_rows_of_a_key(name, monkeypatch):
     monkeypatch.setattr(top_n, "SPARE_ROWS", 10)
@@ -121,7 +121,7 @@ def test_changes_read_about_the_same_at_ten_times_the_rows_of_a_key(name, monkey
     assert 0 < many <= 1.5 * few + 20  # a larger store merges replaced rows later
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(len(RANDOM_VIEWS)), default=2, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(len(RANDOM_VIEWS)), default=2, unit=0, ci=6))
 def test_view_equals_sql_while_keys_fill_and_drain(seed, monkeypatch):
     use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)

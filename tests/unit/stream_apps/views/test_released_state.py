@@ -22,10 +22,18 @@ from support.view_recordings import (
 )
 
 RELEASES = sorted(path.name.partition(".")[0] for path in RECORDINGS.glob("*.cbor.xz"))
+NEWEST_RELEASE = "b835e63c"
+
+
+def choose_mark(release, name):
+    """CI runs all recordings of the newest release, and two of each other one."""
+    if name in ("fold", "total"):
+        return pytest.mark.slow
+    return pytest.mark.extended if release == NEWEST_RELEASE else pytest.mark.trial
+
+
 CASES = [
-    pytest.param(
-        recording, id=f"{release}-{name}", marks=pytest.mark.slow if name in ("fold", "total") else pytest.mark.extended
-    )
+    pytest.param(recording, id=f"{release}-{name}", marks=choose_mark(release, name))
     for release in RELEASES
     for name, recording in read_recordings(release).items()
 ]

@@ -88,7 +88,7 @@ def test_plan_keeps_no_large_state(query, session, cursor):
         assert measure_memory(cursor) - bytes_before < DATABASE_BYTES_PER_PLAN / 4
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize(
     "template",
     [

@@ -32,7 +32,7 @@ MONTHS = PlannedPipeline(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.trial
 def test_state_does_not_grow_with_the_readings_of_a_month() -> None:
     aggregation, sizes = Aggregation(MONTHS, partition=0), []
     events = measures(1, 28 * 1_000, step_ms=DAY_MS // 1_000, disorder=0)
@@ -46,7 +46,7 @@ def test_state_does_not_grow_with_the_readings_of_a_month() -> None:
     assert max(sizes) < len(MONTHS.aggregates) * readings * 16 + 20_000
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize(("time", "lateness_ms"), [("key", MINUTE_MS), ("key", 3 * DAY_MS), ("partition", HOUR_MS)])
 def test_rows_equal_those_of_the_oracle_which_keeps_all_readings(time: str, lateness_ms: int) -> None:
     pipeline, rng = replace(MONTHS, time=time, lateness_ms=lateness_ms, idle_timeout_ms=40 * DAY_MS), random.Random(2)

@@ -165,7 +165,7 @@ def test_hours_days_and_months_of_water_meters_add_up_to_last_minus_first() -> N
     assert sum(used == expected[meter] for meter, used in totals(Increase("value"), Tumbling(DAY_MS)).items()) == 11
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_time_weighted_means_of_a_smart_home_equal_sql() -> None:
     source = f"(SELECT series, 1000 * unix_time AS time, value::DOUBLE AS value FROM '{smart_home()}')"
     readings = [tuple(row.values()) for row in query(f"SELECT * FROM {source} ORDER BY time, series")]

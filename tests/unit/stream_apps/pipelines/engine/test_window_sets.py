@@ -120,7 +120,7 @@ def test_quantiles_of_frequent_values_equal_the_oracles():
     assert {r["device"]: r for r in rows} == {r["device"]: r for r in run(pipeline, log, exhausted=True).rows}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_more_than_a_million_open_windows_have_a_row_each():
     aggregation = Aggregation(replace(HOURS, window=Hopping(1_024, 1), identity=()), partition=0)
     aggregation.fold(batch_of(records([(f"d{device}", 0, 0, 0.0) for device in range(1_025)]), FIELDS))

@@ -151,7 +151,7 @@ def test_rows_are_joined_and_everything_downstream_is_corrected(seed: int) -> No
 
 
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.extended
+@pytest.mark.trial
 def test_no_former_session_remains_after_versions_of_rows_and_lookups(seed: int) -> None:
     window = Session((1, 3, 8)[seed % 3] * MINUTE_MS)
     minutes = totals("minutes", key="meter", window=Tumbling(MINUTE_MS))

@@ -19,6 +19,8 @@ DIGESTS = Path(__file__).parent / "compact_digests.txt"
 HOUR_MS = 3_600_000
 START_MS = int(1000 * START.timestamp())
 DEFAULT_NAMES = ["every_shop", "load_factor", "buyers_day", "last_sale", "methods", "wide_products", "so_far"]
+CI_NAMES = [name for name in VIEWS if name not in DEFAULT_NAMES][::4]
+TRIAL_NAMES = [name for name in VIEWS if name not in DEFAULT_NAMES + CI_NAMES]
 SALES_PER_STEP = 1_200
 
 
@@ -43,9 +45,7 @@ class ShopWorker(TimelineWorker):
         return sum(store.count_rows() for one in operators if one.name == name for store in list_node_stores(one))
 
 
-@pytest.mark.parametrize(
-    "names", split_groups(DEFAULT_NAMES, [name for name in VIEWS if name not in DEFAULT_NAMES], size=16)
-)
+@pytest.mark.parametrize("names", split_groups(DEFAULT_NAMES, CI_NAMES, size=16, trials=TRIAL_NAMES))
 def test_views_equal_sql_over_all_events_and_keep_few_rows(names):
     statements = list_statements(names)
     shops = Shops(statements, seed=names[0])

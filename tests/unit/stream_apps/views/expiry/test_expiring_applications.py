@@ -21,6 +21,7 @@ START = datetime(2026, 3, 1, 9, tzinfo=UTC)
 DELAY = timedelta(milliseconds=300)
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize(
     ("name", "generate", "events"), [("fleet", generate_fleet, "telemetry"), ("wikipedia", generate_wikipedia, "edits")]
 )

@@ -40,7 +40,7 @@ VIEWS = [
 ]
 
 
-@pytest.mark.parametrize("number", split_seeds(range(len(VIEWS)), default=2, unit=0))
+@pytest.mark.parametrize("number", split_seeds(range(len(VIEWS)), default=2, unit=0, ci=8))
 def test_view_equals_sql_over_all_events_and_drops_its_state(number, monkeypatch):
     if number % 2:
         use_tiny_thresholds(monkeypatch)

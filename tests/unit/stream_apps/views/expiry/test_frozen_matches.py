@@ -95,7 +95,7 @@ def count_stored_rows(cluster):
     return sum(store.count_rows() for one in cluster.list_operators(ViewOperator) for store in list_node_stores(one))
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(len(JOINS)), default=2, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(len(JOINS)), default=2, unit=0, ci=5))
 def test_views_equal_the_oracle_through_resizes(seed, monkeypatch):
     if seed % 4 == 1:
         use_tiny_thresholds(monkeypatch)

@@ -52,7 +52,7 @@ def has_stored_value(cluster, value):
     return any(value in column.to_pylist() for rows in pages for column in rows.columns)
 
 
-@pytest.mark.parametrize("number", split_seeds(range(len(SELECTS)), default=1, unit=0))
+@pytest.mark.parametrize("number", split_seeds(range(len(SELECTS)), default=1, unit=0, ci=4))
 def test_view_equals_sql_through_expiry_and_erasure(number, monkeypatch):
     if number % 2:
         use_tiny_thresholds(monkeypatch)

@@ -54,6 +54,7 @@ def draw_select(rng):
     return f"SELECT {columns} FROM {source} WHERE {rng.choice(['true', 'true', *FILTERS])} GROUP BY ALL"
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize("seed", split_seeds(range(2), default=0, unit=0))
 def test_random_aggregates_over_joins_equal_sql(seed):
     rng = random.Random(seed)
