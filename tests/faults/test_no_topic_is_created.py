@@ -58,7 +58,6 @@ async def ask_as_a_service(kafka: KafkaSettings, missing_topic: str) -> None:
             await app.consumer._thread.call_thread(ask)
 
 
-@pytest.mark.trial
 async def test_missing_topics_stay_missing(
     kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -44,7 +44,6 @@ def collecting(kafka: KafkaSettings, topic: str, group: str) -> tuple[BatchApp, 
     return app, seen
 
 
-@pytest.mark.trial
 async def test_clients_continue_after_an_outage_and_can_be_stopped_during_it(
     own_broker: LocalCluster, tmp_path: Path
 ) -> None:

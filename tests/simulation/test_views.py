@@ -84,7 +84,7 @@ def test_compiled_view_survives_faults(monkeypatch):
     assert any("end of all faults" in line for line in trace)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize(
     "select",
     [

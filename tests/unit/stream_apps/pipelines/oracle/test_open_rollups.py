@@ -41,7 +41,7 @@ def recompute_partitions(worker, pipeline):
     return parts, {stage.partition: len(worker.log_of(stage)) for stage in stages}
 
 
-@pytest.mark.trial
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(6))
 def test_open_rows_are_equal_unless_a_cell_is_wrong(seed, tmp_path):
     worker = SteppedWorker(Declaration(FLEET, write_schema(tmp_path)), is_live=True)

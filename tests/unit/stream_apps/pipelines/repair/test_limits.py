@@ -109,7 +109,7 @@ def test_a_repair_reads_no_more_of_a_log_that_is_ten_times_longer(pipeline: Pipe
 LONG_MEMORIES = {"rate": Increase("value", max_rate=100), "surprise": Surprise("value"), "own": Rises("value")}
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("window", [Tumbling(HOUR_MS), Session(5 * MINUTE_MS)])
 @pytest.mark.parametrize("name", LONG_MEMORIES)
 def test_a_repair_of_a_long_memory_reads_no_more_of_a_log_that_is_ten_times_longer(name: str, window: Any) -> None:

@@ -131,8 +131,8 @@ def test_expired_events_stay_in_the_results(seed):
     assert any(table.history.horizon_ms and table.history.deletions for table in cluster.list_tables())
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.trial) for seed in range(4, 40))])
+@pytest.mark.trial
+@pytest.mark.parametrize("seed", range(40))
 def test_random_views_follow_deletions(seed, monkeypatch):
     rng = random.Random(seed)
     if seed % 2:
