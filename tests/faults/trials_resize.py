@@ -34,7 +34,6 @@ from support.resized_shop import (
     Fields,
     ResizedShop,
     find_differences,
-    have_alerts_begun,
     write_sql,
 )
 from support.servers import own_cluster
@@ -92,7 +91,9 @@ def sending_traffic(views: ViewDeployment, shop: ResizedShop) -> Iterator[None]:
             publish(shop.draw_records(now_ms()))
 
     publish(shop.draw_first_records(now_ms() - SILENCE_MS))
-    until(lambda: have_alerts_begun(views.catalog, partial(read_topic, views)), PATIENCE_SECONDS, "alerts have begun")
+    until(
+        lambda: shop.have_alerts_begun(views.catalog, partial(read_topic, views)), PATIENCE_SECONDS, "alerts have begun"
+    )
     with ThreadPoolExecutor(1) as pool:
         sending = pool.submit(publish_until_end)
         try:

@@ -67,7 +67,8 @@ VIEWS = {
 ERASED_CUSTOMER = "erased-customer"
 REGIONS = ("north", "east", "south", "west")
 ACTIVE_CUSTOMERS = 8
-STRANGERS = ("s0", "s1", "s2", "s3")
+# Enough for each partition of the alert views to have one.
+STRANGERS = tuple(f"s{number}" for number in range(10))
 _AT_EACH_MOMENT = f"""
 SELECT moment, result.* FROM moments, LATERAL (
     WITH orders AS (
@@ -164,6 +165,15 @@ class ResizedShop:
 
     # --- checks
 
+    def have_alerts_begun(self, catalog: Catalog, read_topic: ReadTopic) -> bool:
+        """Each partition begins by itself. Until then, an erasure drops the alerts of the rows that have left."""
+        alerts = _read_alerts(catalog, read_topic)
+        rules = ("strangers", "silent")
+        fired = {(alert["rule"], alert["key"]) for alert in alerts}
+        begun = {(alert["rule"], alert["source_partition"]) for alert in alerts}
+        partitions = range(self.partition_counts[0])
+        return fired.issuperset(product(rules, STRANGERS)) and begun.issuperset(product(rules, partitions))
+
     def compute_final_rows(self) -> dict[str, list[Row]]:
         """Return the rows of each view once all customers are silent."""
         results = self._compute(self._list_moments()[-1:])
@@ -205,11 +215,6 @@ def find_differences(expected: Mapping[str, list[Row]], stored: Mapping[str, lis
     for name, rows in expected.items():
         if difference := compare_rows(rows, map(_to_row, stored[name])):
             yield f"{name} differs from SQL: {difference}"
-
-
-def have_alerts_begun(catalog: Catalog, read_topic: ReadTopic) -> bool:
-    fired = {(alert["rule"], alert["key"]) for alert in _read_alerts(catalog, read_topic)}
-    return fired.issuperset(product(("strangers", "silent"), STRANGERS))
 
 
 def _read_alerts(catalog: Catalog, read_topic: ReadTopic) -> list[Fields]:

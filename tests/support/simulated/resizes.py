@@ -29,7 +29,7 @@ from fluvial.transport.deployment import read_deployment
 from fluvial.transport.messages import PlainRecord
 from support.deployment import configured
 from support.expiring import START_MS
-from support.resized_shop import ERASED_CUSTOMER, Fields, ResizedShop, find_differences, have_alerts_begun, write_sql
+from support.resized_shop import ERASED_CUSTOMER, Fields, ResizedShop, find_differences, write_sql
 from support.simulated.sql_deployments import STORAGE_URL, SqlDeployment, ViolationError
 from support.simulated.stored_tables import _draw_plan
 from support.simulated.view_operations import declare
@@ -102,7 +102,8 @@ class Resizes(SqlDeployment):
 
     async def operate(self) -> None:
         await self._publish(self._shop.draw_first_records(START_MS - FIRST_AGE_MS))
-        await self._wait_until_none(lambda: [] if have_alerts_begun(self.catalog, self._read_topic) else ["no alerts"])
+        have_alerts_begun = partial(self._shop.have_alerts_begun, self.catalog, self._read_topic)
+        await self._wait_until_none(lambda: [] if have_alerts_begun() else ["no alerts"])
         traffic = asyncio.create_task(self._send_traffic())
         await self._delete_processed_records()
         for step in self._steps:
