@@ -113,7 +113,7 @@ def test_kills_and_a_zombie_neither_lose_nor_repeat_records(cluster_settings: Se
         assert copied(deployment) == (sorted(ids), sorted(invalid)), f"seed {SEED}"
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 async def test_two_copiers_that_are_both_active_fence_each_other(
     cluster_settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

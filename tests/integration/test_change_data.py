@@ -14,6 +14,7 @@ from support.view_deployments import deployed_views
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize("parallelism", [None, 3])
 def test_views_over_a_recording_in_several_partitions_equal_postgresql(cluster_settings, tmp_path, parallelism):
     _, before_truncation, *_, final = read_postgresql_results()

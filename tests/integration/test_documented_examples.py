@@ -24,6 +24,7 @@ def check_waits(folder: Path, environment: dict[str, str]) -> None:
         assert "4.5" in printed_by(line, folder, environment), line
 
 
+@pytest.mark.trial
 def test_commands_print_the_documented_output(tmp_path: Path) -> None:
     inherited = {
         k: v

@@ -160,6 +160,7 @@ def test_table_is_dropped_without_a_snapshot_and_returns_from_the_lists_of_a_bac
     assert views.differences() == {}
 
 
+@pytest.mark.trial
 def test_backup_of_another_deployment_does_not_silently_replace_stored_rows(views, tmp_path):
     views.commands.run("storage", "backup", "backup")
     with deployed_views(views.settings, tmp_path, ORDERS + NOTES) as other:

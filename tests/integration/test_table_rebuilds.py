@@ -82,6 +82,7 @@ def shop(cluster_settings, tmp_path) -> Iterator[Shop]:
         yield shop
 
 
+@pytest.mark.trial
 def test_rows_follow_their_keys_into_added_partitions_and_outlive_their_topics(shop):
     shop.sell()
     shop.views.add_partition(shop.topics)

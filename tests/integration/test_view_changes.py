@@ -296,7 +296,7 @@ def test_another_duckdb_neither_continues_nor_discards_views_until_apply_rebuild
     assert "duckdb==2.0.98" in shop.run("run", "--until-caught-up", code=1)
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @with_two_partitions
 def test_views_are_added_changed_upstream_and_removed_while_services_run(shop):
     best = "SELECT item FROM items ORDER BY total DESC LIMIT 1"

@@ -81,7 +81,7 @@ def test_values_of_all_types_and_any_key_reach_cassandra(cluster_settings, tmp_p
             assert stored == expected, view.name
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_commands_work_with_only_views(cluster_settings, tmp_path):
     sql = f"""{SALES}
     CREATE MATERIALIZED VIEW total AS SELECT count(*) AS sales, max(pieces) AS most FROM sales;
@@ -157,7 +157,7 @@ CREATE MACRO price(pieces, each := 10) AS pieces * each;
 """
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 def test_running_services_follow_edits_of_macros_and_saved_queries(cluster_settings, tmp_path):
     def read_past() -> list | None:
         return client.post("/v1/sql", json={"sql": "FROM past"}).json().get("rows")

@@ -147,6 +147,7 @@ class UnchangedShop(ExpiringShop):
             self.loop.call_soon(current_process().kill, context=NO_PROCESS)
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize(
     ("names", "steps", "storage_url", "tasks"),
     [
@@ -161,7 +162,7 @@ class UnchangedShop(ExpiringShop):
             None,
             id="columns",
         ),
-        pytest.param(["balances", "medians"], ["rebuild_tables"], STORAGE_URL, 2, id="tasks", marks=pytest.mark.trial),
+        pytest.param(["balances", "medians"], ["rebuild_tables"], STORAGE_URL, 2, id="tasks"),
     ],
 )
 def test_unchanged_views_equal_sql_over_expired_events(names, steps, storage_url, tasks, monkeypatch):

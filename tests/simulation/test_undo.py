@@ -146,6 +146,7 @@ def carry_out(deployment, plan):
     application.finish()
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize("command", ["restore", "apply"])
 def test_stored_rows_survive_a_kafka_that_is_set_back(command):
     deployment = SetBackKafka(command)

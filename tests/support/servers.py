@@ -47,7 +47,7 @@ _FEWER_SYSTEM_TABLES = (
 )
 # For servers that are never restarted.
 _DISPOSABLE_SERVERS = DISPOSABLE_DATA + _SHARED_TIMEOUTS + _UNSYNCED_COMMIT_LOG + _FEWER_SYSTEM_TABLES + _PLAIN_REGISTRY
-# It only pays for servers that live at least as long as the extended suite.
+# It only pays for servers that live at least as long as the trials.
 OPTIMISING_COMPILER = " -XX:TieredStopAtLevel=4"
 
 
@@ -191,7 +191,7 @@ def servers(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactor
         running = ContainerServers()
     elif kind == LOCAL:
         shared = os.environ.get(SHARED)
-        is_long_run = pytestconfig.getoption("--suite") in ("extended", "all", "trials")
+        is_long_run = pytestconfig.getoption("--suite") == "trials"
         java_options = _DISPOSABLE_SERVERS + (OPTIMISING_COMPILER if is_long_run else "")
         folder = Path(shared or tmp_path_factory.mktemp("cluster"))
         running = LocalServers(folder, shared=bool(shared), java_options=java_options)

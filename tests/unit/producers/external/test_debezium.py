@@ -230,7 +230,7 @@ def test_an_outdated_deletion_and_its_tombstone_yield_no_changes(batch_size):
     assert list_net_changes([change("c", 3), change("d", 2), TOMBSTONE], 1, batch_size) == []
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("seed", range(25))
 def test_any_history_has_the_same_rows_however_it_is_cut(seed):
     rng = random.Random(seed)

@@ -80,7 +80,7 @@ def test_open_windows_are_published_at_once_after_a_restart():
     assert restarted.flush(Flush(FlushReason.TIMER, 10_000)).rows == []
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("window", sorted(WINDOWS.keys() - {"latest"}))
 @given(data=st.data())
 def test_flushed_rows_are_those_of_the_log_up_to_their_offset_and_change_no_other_row(window, data):

@@ -43,7 +43,7 @@ SELECT device FROM beats GROUP BY device HAVING max(t) < now() - INTERVAL 5 MINU
 """
 
 
-@pytest.mark.parametrize("number", split_seeds(range(len(VIEWS)), default=2, unit=0))
+@pytest.mark.parametrize("number", split_seeds(range(len(VIEWS)), default=2, unit=0, ci=6))
 def test_view_equals_sql_as_time_passes(number, monkeypatch):
     if number % 2 == 0:
         use_tiny_thresholds(monkeypatch)

@@ -22,7 +22,7 @@ def split_by_parity(count, default):
     for parity in (0, 1):
         seeds = range(parity, count, 2)
         default_count = sum(seed < default for seed in seeds)
-        ci_count = default_count + GROUP_SIZE // 2
+        ci_count = default_count + 2
         groups += split_groups(seeds[:default_count], seeds[default_count:ci_count], GROUP_SIZE, seeds[ci_count:])
     return groups
 

@@ -93,7 +93,7 @@ def disordered_events(rng: random.Random) -> list[dict[str, Any]]:
     return events
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize(
     "options",
     [{"time": "key"}, {"time": "partition"}, {"identity": ()}],

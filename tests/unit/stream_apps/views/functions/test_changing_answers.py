@@ -76,7 +76,7 @@ SELECTS = [
 ]
 
 
-@pytest.mark.extended
+@pytest.mark.trial
 @pytest.mark.parametrize("select", SELECTS)
 def test_removals_take_back_exactly_what_was_added(select, noise):
     rng = random.Random(len(select))

@@ -124,8 +124,8 @@ def test_totals_keep_their_expired_events():
     assert run_resizes(plan_views(TOTALS, EXPIRING), (3, 2), seed=0).rows["busiest"]
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("counts", [UP, pytest.param(DOWN, marks=pytest.mark.trial)], ids=["up", "down"])
+@pytest.mark.trial
+@pytest.mark.parametrize("counts", [UP, DOWN], ids=["up", "down"])
 @pytest.mark.parametrize("selects", [REMAINDERS, WITHOUT_KEYS], ids=["remainders", "without keys"])
 def test_views_equal_sql_after_expiry(selects, counts, monkeypatch):
     if counts == DOWN:
