@@ -87,7 +87,7 @@ $(VENV)/.compiled: $(VENV)/.wheel
 	@touch $@
 
 test: ## unit tests, and the main paths on real servers that the tests start themselves. PROCESSES=1: one by one; SUITE=all: as in CI
-	@echo "The default suite takes about 12 minutes on two cores."
+	@echo "The default suite takes 6 to 12 minutes on two cores."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
 	$(BIN)/pytest -n $(PROCESSES) --suite $(SUITE) --durations-folder=build/durations/$(SUITE)
 
