@@ -27,9 +27,7 @@ def test_each_query_is_a_view_or_has_a_reason():
 
 
 @pytest.mark.trial
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.slow if name == "q4" else pytest.mark.extended) for name in QUERIES]
-)
+@pytest.mark.parametrize("name", QUERIES)
 def test_query_equals_sql(name, records):
     [view] = Catalog([Declaration.from_sql(declare_view(name))]).views
     partitions = Partitions(view)

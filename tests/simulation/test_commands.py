@@ -6,7 +6,7 @@ import pytest
 
 from fluvial.stream_apps import stage_state
 from fluvial.transport.gaps import GapPolicy
-from support.seeds import split_seeds
+from support.seeds import mark_as_trials, split_seeds
 from support.simulated import blocking
 from support.simulated.operations import OperatedDeployment
 from support.simulated.view_operations import STEPS, OperatedViews, UpgradedViews, draw_steps
@@ -66,7 +66,7 @@ def test_views_equal_sql_after_each_step(view_seed: int) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("number", [3, *(pytest.param(number, marks=pytest.mark.trial) for number in range(4, 20))])
+@pytest.mark.parametrize("number", [3, *mark_as_trials(*range(4, 20))])
 def test_deleted_events_stay_deleted(number: int) -> None:
     assert run_views(number, ["delete", "expire", "leave out and delete", "rebuild table"]) == []
 

@@ -232,7 +232,7 @@ class RoutedUnerasedRecovery(UnerasedRecovery):
 
 
 @pytest.mark.trial
-@pytest.mark.parametrize("kind", [UnerasedRecovery, pytest.param(RoutedUnerasedRecovery, marks=pytest.mark.trial)])
+@pytest.mark.parametrize("kind", [UnerasedRecovery, RoutedUnerasedRecovery])
 def test_undone_retention_stays_undone_after_kafka_is_set_back(kind, seed):
     steps = [("undo_edit", "retention"), ("set_kafka_back", "restore"), ("_require_stored_views",)]
 

@@ -13,7 +13,7 @@ from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.operations.stores.losses import StoreLostError
 from fluvial.testing.kafka import Log
 from fluvial.transport.gaps import MissingOffsetsError
-from support.seeds import choose_for_ci
+from support.seeds import choose_for_ci, mark_as_trials
 from support.simulated.shop import write_sql
 from support.simulated.sql_deployments import ViolationError
 from support.simulated.view_operations import OperatedViews, declare
@@ -115,7 +115,7 @@ class RoutedChanges(OperatedViews):
 
 
 @pytest.mark.parametrize("name", choose_for_ci(RUNS, "short retention"))
-@pytest.mark.parametrize("number", [3, *(pytest.param(number, marks=pytest.mark.trial) for number in range(4, 10))])
+@pytest.mark.parametrize("number", [3, *mark_as_trials(*range(4, 10))])
 def test_views_equal_sql_after_changes(number: int, name: str) -> None:
     deployment = RoutedChanges(number, RUNS[name])
 

@@ -14,6 +14,7 @@ from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.testing.kafka import Log
 from fluvial.transport.gaps import AcceptedGaps, MissingOffsetsError
 from fluvial.transport.messages import PlainRecord
+from support.seeds import mark_as_trials
 from support.simulated import deployments
 from support.simulated.view_operations import OperatedViews
 
@@ -50,7 +51,7 @@ class RoutedViews(OperatedViews):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("number", [3, *(pytest.param(number, marks=pytest.mark.trial) for number in range(4, 20))])
+@pytest.mark.parametrize("number", [3, *mark_as_trials(*range(4, 20))])
 def test_routed_views_equal_sql(number: int) -> None:
     deployment = RoutedViews(number, ["add partitions", "expire", "lose positions"])
 

@@ -152,9 +152,7 @@ class UnchangedShop(ExpiringShop):
     ("names", "steps", "storage_url", "tasks"),
     [
         pytest.param(OTHER_VIEWS, ["rebuild_views"], None, None, id="kinds of views"),
-        pytest.param(
-            FEW_VIEWS, ["interrupt_rebuild", "change_duckdb"], None, None, id="no storage", marks=pytest.mark.trial
-        ),
+        pytest.param(FEW_VIEWS, ["interrupt_rebuild", "change_duckdb"], None, None, id="no storage"),
         pytest.param(
             FEW_VIEWS,
             ["add_columns", "rename_columns", "drop_columns"],

@@ -8,7 +8,6 @@ from fluvial import Declaration
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.testing import run
-from support.seeds import split_seeds
 from support.view_runs import check_views, plan_catalog
 
 JOINS = [
@@ -55,7 +54,7 @@ def draw_select(rng):
 
 
 @pytest.mark.trial
-@pytest.mark.parametrize("seed", split_seeds(range(2), default=0, unit=0))
+@pytest.mark.parametrize("seed", range(2))
 def test_random_aggregates_over_joins_equal_sql(seed):
     rng = random.Random(seed)
     catalog = plan_catalog({f"v{number}": draw_select(rng) for number in range(6)})

@@ -30,6 +30,7 @@ from fluvial.stream_apps.views.runtime.table_updates import apply_slices, open_t
 from fluvial.transport.deployment import DeploymentRecord, Rebuild, pack_deployment, unpack_deployment
 from fluvial.transport.messages import PlainRecord, columns_of
 from support.deletions import list_deletion_marks
+from support.seeds import mark_as_trials
 from support.table_edits import EditedTable, Loss
 from support.table_rows import workspace
 
@@ -133,7 +134,7 @@ class Deployment:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", ["changing", "events"])
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.trial) for seed in range(4, 30))])
+@pytest.mark.parametrize("seed", [*range(4), *mark_as_trials(*range(4, 30))])
 def test_random_edits_equal_alter_table(kind, seed):
     chance = random.Random(seed)
     model = EditedTable("t", kind, seed)
@@ -306,7 +307,7 @@ WITHOUT_IDENTITY = "CREATE TABLE t (id INT, a INT)"
 
 
 @pytest.mark.parametrize("sql", [WITH_IDENTITY, WITHOUT_IDENTITY])
-@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.trial) for seed in range(8, 60))])
+@pytest.mark.parametrize("seed", [*range(8), *mark_as_trials(*range(8, 60))])
 def test_no_rebuild_revives_deleted_events(sql, seed):
     chance = random.Random(seed)
     deployment = Deployment(sql)
