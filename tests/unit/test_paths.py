@@ -83,7 +83,7 @@ def test_every_path_of_a_command_is_checked() -> None:
 @pytest.mark.parametrize(
     ("where", "arguments"),
     [
-        ("files", ["import", "iot.readings", URL]),
+        ("files", ["import", "iot.readings", "s3://bucket/readings.csv"]),
         ("--rejected", ["import", "iot.readings", "a.csv", "--rejected", URL]),
         ("--output", ["query", "sensor_minute", "s", "m", "--latest", "1", "--output", URL]),
         ("--output", ["plot", "sensor_minute", "s", "m", "--latest", "1", "--output", URL]),

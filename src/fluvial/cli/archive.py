@@ -79,7 +79,7 @@ def archive(
 ) -> None:
     """Copy the records of topics to Parquet files.
 
-    Archives outlive Kafka's retention and can be replayed.
+    Archives outlive Kafka's retention. They can be imported into tables, and replayed.
 
     Each run continues exactly where the completed files of each partition end. Files are in folders
     topic=T/partition=N/log_date=DATE. Columns: offset, timestamp, timestamp_type, key, value, headers.

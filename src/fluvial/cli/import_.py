@@ -22,9 +22,10 @@ from fluvial.cli.file_options import (
     list_given_options,
 )
 from fluvial.cli.garbage import resume_collections
-from fluvial.cli.options import ConstantsOption, directory, input_path, warn_without_effect
+from fluvial.cli.options import ConstantsOption, directory, import_place, warn_without_effect
 from fluvial.cli.sql import sql
 from fluvial.diagnostics.counts import count_of
+from fluvial.paths import object_url
 
 if TYPE_CHECKING:
     from fluvial.plan.graph import Catalog
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
 
 PREVIEWED_FILES = 5
 SHOWN_ROWS = 20
+# The options that also apply to the files of `fluvial archive`.
+_ARCHIVE_OPTIONS = ("--wait", "--show", "--rejected", "--dry-run", "--keep-accents", "--backfill")
 
 
 def register(app: typer.Typer) -> None:
@@ -50,10 +53,11 @@ def import_(
     context: typer.Context,
     topic: Annotated[str, typer.Argument(help="Table or topic to publish to, e.g. iot.readings.")],
     files: Annotated[
-        list[Path],
+        list[str],
         typer.Argument(
-            parser=input_path,
-            help="Files, folders, archives, or - for standard input: CSV, JSON, Parquet, Avro, line protocol, spreadsheets.",
+            parser=import_place,
+            help="Files, folders, archives, or - for standard input: CSV, JSON, Parquet, Avro, line protocol, spreadsheets. "
+            "Also the directory or URL of `fluvial archive`.",
         ),
     ],
     wait: Annotated[
@@ -164,12 +168,15 @@ def import_(
 
     Example: fluvial import readings - --format ndjson
 
+    Example: fluvial import readings /srv/archive
+
     Example: fluvial import iot.readings weather.csv.gz --map sensor_id=site --map event_time=date_time
     --melt ambient_temperature,wind_speed --complete
     """
     import asyncio
 
     from fluvial.cli.import_view import late_event_lines
+    from fluvial.producers.archives.finding import find_archive
     from fluvial.producers.convert.time_formats import check_format
     from fluvial.producers.convert.times import TimeRules
     from fluvial.producers.convert.values import DEFAULT_NULLS
@@ -220,25 +227,41 @@ def import_(
         time_columns,
         sensor_columns=sensor_columns,
     )
+    paths = list(map(Path, files))
     try:
         into = event_topic(catalog, topic, event, key)
     except ImportFileError as e:
         # A name with dots is more likely a misspelt topic than a new table.
-        if event is None and topic.isidentifier() and catalog.kafka.topic(topic) not in catalog.event_topics:
+        is_new_table = topic.isidentifier() and catalog.kafka.topic(topic) not in catalog.event_topics
+        if event is None and is_new_table and not any(map(object_url, files)):
             from fluvial.producers.files.suggest.tables import suggest_table
 
-            sources = open_sources(input_files(files, member), options)
+            sources = open_sources(input_files(paths, member), options)
             e.hint += suggest_table(topic, sources, request)
         raise
+    # --format reads a local archive like other files.
+    may_be_archive = kind is None or any(map(object_url, files))
+    if may_be_archive and (archive := find_archive(files, into.topic)) is not None:
+        from fluvial.cli.import_archive import import_archive, refuse_file_options, try_out_archive
+
+        refuse_file_options(list(list_given_options(context, *_ARCHIVE_OPTIONS)))
+        if dry_run:
+            warn_without_effect({"--wait": wait, "--show": show}, "with --dry-run")
+            try_out_archive(settings, catalog, into, archive)
+            return
+        import_archive(settings, catalog, into, archive, rejected)
+        if wait or show is not None:
+            _wait_for_results(settings, catalog, into.topic, show)
+        return
     completing = completing_pipelines(catalog, into) if complete else ()
-    inputs = input_files(files, member)
+    inputs = input_files(paths, member)
     sources = open_sources(inputs, options)
     print_findings(sources)
     try:
         plan = import_plan(into, request, sources)
     except ImportFileError as e:
         if not (maps or constants or melt or hashes):
-            command = ["fluvial", "import", topic, *map(str, files), *list_given_options(context, "--dry-run")]
+            command = ["fluvial", "import", topic, *files, *list_given_options(context, "--dry-run")]
             _suggest(e, into, command, inputs, options, request)
         raise
     for note in plan.notes:
@@ -271,17 +294,17 @@ def import_(
     if not summary.events:
         raise typer.Exit(1)
     if wait or show is not None:
-        _wait_for_results(settings, catalog, into.topic)
-    if show is not None:
-        # Sorting before the limit would read the whole table.
-        sql(f'FROM (FROM "{show}" LIMIT {SHOWN_ROWS}) ORDER BY ALL')
+        _wait_for_results(settings, catalog, into.topic, show)
 
 
-def _wait_for_results(settings: "Settings", catalog: "Catalog", topic: str) -> None:
+def _wait_for_results(settings: "Settings", catalog: "Catalog", topic: str, shown_view: str | None) -> None:
     from fluvial.run.catching_up import catch_up
 
     with progress() as report:
         catch_up(settings, catalog, report, topic)
+    if shown_view is not None:
+        # Sorting before the limit would read the whole table.
+        sql(f'FROM (FROM "{shown_view}" LIMIT {SHOWN_ROWS}) ORDER BY ALL')
 
 
 def _suggest(

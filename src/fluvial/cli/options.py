@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from fluvial.settings import Settings
     from fluvial.stream_apps.pipelines.declare.windows import Window
 
+# Only archives are read from object stores. Other files are refused without a request, which could need credentials.
+_DATA_FILE = re.compile(r"/(?!topic=)[^/]+\.(csv|tsv|txt|json|jsonl|ndjson|parquet|avro|xlsx?|ods|zip|tar|gz|zst)$")
+
 
 def any_path(given: str | Path) -> Path:
     """Return a path, which need not exist.
@@ -39,6 +42,17 @@ def input_path(given: str | Path) -> Path:
     """Return a path like `any_path`. Only a plain dash remains one, and so means standard input: ``./-`` is a file."""
     path = any_path(given)
     return path.absolute() if path == Path("-") and str(given) != "-" else path
+
+
+def import_place(given: str | Path) -> str:
+    """Return the text of an `input_path`, or the URL of an archive in an object store.
+
+    Raises:
+        BadParameter: it is another URL, or that of a single file.
+    """
+    if _DATA_FILE.search(str(given)) is None and (url := object_url(given)):
+        return url
+    return str(input_path(given))
 
 
 def directory(given: str | Path) -> Path:

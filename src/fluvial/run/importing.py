@@ -133,7 +133,7 @@ async def import_files(
         if into.declared:
             clock = await broker_clock(publisher, into.topic)
             worker_check = build_worker_check(settings, catalog, into.topic, clock)
-        horizon_check = await asyncio.to_thread(_build_horizon_check, settings, catalog, into.topic, worker_check)
+        horizon_check = await asyncio.to_thread(build_horizon_check, settings, catalog, into.topic, worker_check)
         started = time.monotonic()
         preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
         in_order = await asyncio.to_thread(_check_if_ordered, into, plan, sources, completing)
@@ -184,7 +184,7 @@ async def dry_run(
     if into.declared:
         clock = await asyncio.to_thread(_dry_run_clock, settings.kafka, into.topic)
         worker_check = build_worker_check(settings, catalog, into.topic, clock)
-    horizon_check = await asyncio.to_thread(_build_horizon_check, settings, catalog, into.topic, worker_check)
+    horizon_check = await asyncio.to_thread(build_horizon_check, settings, catalog, into.topic, worker_check)
     started = time.monotonic()
     encoder = Encoder(into.schema, NO_SCHEMA_ID)
     preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
@@ -233,7 +233,7 @@ def _accepts_connections(kafka: KafkaSettings) -> bool:
     return False
 
 
-def _build_horizon_check(
+def build_horizon_check(
     settings: Settings, catalog: Catalog, topic: str, worker_check: ImportCheck | None
 ) -> HorizonCheck | None:
     """Return None if no events of the topic expire, or for a dry run without Kafka. Blocking."""

@@ -21,6 +21,7 @@ from fluvial.storage.archive.storage import (
     named_extent,
     partition_path,
     partitions_in,
+    topics_in,
     unwritable_archive,
 )
 
@@ -37,6 +38,10 @@ class LocalStorage:
 
     def __str__(self) -> str:
         return str(self._directory)
+
+    def topics(self) -> list[str]:
+        """Return the topics that have a folder."""
+        return topics_in([folder.name for folder in self._directory.glob("topic=*")])
 
     def partitions(self, topic: str) -> list[int]:
         """Return the partitions of a topic that have a folder."""

@@ -26,6 +26,7 @@ from fluvial.storage.archive.storage import (
     named_extent,
     partition_path,
     partitions_in,
+    topics_in,
 )
 
 _NAME = re.compile(r"\d{20}\.parquet")
@@ -100,6 +101,11 @@ class ObjectStorage:
 
     def __str__(self) -> str:
         return self._url
+
+    def topics(self) -> list[str]:
+        """Return the topics that have a folder."""
+        with self._errors("list"):
+            return topics_in(self.client.folders(""))
 
     def partitions(self, topic: str) -> list[int]:
         """Return the partitions of a topic that have a folder."""

@@ -82,6 +82,9 @@ class ArchiveFile:
 class ArchiveStorage(Protocol):
     """Stores finished files, which appear completely or not at all and never change. `str` gives its path or URL."""
 
+    def topics(self) -> list[str]:
+        """Return the topics that have a folder."""
+
     def partitions(self, topic: str) -> list[int]:
         """Return the partitions of a topic that have a folder."""
 
@@ -132,6 +135,11 @@ class ArchiveStorage(Protocol):
 def partition_path(topic: str, partition: int, date: str = "") -> str:
     """Return the folder of a partition's files, relative to the archive."""
     return f"topic={topic}/partition={partition}" + (f"/log_date={date}" if date else "")
+
+
+def topics_in(names: list[str]) -> list[str]:
+    """Return the topics among the names of folders, sorted."""
+    return sorted(name.removeprefix("topic=") for name in names if name.startswith("topic="))
 
 
 def partitions_in(names: list[str]) -> list[int]:

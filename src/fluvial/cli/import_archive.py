@@ -1,0 +1,68 @@
+"""``fluvial import`` for the files of ``fluvial archive``."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import typer
+
+from fluvial.cli.console import progress
+from fluvial.diagnostics.counts import count_of
+from fluvial.plan.graph import Catalog
+from fluvial.producers.archives.finding import ArchivedTopic
+from fluvial.producers.event_topics import EventTopic
+from fluvial.producers.files.rejections import RejectedFile
+from fluvial.run.archive_import import ArchiveImport, ArchiveSummary
+from fluvial.settings import Settings
+
+SHOWN_REASONS = 10
+
+
+def refuse_file_options(given_options: Sequence[str]) -> None:
+    """Raise a `BadParameter` for an option that describes the layout of a file, or changes its values."""
+    if given_options:
+        raise typer.BadParameter(
+            "an archive is imported unchanged; for a column with another name, set renamed_from in the table",
+            param_hint=given_options[0].partition("=")[0],
+        )
+
+
+def import_archive(
+    settings: Settings, catalog: Catalog, into: EventTopic, archive: ArchivedTopic, rejected_directory: Path | None
+) -> None:
+    """Publish its records, and print the result."""
+    # Not next to the topic's folder, where readers of the archive would find it.
+    rejected_path = (rejected_directory or Path()) / f"{archive.topic}.rejected.ndjson"
+    with progress() as report:
+        summary = ArchiveImport(settings, catalog, into, archive, report).run(RejectedFile(rejected_path))
+    _print_counts(archive, summary)
+    if summary.reasons:
+        typer.echo(f"  listed in {rejected_path}")
+    pace = f"{summary.seconds:.1f} s, {summary.events / summary.seconds:,.0f} events/s"
+    typer.echo(f"{count_of(summary.events, 'event')} acknowledged in {into.topic}, {pace}")
+    _print_notes(summary)
+    if not summary.events:
+        raise typer.Exit(1)
+
+
+def try_out_archive(settings: Settings, catalog: Catalog, into: EventTopic, archive: ArchivedTopic) -> None:
+    """Print what an import would do."""
+    with progress() as report:
+        summary = ArchiveImport(settings, catalog, into, archive, report).try_out()
+    _print_counts(archive, summary)
+    _print_notes(summary)
+    typer.echo("Nothing was published.")
+    if not summary.events:
+        raise typer.Exit(1)
+
+
+def _print_counts(archive: ArchivedTopic, summary: ArchiveSummary) -> None:
+    removed = f", {summary.removed:,} deleted, erased or redriven" if summary.removed else ""
+    rejected = count_of(summary.reasons.total(), "record")
+    typer.echo(f"{archive}: {count_of(summary.events, 'event')}{removed}, {rejected} rejected")
+    for reason, count in summary.reasons.most_common(SHOWN_REASONS):
+        typer.echo(f"  {count:,} × {reason}")
+
+
+def _print_notes(summary: ArchiveSummary) -> None:
+    for note in summary.notes:
+        typer.echo(f"Note: {note}")
