@@ -176,7 +176,7 @@ def import_(
     import asyncio
 
     from fluvial.cli.import_view import late_event_lines
-    from fluvial.producers.archives.finding import find_archive
+    from fluvial.operations.archive_import.finding import find_archive, names_archive
     from fluvial.producers.convert.time_formats import check_format
     from fluvial.producers.convert.times import TimeRules
     from fluvial.producers.convert.values import DEFAULT_NULLS
@@ -233,7 +233,7 @@ def import_(
     except ImportFileError as e:
         # A name with dots is more likely a misspelt topic than a new table.
         is_new_table = topic.isidentifier() and catalog.kafka.topic(topic) not in catalog.event_topics
-        if event is None and is_new_table and not any(map(object_url, files)):
+        if event is None and is_new_table and not names_archive(files):
             from fluvial.producers.files.suggest.tables import suggest_table
 
             sources = open_sources(input_files(paths, member), options)

@@ -7,8 +7,8 @@ import typer
 
 from fluvial.cli.console import progress
 from fluvial.diagnostics.counts import count_of
+from fluvial.operations.archive_import.finding import ArchivedTopic
 from fluvial.plan.graph import Catalog
-from fluvial.producers.archives.finding import ArchivedTopic
 from fluvial.producers.event_topics import EventTopic
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.run.archive_import import ArchiveImport, ArchiveSummary

@@ -12,10 +12,10 @@ from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.sql_types import SQL_TABLE
 from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.archive_import.finding import ArchivedTopic
+from fluvial.operations.archive_import.ordering import TimedRecords
+from fluvial.operations.archive_import.reading import ArchiveReader, ArchiveSurvey, Destination, TopicHistory
 from fluvial.plan.graph import Catalog
-from fluvial.producers.archives.finding import ArchivedTopic
-from fluvial.producers.archives.ordering import TimedRecords
-from fluvial.producers.archives.reading import ArchiveReader, ArchiveSurvey, Destination, TopicHistory
 from fluvial.producers.convert.privacy import fields_of_topic
 from fluvial.producers.event_topics import EventTopic
 from fluvial.producers.files.rejections import ReasonCounts, RejectedFile, RejectedLine
@@ -98,9 +98,12 @@ class ArchiveImport:
         with Registry(self._settings.registry) as registry:
             destination = self._describe_destination(registry)
             reader = ArchiveReader(self._archive, history, destination, registry)
-            self._require_readable(reader.survey(lambda: self._show_progress(reader)))
+            survey = reader.survey(lambda: self._show_progress(reader))
+            self._require_readable(survey)
             events = publish(self._with_progress(reader, reader.read(count_and_reject)))
-        notes = [*self._list_gap_notes(), *self._list_removal_notes(reader, history), *self._list_schema_notes(reader)]
+        notes = list(self._list_gap_notes(survey))
+        notes += self._list_removal_notes(reader, history)
+        notes += self._list_schema_notes(reader)
         if isinstance(destination.check, HorizonCheck):
             notes += destination.check.list_notes()
         return ArchiveSummary(events, reader.removed, reasons.counts, time.monotonic() - started, notes)
@@ -187,12 +190,16 @@ class ArchiveImport:
 
     # --- notes
 
-    def _list_gap_notes(self) -> Iterator[str]:
+    def _list_gap_notes(self, survey: ArchiveSurvey) -> Iterator[str]:
         missing = list(self._archive.list_missing_offsets())
         if self._is_deployed and self._shape is not None:
-            ends = self._admin.end_offsets(partitions_of({self._archive.topic: self._shape.partitions}))
-            absent_places = [place for place, end in ends.items() if end and place[1] not in self._archive.ranges]
-            missing += [f"{topic}[{partition}]" for topic, partition in sorted(absent_places)]
+            places = partitions_of({self._archive.topic: self._shape.partitions})
+            absent_places = [place for place in places if place[1] not in self._archive.ranges]
+            first_records = self._admin.first_since(dict.fromkeys(absent_places, 0)) if absent_places else {}
+            # A partition that was still empty has no files either.
+            for (topic, partition), (_, first_ms) in sorted(first_records.items()):
+                if first_ms < survey.newest_ms:
+                    missing.append(f"{topic}[{partition}]")
         if missing:
             yield f"the archive lacks {', '.join(missing)}, so rows may be missing or outdated"
 

@@ -20,6 +20,7 @@ LAYERS = (
     {"cli", "testing"},
     {"library"},
     {"run"},
+    {"operations.archive_import"},
     {"operations.rebuild"},
     {"operations.monitoring"},
     {"serving.api", "operations.audit", "operations.erase", "operations.files"},

@@ -14,8 +14,8 @@ import pyarrow as pa
 from fluvial.formats.avro.sql_arrow import join_time
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.records import I64, Column, EventColumns, Mask, RecordColumns, is_null
+from fluvial.operations.archive_import.conversion import open_import_workspace
 from fluvial.operations.dead_letters.letters import FROM_HEADER
-from fluvial.producers.archives.conversion import open_import_workspace
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, describe_types, read_deletion_marks
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks

@@ -10,11 +10,11 @@ from fluvial.formats.avro.schema import SchemaSource
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.columns import values_of
 from fluvial.formats.columnar.records import RecordColumns, take_columns
-from fluvial.producers.archives.conversion import ConvertedRecords, RecordConverter
-from fluvial.producers.archives.finding import ArchivedTopic
-from fluvial.producers.archives.ordering import TimedRecords, merge_partitions
-from fluvial.producers.archives.removals import Removals
-from fluvial.producers.archives.schemas import ArchivedSchemas
+from fluvial.operations.archive_import.conversion import ConvertedRecords, RecordConverter
+from fluvial.operations.archive_import.finding import ArchivedTopic
+from fluvial.operations.archive_import.ordering import TimedRecords, merge_partitions
+from fluvial.operations.archive_import.removals import Removals
+from fluvial.operations.archive_import.schemas import ArchivedSchemas
 from fluvial.producers.files.events import MAX_EVENT_BYTES, WorkerCheck
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.stream_apps.views.declare.definitions import SqlTable
@@ -44,11 +44,15 @@ class Destination:
 
 @dataclass(slots=True)
 class ArchiveSurvey:
-    """How many records of an archive fit the table, how many do not, and why the first of these does not."""
+    """How many records of an archive fit the table, how many do not, and why the first of these does not.
+
+    ``newest_ms`` is the greatest timestamp of a record.
+    """
 
     valid: int = 0
     invalid: int = 0
     first_problem: str = ""
+    newest_ms: int = 0
 
 
 class ArchiveReader:
@@ -86,6 +90,7 @@ class ArchiveReader:
         for partition in self._archive.ranges:
             for records in self._read_records(partition):
                 self.removals.learn(records)
+                survey.newest_ms = max(survey.newest_ms, int(records.timestamp.max()))
                 for converted in self._converter.convert(records):
                     survey.valid += len(converted.records)
                     survey.invalid += len(converted.rejections)

@@ -78,6 +78,14 @@ def find_archive(places: Sequence[str], topic: str) -> ArchivedTopic | None:
     return archives[0] if archives else None
 
 
+def names_archive(places: Sequence[str]) -> bool:
+    """Return whether some arguments are an archive, even one that cannot be imported. No URL is requested."""
+    try:
+        return any(map(object_url, places)) or find_archive(places, topic="") is not None
+    except ArchiveError:
+        return True
+
+
 def _open_archive(place: str, own_topic: str) -> ArchivedTopic | None:
     url = object_url(place)
     folder = _TOPIC_FOLDER.fullmatch(url or str(Path(place).resolve()))

@@ -11,10 +11,10 @@ import pytest
 from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
 from fluvial.formats.avro.sql_types import MICROS, TOMBSTONE, TableCheck
 from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.operations.archive_import.finding import find_archive
+from fluvial.operations.archive_import.ordering import TimedRecords, merge_partitions
+from fluvial.operations.archive_import.reading import ArchiveReader, Destination, TopicHistory
 from fluvial.operations.dead_letters.letters import FROM_HEADER
-from fluvial.producers.archives.finding import find_archive
-from fluvial.producers.archives.ordering import TimedRecords, merge_partitions
-from fluvial.producers.archives.reading import ArchiveReader, Destination, TopicHistory
 from fluvial.storage.archive.events import event_row_format
 from fluvial.storage.archive.microseconds import format_in_microseconds
 from fluvial.storage.archive.reader import ArchiveError
@@ -210,7 +210,7 @@ def test_folders_of_other_programs_are_no_archive(tmp_path):
 def test_decoded_archive_is_refused(tmp_path):
     schema = table_schema(CHANGES)
     write_archive(tmp_path, [(b"a", None, ())], rows=event_row_format(schema, StaticSchemas({1: schema})))
-    with pytest.raises(ArchiveError, match="decoded rows.*--format parquet"):
+    with pytest.raises(ArchiveError, match=r"decoded rows.*--format parquet"):
         find_archive([str(tmp_path)], "t")
 
 
