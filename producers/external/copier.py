@@ -25,6 +25,7 @@ from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.external.positions import Position, read_position
 from fluvial.producers.external.progress import Completeness, CopyCounts, offsets_between
 from fluvial.producers.external.resuming import continue_history, resume
+from fluvial.producers.external.start_time import find_start_offsets
 from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.producers.external.time_order import Portion, TimeOrder
 from fluvial.producers.external.vanished_fields import VanishedFields
@@ -241,7 +242,9 @@ class Copier:
             stored = await self._read_own_position()
             firsts, ends = await self._bounds(reader, shapes)
             current = Position(self.source, shapes[self.source].id, shapes[self.topic].id, firsts)
-            position = resume(stored, current, ends, self._converter.source.start, self._accepted)
+            source = self._converter.source
+            start_offsets = await asyncio.to_thread(find_start_offsets, self._admin, source, ends)
+            position = resume(stored, current, ends, source.start, self._accepted, start_offsets)
             position = replace(position, history=continue_history(stored, position, self._declared))
             self._converter.adopt_encodings(position.encodings)
             self._vanished.restore(position.vanished_fields, self._converter.absent_fields.paths)

@@ -4,7 +4,6 @@ import logging
 from collections.abc import Mapping
 from dataclasses import replace
 
-from fluvial.declare.external import Start
 from fluvial.errors import FluvialError
 from fluvial.producers.external.history import CopyDeclaration, CopyHistory
 from fluvial.producers.external.positions import Position
@@ -18,23 +17,30 @@ class SourceLostError(FluvialError):
 
 
 def resume(
-    stored: Position | None, current: Position, ends: Mapping[int, int], start: Start, accepted: AcceptedGaps
+    stored: Position | None,
+    current: Position,
+    ends: Mapping[int, int],
+    start: str,
+    accepted: AcceptedGaps,
+    start_offsets: Mapping[int, int] | None = None,
 ) -> Position:
     """Return the position from which to copy.
 
     ``current`` has the topics as they are now, and the first offset of each partition; ``ends`` has their ends.
+    ``start_offsets`` are those of ``start``, if it is a time.
 
     Raises:
         SourceLostError: records were deleted before they were copied, or the source is another topic.
     """
+    beginning = current if start_offsets is None else replace(current, offsets=dict(start_offsets))
     if stored is None:
-        position = replace(current, offsets=dict(ends)) if start == "latest" else current
+        position = replace(current, offsets=dict(ends)) if start == "latest" else beginning
     elif (stored.source, stored.source_id) != (current.source, current.source_id):
         _require_new_source_accepted(stored, current, ends, accepted)
-        position = replace(current, skipped=stored.skipped)
+        position = replace(beginning, skipped=stored.skipped)
     elif stored.topic_id != current.topic_id:
         log.warning("the copy of %s was recreated: copying all of its records again", current.source)
-        position = current
+        position = beginning
     else:
         offsets = {}
         skipped = stored.skipped

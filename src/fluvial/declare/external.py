@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
+from datetime import UTC, datetime
 from typing import Any, Literal, NoReturn, get_args
 
 from fluvial.errors import PipelineError
@@ -10,7 +11,6 @@ from fluvial.formats.parsing.arguments import CheckedArguments
 
 Format = Literal["json", "avro", "protobuf", "debezium"]
 TimeUnit = Literal["auto", "s", "ms", "us", "ns"]
-Start = Literal["earliest", "latest"]
 
 # Paths of what a record has besides its value.
 KEY = "$key"
@@ -25,6 +25,7 @@ METRIC = "metric"
 VALUE = "value"
 UNIT = "unit"
 
+_NAMED_STARTS = ("earliest", "latest")
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
 
@@ -55,7 +56,8 @@ class External(metaclass=CheckedArguments):
         units: with ``values``, the ``unit`` of each measure, by its last name.
         texts: with ``values``, the numbers that texts stand for. Other texts are no measures.
         ignore: with ``values``, names that are no measures.
-        start: where the first copier begins.
+        start: where the first copier begins: "earliest", "latest", or a time such as "2026-03-01T12:00:00Z". That is
+            compared with Kafka's timestamps, and is in UTC unless it has an offset.
     """
 
     topic: str
@@ -76,7 +78,7 @@ class External(metaclass=CheckedArguments):
     units: Mapping[str, str] = field(default_factory=dict, hash=False)
     texts: Mapping[str, float] = field(default_factory=dict, hash=False)
     ignore: Sequence[str] = field(default=(), hash=False)
-    start: Start = "earliest"
+    start: str = "earliest"
 
     def __post_init__(self) -> None:
         """Check the declaration.
@@ -88,12 +90,13 @@ class External(metaclass=CheckedArguments):
             raise PipelineError(
                 f"External: {self.topic!r} is not a topic name", hint="give the name that it has in Kafka"
             )
-        for name, choices in (("format", Format), ("time_unit", TimeUnit), ("start", Start)):
+        for name, choices in (("format", Format), ("time_unit", TimeUnit)):
             if getattr(self, name) not in get_args(choices):
                 self._refuse(f"{name} is {getattr(self, name)!r}", f"use one of {', '.join(get_args(choices))}")
         for name in ("explode", "time_zone", "time_format", "values"):
             if not isinstance(getattr(self, name), str | None):
                 self._refuse(f"{name} is {getattr(self, name)!r}", "give one text")
+        self._check_start()
         self._check_mapping("fields", str, '{"store": "shop.id"}')
         self._check_mapping("aliases", str | list | tuple, '{"cents": "amount_cents"}')
         self._check_mapping("defaults", str | int | float | None, '{"priority": 3}')
@@ -117,6 +120,26 @@ class External(metaclass=CheckedArguments):
                 self._refuse(f"values= sets {name}", f'remove {name}, or use "{{${name}}}" in it')
         if self.values is None and (self.units or self.texts or self.ignore):
             self._refuse("units, texts and ignore apply to measures", 'name these with values=, or values="" for all')
+
+    @property
+    def start_ms(self) -> int | None:
+        """The time of ``start`` in epoch ms, if it is one."""
+        if self.start in _NAMED_STARTS:
+            return None
+        time = datetime.fromisoformat(self.start)
+        instant = time if time.tzinfo else time.replace(tzinfo=UTC)
+        # To Kafka, negative times have other meanings.
+        return max(round(1000 * instant.timestamp()), 0)
+
+    def _check_start(self) -> None:
+        if self.start in _NAMED_STARTS:
+            return
+        try:
+            datetime.fromisoformat(self.start)
+        except (TypeError, ValueError):
+            self._refuse(
+                f"start is {self.start!r}", 'use one of earliest, latest, or a time such as "2026-03-01T12:00:00Z"'
+            )
 
     def _check_mapping(self, name: str, kind: Any, example: str) -> None:
         mapping = getattr(self, name)

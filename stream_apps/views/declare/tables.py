@@ -223,6 +223,7 @@ def _convert_source_option(option: Option, columns: list[str]) -> Any:
     value = option.value
     if option.name in ("fields", "constants") and isinstance(value, dict):
         return {find_column(name, columns, option.location): item for name, item in value.items()}
-    if option.name in ("format", "start", "time_unit") and isinstance(value, str):
+    # A time in ``start`` keeps its T and Z.
+    if option.name in ("format", "start", "time_unit") and isinstance(value, str) and value.isalpha():
         return value.lower()
     return value

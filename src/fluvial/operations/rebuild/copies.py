@@ -39,9 +39,11 @@ from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.external.positions import Position
 from fluvial.producers.external.progress import offsets_between
 from fluvial.producers.external.sampling import read_cleanup_policy
+from fluvial.producers.external.start_time import find_start_offsets
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.erased import read_erased
 
 if TYPE_CHECKING:
@@ -249,6 +251,9 @@ class CopyPlanner:
                 f"topic {name}, the source of {self._topic.name}, does not exist",
                 hint=f"correct the name; or {_KEEP_HINT}",
             )
+        admin = KafkaAdmin.connect(self._settings.kafka)
+        if start_offsets := find_start_offsets(admin, self._external, dict(enumerate(log.end_offsets))):
+            return replace(log, first_offsets=tuple(start_offsets.values()))
         if self._external.start != "latest" or not self._is_same(log):
             return log
         firsts = (min(max(first, self._history.first_offset(p)), end) for p, (first, end) in stretches_of(log).items())

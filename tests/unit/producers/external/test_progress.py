@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fluvial import External, Topic
+from fluvial.errors import PipelineError
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.positions import Position
@@ -23,6 +24,25 @@ def resumed(stored: Position | None, *accepted: str) -> dict[int, int]:
 def test_the_first_copier_begins_where_the_declaration_says() -> None:
     assert resumed(None) == {0: 10, 1: 0}
     assert resume(None, CURRENT, ENDS, "latest", AcceptedGaps()).offsets == ENDS
+
+
+def test_each_new_copy_begins_at_the_time_of_start_but_none_skips_records_later() -> None:
+    def resume_with_time(stored: Position | None) -> dict[int, int]:
+        return dict(resume(stored, CURRENT, ENDS, "2026-03-01", AcceptedGaps(), {0: 40, 1: 20}).offsets)
+
+    assert resume_with_time(None) == resume_with_time(replace(CURRENT, topic_id="t0")) == {0: 40, 1: 20}
+    assert resume_with_time(replace(CURRENT, offsets={0: 30})) == {0: 30, 1: 0}
+
+
+@pytest.mark.parametrize("start", ["2026-03-01T12:00:00Z", "2026-03-01 13:00+01:00", "2026-03-01 12:00"])
+def test_start_can_be_a_time(start: str) -> None:
+    assert External("orders", start=start).start_ms == 1_772_366_400_000
+
+
+@pytest.mark.parametrize("start", ["-1d", "now", "2026-13-01"])
+def test_start_must_mean_the_same_for_every_copier(start: str) -> None:
+    with pytest.raises(PipelineError, match="or a time such as"):
+        External("orders", start=start)
 
 
 def test_an_added_partition_is_copied_from_its_beginning() -> None:

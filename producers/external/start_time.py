@@ -1,0 +1,21 @@
+"""Where the copy of a source begins if its ``start`` is a time."""
+
+from collections.abc import Mapping
+
+from fluvial.declare.external import External
+from fluvial.transport.admin import KafkaAdmin
+
+
+def find_start_offsets(admin: KafkaAdmin, source: External, ends: Mapping[int, int]) -> dict[int, int] | None:
+    """Return each partition's first record at or after that time, or else its end. None if it is no time. Blocking.
+
+    ``ends`` must have been read before, so that no record between both requests is skipped.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    if source.start_ms is None:
+        return None
+    records = admin.first_since({(source.topic, partition): source.start_ms for partition in ends})
+    offsets = {partition: offset for (_, partition), (offset, _) in records.items()}
+    return {partition: min(offsets.get(partition, end), end) for partition, end in ends.items()}
