@@ -28,6 +28,7 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress, new_t
     """Return when the tables have all that follows from the log. If no workers or sinks are running, do their work.
 
     With the ``new_topic`` that the caller has written, it does not wait for others that are paused at a bad range.
+    Beside running services, it does not wait for other tables that no view reads either.
 
     Raises:
         UnfinishedError: that is not possible now.
@@ -36,7 +37,7 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress, new_t
     names = settings.worker.pipelines
     try:
         check_generation(settings, catalog)
-        if _wait_for_running_views(settings, catalog):
+        if _wait_for_running_views(settings, catalog, new_topic):
             return
         from fluvial.run.together import run_until_caught_up  # these load the worker and the sink
         from fluvial.run.waiting import Services
@@ -65,12 +66,13 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress, new_t
         raise UnfinishedError(message, hint=hint) from error
 
 
-def _wait_for_running_views(settings: Settings, catalog: Catalog) -> bool:
+def _wait_for_running_views(settings: Settings, catalog: Catalog, new_topic: str | None) -> bool:
     """Return whether running services soon commit all that there is to await. Their checkpoints would come much later."""
     names = settings.worker.pipelines
     views = catalog.select_views(names)
-    unread_tables = {table.name for table in catalog.select_tables(names)}.difference(*(view.tables for view in views))
-    if catalog.select(names) or unread_tables:  # commits only have the positions of views
+    awaited_tables = {table.name for table in catalog.select_tables(names) if new_topic in (None, table.topic)}
+    unread_tables = awaited_tables.difference(*(view.tables for view in views))
+    if catalog.select(names) or unread_tables or not views:  # commits only have the positions of views
         return False
     admin = KafkaAdmin.connect(settings.kafka)
     if not all(admin.describe_group(group).members for group in (settings.worker.group, settings.sink.group)):
