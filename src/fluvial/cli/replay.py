@@ -72,7 +72,8 @@ def replay(
 ) -> None:
     """Recompute a time range of a pipeline, with its late events.
 
-    It does not apply to SQL views, which take late events by themselves. `fluvial apply --rebuild VIEW` recomputes one.
+    It does not apply to SQL views, which take late events by themselves. `fluvial apply --rebuild VIEW` recomputes one,
+    and docs/backfills.md shows how to replay events into a table.
 
     Only rows that differ are written.
 

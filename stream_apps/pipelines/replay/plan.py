@@ -77,7 +77,8 @@ def pipeline_and_topic(settings: Settings, catalog: Catalog, name: str) -> tuple
     if any(view.name == name for view in catalog.views):
         raise PipelineError(
             f"{name} is a view, which has no replays: workers include all late events by themselves",
-            hint=f"`fluvial audit {name} --recompute` checks its rows, `fluvial apply --rebuild {name}` computes them again",
+            hint=f"`fluvial audit {name} --recompute` checks its rows, `fluvial apply --rebuild {name}` computes them again. "
+            "To add history, or to replay events into a table, see docs/backfills.md",
         )
     by_name = {p.name: p for p in catalog.pipelines}
     if name not in by_name:
