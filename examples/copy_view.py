@@ -1,6 +1,6 @@
 """Keep a copy of a view in SQLite, with a plain Kafka consumer. docs/reference/results.md#kafka-consumers explains the rules.
 
-python copy_view.py localhost:9092 http://localhost:8081 fluvial.building_day copy.db
+python copy_view.py 127.0.0.1:9092 http://127.0.0.1:8081/apis/ccompat/v7 fluvial.building_day copy.db
 """
 
 import argparse

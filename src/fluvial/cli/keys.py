@@ -56,11 +56,15 @@ def add(
     Example: fluvial keys add visitors --read building_day --expires 90d
     """
 
+    from fluvial.cli.key_names import describe_unknown_names
+
     until = _expiry(expires) if expires else None
     settings = settings_for({})
     topics, tables = tuple(topic or ()), tuple(read or ())
     readable = _by_id(settings, tables) if prefix and tables else tables
     key = _file(settings).add(name, topics, prefix, rate, tables=tables, requests_per_second=requests, expires=until)
+    for warning in describe_unknown_names(settings, topics, tables):
+        typer.echo(f"Warning: {warning}", err=True)
     if show_only_key:
         typer.echo(key)
         return

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 
+from fluvial.errors import SchemaError
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.plan.graph import Catalog
@@ -32,7 +33,14 @@ async def simulate(
         PublishError: an event was not acknowledged.
     """
     kind = plan.request.kind
-    into = event_topic(catalog, topic or TOPICS[kind], EVENTS[kind])
+    topic = catalog.kafka.topic(topic or TOPICS[kind])
+    declared = catalog.event_topics.get(topic)
+    if declared is not None and declared.event != EVENTS[kind]:
+        raise SchemaError(
+            f"topic {topic} holds {declared.event}, but simulated {kind} are {EVENTS[kind]}",
+            hint=f"remove --topic to publish to {TOPICS[kind]}, or fill {topic} with `fluvial import`",
+        )
+    into = event_topic(catalog, topic, EVENTS[kind])
     partition_counts(settings.kafka, {into.topic})
     with Registry(settings.registry) as registry:
         encoder = Encoder(into.schema, into.schema_id(registry))

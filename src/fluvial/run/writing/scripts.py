@@ -14,7 +14,8 @@ from fluvial.stream_apps.views.declare.grammar import serialize_syntax
 from fluvial.stream_apps.views.declare.options import suggest_name
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
-_DECLARATION_HINT = "edit the SQL file that declares the tables and views, and run `fluvial apply`"
+_DECLARATION_HINT = "edit the SQL file that declares the tables and views, such as views.sql, and run `fluvial apply`"
+_DECLARATION_WORDS = ("CREATE", "ALTER", "DROP")
 _TRANSACTION_HINT = "remove it: there are no transactions, and each statement takes effect by itself"
 # What to do instead of a statement, by its first word.
 _UNSUPPORTED = {
@@ -23,7 +24,6 @@ _UNSUPPORTED = {
     "MERGE": "use INSERT, which replaces the row of a primary key, and DELETE",
     "TRUNCATE": "use DELETE FROM and the table",
     "COPY": "read files with `fluvial import`, and write them with --output",
-    **dict.fromkeys(("CREATE", "ALTER", "DROP"), _DECLARATION_HINT),
     **dict.fromkeys(("BEGIN", "START", "COMMIT", "END", "ROLLBACK", "ABORT"), _TRANSACTION_HINT),
 }
 _CONFLICT_HINT = "remove it: a row replaces that of its primary key, and an event with a known identity counts once"
@@ -81,12 +81,23 @@ def read_script(text: str, catalog: Catalog) -> list[Statement]:
     if text.encode(errors="ignore").decode() != text:
         raise StatementError("the SQL is not valid UTF-8", hint="convert it to UTF-8")
     cursor = Cursor(text, Location())
+    _refuse_declarations(Cursor(text, Location()))
     _check_syntax(text)
     statements: list[Statement] = []
     while not cursor.is_at_end:
         if not cursor.accept(";"):
             statements.append(_read_statement(cursor, catalog))
     return statements
+
+
+def _refuse_declarations(cursor: Cursor) -> None:
+    """DuckDB would report a syntax error for those that only fluvial has, such as ``CREATE MATERIALIZED VIEW``."""
+    is_first_word = True
+    while not cursor.is_at_end:
+        token = cursor.take()
+        if is_first_word and token.word in _DECLARATION_WORDS:
+            token.location.refuse(f"{token.word} is not supported here", _DECLARATION_HINT)
+        is_first_word = token.text == ";"
 
 
 def _check_syntax(text: str) -> None:

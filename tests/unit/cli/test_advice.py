@@ -1,0 +1,66 @@
+"""Commands name the next step for common mistakes, without any servers."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from fluvial.settings import Settings, WorkerSettings
+from support.commands import Commands, environment
+from support.markdown import DOCS, tutorial_views
+
+
+@pytest.fixture
+def commands(tmp_path: Path) -> Commands:
+    tutorial_views().write(tmp_path)
+    worker = WorkerSettings(declarations=str(tmp_path / "views.sql"), shipped=False)
+    return Commands(environment(Settings(worker=worker)), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("option", "name", "warning"),
+    [
+        ("--topic", "reading", "did you mean readings?"),
+        ("--read", "building_dai", "did you mean building_day?"),
+        ("--read", "raw:meter", "did you mean raw:meters?"),
+        ("--read", "meters", "needs --read raw:meters"),
+    ],
+)
+def test_key_with_an_unknown_name_is_added_with_a_warning(commands, option, name, warning):
+    output = commands.run("keys", "add", "school", option, name, "--show-only-key")
+    assert warning in output.err
+    assert len(output.out.split()) == 1
+
+
+def test_key_with_known_names_has_no_warning(commands):
+    readable = ["all", "raw:all", "alerts", "pipeline", "building_day", "raw:Meters", "sensor_hour"]
+    options = [f"--read={name}" for name in readable]
+    assert commands.run("keys", "add", "school", "--topic=readings", "--topic=iot.readings", *options).err == ""
+
+
+def test_key_is_added_where_the_declarations_are_missing(commands):
+    (commands.folder / "views.sql").unlink()
+    assert commands.run("keys", "add", "school", "--topic", "readings").err == ""
+
+
+@pytest.mark.parametrize(
+    "text", ["CREATE MATERIALIZED VIEW v AS FROM meters", "SELECT 'create'; drop materialized view building_day"]
+)
+def test_declaration_in_sql_is_sent_to_the_file(commands, text):
+    assert "views.sql" in commands.run("sql", text, code=1).err
+
+
+def test_simulation_into_a_table_names_only_its_own_options(commands):
+    error = commands.run("simulate", "sensors", "--topic", "readings", "--events", "1", code=1).err
+    assert "remove --topic" in error
+    assert "--event" not in error
+
+
+def test_replay_of_a_view_points_to_the_guide(commands):
+    assert "docs/backfills.md" in commands.run("replay", "building_day", "--from", "-1d", code=1).err
+
+
+@pytest.mark.parametrize("path", [DOCS / "reference/results.md", DOCS.parent / "examples/copy_view.py"])
+def test_command_of_the_consumer_example_has_the_path_of_the_local_registry(path):
+    [url] = re.findall(r"copy_view\.py \S+ (http\S+)", path.read_text())
+    assert url.endswith("/apis/ccompat/v7")
