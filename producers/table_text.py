@@ -17,7 +17,11 @@ def format_table(table: SqlTable) -> str:
     ]
     if table.primary_key:
         parts.append(f"PRIMARY KEY ({', '.join(map(format_name, table.primary_key))})")
-    options: dict[str, str | Mapping[str, str] | None] = {"key": table.key, "time": table.time}
+    options: dict[str, str | Mapping[str, str] | None] = {
+        "key": table.key,
+        "time": table.time,
+        "identity": ", ".join(table.identity_columns),
+    }
     if (source := table.source) is not None:
         options |= {
             "external": source.topic,

@@ -12,11 +12,13 @@ from fluvial.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.formats.columnar.records import RecordColumns
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.conversion import Converter
-from fluvial.producers.external.inference import MAX_GROUPS, find_exact_type, try_on_sample
+from fluvial.producers.external.inference import find_exact_type, try_on_sample
 from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.placeholders import is_unavailable
 from fluvial.producers.external.sampled_changes import SampledChange, read_changes
 from fluvial.producers.files.column_names import new_field_name
+from fluvial.producers.inference.columns import encode_values
+from fluvial.producers.inference.proposals import FirstView, propose_for_rows
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 
@@ -31,11 +33,10 @@ UNTYPED_NOTE = (
 
 @dataclass(frozen=True, slots=True)
 class TableSuggestion:
-    """A table; a column to ``group`` by and one to ``total``, if there are any; what the user should check."""
+    """A table, a first view of it, and what the user should check."""
 
     table: SqlTable
-    group: str | None
-    total: str | None
+    view: FirstView
     notes: Sequence[str]
 
 
@@ -77,11 +78,14 @@ def suggest_change_table(
     columns = tuple(SqlColumn(names[path], types[path]) for path in values)
     table = SqlTable(name, name, columns, primary_key=tuple(names[path] for path in key_paths), source=external)
     notes.append(try_on_sample(Converter(table_topic(table), table_schema(table), record_format, 0), batches))
-    others = [path for path in values if path not in key_paths]
-    sizes = {names[path]: len(set(map(str, values[path]))) for path in others if types[path] == "VARCHAR"}
-    group = min((name for name in sizes if 1 < sizes[name] <= MAX_GROUPS), key=sizes.__getitem__, default=None)
-    total = next((names[path] for path in others if re.fullmatch(r"DOUBLE|DECIMAL\(.*\)", types[path])), None)
-    return TableSuggestion(table, group, total, notes)
+    rows = [change.row for change in changes if not change.is_deletion]
+    sampled_columns = [
+        encode_values(
+            names[path], names[path], types[path], [row.get(path.removeprefix(example.prefix)) for row in rows]
+        )
+        for path in values
+    ]
+    return TableSuggestion(table, propose_for_rows(sampled_columns, table.primary_key), notes)
 
 
 def _select_one_table(changes: Sequence[SampledChange]) -> dict[str, str]:

@@ -16,10 +16,10 @@ from fluvial.declare.external import KEY, TIMESTAMP, External, Format, TimeUnit
 from fluvial.declare.topics import Topic
 from fluvial.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import RecordColumns
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.time_parser import SIZES
-from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, times_from_text
+from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, parse_zone, times_from_text
 from fluvial.producers.convert.values import hold_numbers
 from fluvial.producers.external.cells import RecordFormat, cell_text, is_object
 from fluvial.producers.external.conversion import Converter
@@ -30,9 +30,21 @@ from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.sampling import InferenceError
 from fluvial.producers.external.tombstones import read_keys
 from fluvial.producers.external.topic_kinds import COMPACTED, EVENTS, WITH_TOMBSTONES, TopicKind, find_change_format
-from fluvial.producers.files.column_names import may_be_measure, new_field_name, split_words
+from fluvial.producers.files.column_names import new_field_name, split_words
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.value_changes import find_merged_versions
+from fluvial.producers.inference.columns import SampledColumn, encode_values
+from fluvial.producers.inference.event_times import may_be_epochs, names_time, rank_time_name
+from fluvial.producers.inference.grains import are_dates, name_zone
+from fluvial.producers.inference.proposals import (
+    UTC_DAYS_NOTE,
+    EventTimes,
+    Extent,
+    FirstView,
+    Proposal,
+    propose_for_events,
+    propose_for_rows,
+)
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 
 Kind = Literal["string", "long", "double", "boolean", "time", "strings", "doubles"]
@@ -40,8 +52,6 @@ Kind = Literal["string", "long", "double", "boolean", "time", "strings", "double
 MAX_FIELDS, MAX_DEPTH = 100, 8
 # So many of a path's values decide its type. The other records become dead letters.
 MAJORITY = 0.98
-# A field with more different values is not suggested as the key of the example pipeline.
-MAX_GROUPS = 100
 _AVRO_TYPES: dict[Kind, Any] = {
     "time": {"type": "long", "logicalType": "timestamp-millis"},
     "strings": {"type": "array", "items": "string"},
@@ -58,7 +68,6 @@ _SQL_TYPES: dict[Kind, str] = {
 }
 _EPOCH = re.compile(rb"-?[0-9]+(\.[0-9]+)?")
 _EPOCH_UNITS: tuple[TimeUnit, ...] = ("s", "ms", "us", "ns")
-TIME_WORDS = frozenset({"time", "timestamp", "ts", "at", "date", "datetime", "created", "updated", "ms"})
 ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"})
 # A sample of these may have only whole numbers by chance.
 _MEASURE_WORDS = frozenset({"amount", "price", "total", "value", "cost", "weight", "temperature", "temp", "rate"})
@@ -88,6 +97,17 @@ class InferredField:
         """Whether all records have it."""
         return self.texts.count(None) == 0
 
+    @property
+    def sql_type(self) -> str:
+        """Its type in a SQL table."""
+        return self.exact_type or _SQL_TYPES[self.kind]
+
+    def as_sampled_column(self) -> SampledColumn:
+        """Return it in the form from which keys and views are chosen."""
+        return encode_values(
+            self.name, self.name if self.path.startswith("$") else self.path, self.sql_type, self.texts
+        )
+
     def as_avro(self) -> dict[str, Any]:
         """Return its declaration in a schema."""
         avro_type = _AVRO_TYPES.get(self.kind, self.kind)
@@ -100,12 +120,11 @@ class InferredField:
 
 @dataclass(frozen=True, slots=True)
 class Suggestion:
-    """A topic with its schema; a field to ``group`` by and one to ``total``, if there are any; what the user should check."""
+    """A topic with its schema, a first view of it, and what the user should check."""
 
     topic: Topic
     schema: Mapping[str, Any]
-    group: str | None
-    total: str | None
+    view: FirstView
     notes: Sequence[str]
     kind: TopicKind = EVENTS
     fields: Sequence[InferredField] = ()
@@ -118,12 +137,15 @@ class Suggestion:
         columns = tuple(
             SqlColumn(f.name, TIMESTAMPTZ, is_nullable=False)
             if f.name == topic.event_time
-            else SqlColumn(f.name, f.exact_type or _SQL_TYPES[f.kind], is_nullable=f.name != topic.key)
+            else SqlColumn(f.name, f.sql_type, is_nullable=f.name != topic.key)
             for f in self.fields
         )
         if self.primary_key:
             return SqlTable(name, name, columns, primary_key=self.primary_key, source=topic.source)
-        return SqlTable(name, name, columns, topic.key, topic.event_time, source=topic.source)
+        identity = (*topic.identity, topic.event_time) if topic.identity and topic.identity_has_time else topic.identity
+        return SqlTable(
+            name, name, columns, topic.key, topic.event_time, tuple(dict.fromkeys(identity)), source=topic.source
+        )
 
 
 def suggest(
@@ -157,24 +179,59 @@ def suggest(
         )
     time = _find_field(fields, kind.changed_at, "time") or _choose_time(source, fields, timestamps, notes)
     fields += [] if time in fields else [time]
-    key = _choose_key(fields, key_fields, notes)
-    fields += [] if key is None or key in fields else [key]
+    record_key = _find_record_key(fields, key_fields)
+    fields += [] if record_key is None or record_key in fields else [record_key]
+    proposal = _propose(fields, time, timestamps)
+    key = record_key.name if record_key else proposal.key
+    if record_key is None:
+        notes.append(f"the records have no usable keys, so key is {key}: choose the field that most pipelines group by")
     if time_zone is None and (local := next((f for f in fields if f.kind == "time" and _is_local(f.texts)), None)):
         notes.append(f"{local.path!r} has times without a zone: correct time_zone, or use --timezone")
         time_zone = "UTC"
     paths = {f.name: f.path for f in fields if f.name != f.path}
     event = "".join(word.capitalize() for word in split_words(source)).lstrip("0123456789") + "Event"
     external = _with_epoch_units(External(source, name, fields=paths, time_zone=time_zone), fields, notes)
-    topic = Topic(f"{source[:200]}.events", event, key.name if key else None, time.name, source=external)
+    topic = Topic(f"{source[:200]}.events", event, key, time.name, source=external)
+    primary_key = tuple(f.name for f in key_fields) if has_versions else ()
+    if kind.has_changes:
+        view = _count_changes(fields, kind, primary_key, time)
+    else:
+        view = replace(proposal.view, zone=name_zone(parse_zone(time_zone)) if time_zone else None)
+        topic = _with_identity(topic, proposal.identity.names)
+        notes.append(proposal.identity.note)
+        if view.has_calendar_grain and time_zone is None:
+            notes.append(UTC_DAYS_NOTE)
     schema = {"type": "record", "name": event, "fields": [f.as_avro() for f in fields]}
     notes.append(try_on_sample(Converter(topic, schema, record_format, 0), batches))
-    groups = [f for f in fields if f.kind == "string" and f.is_required and 1 < len(set(f.texts)) <= MAX_GROUPS]
-    group = _find_field(fields, kind.operation, "string") or min(groups, key=lambda f: len(set(f.texts)), default=None)
-    measures = [f.name for f in fields if f.kind == "double"]
-    measures += [f.name for f in fields if f.kind == "long" and f != key and may_be_measure(f.name)]
-    total = measures[0] if measures and not kind.has_changes else None
-    primary_key = tuple(f.name for f in key_fields) if has_versions else ()
-    return Suggestion(topic, schema, group.name if group else None, total, notes, kind, fields, primary_key)
+    return Suggestion(topic, schema, view, notes, kind, fields, primary_key)
+
+
+def _propose(fields: Sequence[InferredField], time: InferredField, timestamps: Sequence[int]) -> Proposal:
+    columns = [f.as_sampled_column() for f in fields if f is not time]
+    times_ms, has_time = _read_times(time.texts)
+    # Only the copier understands some logical types, so Kafka's timestamps stand in for such times.
+    if time.path == TIMESTAMP or not has_time.any():
+        arrivals = EventTimes(time.name, np.array(timestamps, np.int64), is_arrival=True)
+        return propose_for_events(columns, arrivals, Extent.NEWEST)
+    timed_columns = [column.select(has_time) for column in columns]
+    return propose_for_events(timed_columns, EventTimes(time.name, times_ms[has_time]), Extent.NEWEST)
+
+
+def _count_changes(
+    fields: Sequence[InferredField], kind: TopicKind, primary_key: Sequence[str], time: InferredField
+) -> FirstView:
+    """Return a view without a measure, because a sum would count each version of a row."""
+    if operation := _find_field(fields, kind.operation, "string"):
+        return FirstView((operation.name,), time=time.name)
+    columns = [f.as_sampled_column() for f in fields if f.is_required]
+    return FirstView(propose_for_rows(columns, primary_key).groups, time=time.name)
+
+
+def _with_identity(topic: Topic, names: Sequence[str]) -> Topic:
+    if not names:
+        return topic
+    others = tuple(name for name in names if name != topic.event_time)
+    return replace(topic, identity=others or (topic.event_time,), identity_has_time=topic.event_time in names)
 
 
 def _find_topic_kind(
@@ -274,8 +331,9 @@ def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> Kind | No
     if _most(isinstance(value, bool) for value in values):
         return "boolean"
     is_numeric = _most(map(_is_number, values))
-    may_be_time = bool(words & TIME_WORDS) or not (is_numeric or _most(_has_only_digits(text) for text in texts))
-    if may_be_time and _is_time(path, values, texts, notes):
+    has_numbers = is_numeric or _most(_has_only_digits(text) for text in texts)
+    numbers = pa.array([text for text in texts if _has_only_digits(text)], pa.large_string())
+    if (not has_numbers or may_be_epochs(path, numbers)) and _is_time(path, values, texts, notes):
         return "time"
     is_written = all(isinstance(value, str | int | float) for value in values)
     if is_written and (is_version := find_merged_versions(path, pa.array(texts))).any():
@@ -332,12 +390,26 @@ def _parse_times(texts: Sequence[bytes | None], rules: TimeRules) -> InvalidRows
     return invalid
 
 
+def _read_times(texts: Sequence[bytes | None]) -> tuple[I64, Mask]:
+    """Return the epoch milliseconds of each text, and whether it is a time. Local times are read as UTC."""
+    invalid = InvalidRows(len(texts))
+    readable = [text and text.decode(errors="replace") for text in texts]
+    times = times_from_text(spans_from_strings(readable), 1_000, TimeRules(UTC, time_format=AUTO), invalid, "")
+    has_time = times.valid & invalid.good
+    return np.where(has_time, times.values, 0), has_time
+
+
+def _rank_time(time: InferredField) -> tuple[bool, ...]:
+    times_ms, _ = _read_times(time.texts)
+    return len(set(time.texts)) > 1, not are_dates(times_ms), *rank_time_name(time.path), names_time(time.path)
+
+
 def _choose_time(
     source: str, fields: Sequence[InferredField], timestamps: Sequence[int], notes: list[str]
 ) -> InferredField:
     times = [f for f in fields if f.kind == "time" and _most(text is not None for text in f.texts)]
     if times:
-        time = max(times, key=lambda f: len({"event", "time", "timestamp", "created", "ts"} & set(split_words(f.path))))
+        time = max(times, key=_rank_time)
         if others := [f.name for f in times if f is not time]:
             notes.append(f"event_time is {time.name}; it could also be {', '.join(others)}")
         return time
@@ -388,18 +460,10 @@ def _infer_key_fields(fields: Sequence[InferredField], keys: Sequence[Any]) -> l
     return key_fields
 
 
-def _choose_key(
-    fields: Sequence[InferredField], key_fields: Sequence[InferredField], notes: list[str]
-) -> InferredField | None:
+def _find_record_key(fields: Sequence[InferredField], key_fields: Sequence[InferredField]) -> InferredField | None:
+    """Return the first part of the record keys that a table can have as its key."""
     candidates = [f for f in fields if f.kind in ("string", "long") and _most(map(bool, f.texts))]
-    for part in key_fields:
-        if part in candidates or part.path.startswith(KEY):
-            return part
-    key = next((f for f in candidates if set(split_words(f.path)) & ID_WORDS), None)
-    notes.append(
-        f"the records have no usable keys, so key is {key and key.name}: choose the field that most pipelines group by"
-    )
-    return key
+    return next((part for part in key_fields if part in candidates or part.path.startswith(KEY)), None)
 
 
 def try_on_sample(converter: Converter, batches: Sequence[RecordColumns]) -> str:

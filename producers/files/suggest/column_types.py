@@ -34,12 +34,12 @@ from fluvial.producers.files.column_names import (
     has_word,
     is_code_name,
     is_measure_name,
-    is_time_name,
 )
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.rejections import InvalidRows, quoted
 from fluvial.producers.files.suggest.file_columns import FileColumn
 from fluvial.producers.files.value_changes import PADDED, find_merged_versions, find_respelled_numbers, find_rounded
+from fluvial.producers.inference.event_times import may_be_epochs
 
 # Most types that do not fit fail on these, so the other values need not be converted.
 FIRST_VALUES = 100
@@ -60,7 +60,7 @@ def choose_type(column: FileColumn, texts: pa.Array, request: ImportRequest) -> 
     numbers = read_numbers(texts, request.decimal if pa.string() in column.arrow_types else None)
     if numbers is None:
         return next((name for name in _list_text_types(column.path, texts) if fits(texts, name, in_utc)), "VARCHAR")
-    if is_time_name(column.path) and len(find_epoch_units(numbers)) < 2 and fits(texts, TIMESTAMPTZ, in_utc):
+    if may_be_epochs(column.path, numbers) and len(find_epoch_units(numbers)) < 2 and fits(texts, TIMESTAMPTZ, in_utc):
         return TIMESTAMPTZ
     if find_merged_versions(column.path, texts).any():
         return "VARCHAR"

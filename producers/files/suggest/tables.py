@@ -8,34 +8,36 @@ import pyarrow as pa
 
 from fluvial.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.producers.convert.time_formats import AUTO, SPREADSHEET
+from fluvial.producers.convert.times import parse_zone
 from fluvial.producers.convert.values import DEFAULT_NULLS
-from fluvial.producers.files.column_names import (
-    AMOUNT_WORDS,
-    COORDINATE,
-    MONEY_WORDS,
-    has_name,
-    has_word,
-    is_code_name,
-    is_measure_name,
-    may_be_measure,
-    new_field_name,
-)
+from fluvial.producers.files.column_names import new_field_name
 from fluvial.producers.files.derived_columns import FILE, FOLDER, ROW
 from fluvial.producers.files.import_plan import EVENT_TIME, ImportRequest
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.files.suggest.column_types import choose_type, explain_type
-from fluvial.producers.files.suggest.file_columns import FileColumn, read_columns
+from fluvial.producers.files.suggest.file_columns import read_columns
 from fluvial.producers.files.suggest.keys import (
-    choose_group,
     choose_primary_key,
-    choose_record_key,
     choose_time,
     find_untimed_rows,
-    list_labels,
+    has_unique_id,
+    read_times,
 )
 from fluvial.producers.files.suggest.notation import DecimalChoice, choose_date_order, choose_decimal, choose_nulls
-from fluvial.producers.files.suggest.times import ASSUMED_UTC, TimeChoice, is_local
+from fluvial.producers.files.suggest.sampled_columns import sample_column
+from fluvial.producers.files.suggest.times import ASSUMED_UTC, UNKNOWN_ZONE, TimeChoice, is_local
 from fluvial.producers.files.table_columns import find_symbols, match_columns, remove_symbol
+from fluvial.producers.inference.columns import SampledColumn
+from fluvial.producers.inference.grains import name_zone
+from fluvial.producers.inference.proposals import (
+    UTC_DAYS_NOTE,
+    EventTimes,
+    Extent,
+    FirstView,
+    propose_for_events,
+    propose_for_rows,
+)
+from fluvial.producers.inference.vocabulary import BIRTH_WORDS, mentions
 from fluvial.producers.table_text import format_table
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 
@@ -47,13 +49,13 @@ class FileTable:
     Attributes:
         options: what their import needs besides the user's options, quoted for a shell.
         notes: sentences about what the files do not prove.
-        group: the column by which a first view groups its events.
+        view: a first view of it.
     """
 
     table: SqlTable
     options: tuple[str, ...]
     notes: tuple[str, ...]
-    group: str | None = None
+    view: FirstView
 
 
 def suggest_table(name: str, sources: Sequence[SourceFile], request: ImportRequest) -> str:
@@ -79,26 +81,6 @@ def infer_table(name: str, sources: Sequence[SourceFile], request: ImportRequest
     return _Inference(sources, request).infer(name)
 
 
-def choose_aggregate(table: SqlTable) -> tuple[str | None, str]:
-    """Return a column for a first view, if there is one, and its function: amounts are summed, and measures averaged."""
-    types = {
-        column.name: column.type
-        for column in table.columns
-        if column.type.startswith(("DOUBLE", "DECIMAL", "BIGINT", "UBIGINT")) and not column.type.endswith("[]")
-    }
-    measures = [
-        name
-        for name in types
-        if types[name] == "DOUBLE" or is_measure_name(name)
-        if not (is_code_name(name) or has_name(name, COORDINATE))
-    ]
-    if not measures:
-        measures = [name for name in types if may_be_measure(name) and name not in (table.key, *table.primary_key)]
-    if amounts := [name for name in measures if has_word(name, AMOUNT_WORDS)]:
-        return max(amounts, key=lambda name: has_word(name, MONEY_WORDS)), "sum"
-    return max(measures, key=is_measure_name, default=None), "avg"
-
-
 class _Inference:
     """Makes one decision after another. ``_request`` has the user's options and those decided so far."""
 
@@ -113,17 +95,24 @@ class _Inference:
 
     def infer(self, name: str) -> FileTable:
         time = self._choose_time()
-        types = self._choose_types(time)
+        values = self._list_values()
+        types = self._choose_types(values, time)
         for path, sql_type in types.items():
             self._add_column(path, path, sql_type)
-        others = [column for path, column in self._file_columns.items() if time is None or path not in time.columns]
-        labels = list_labels(others, types, self._request.nulls)
-        table = self._choose_keys(SqlTable(name, name, ()), labels, types, time)
-        group = choose_group(labels) if table.time else None
-        group_name = self._table_columns[group.path].name if group else None
+        others = [
+            sample_column(column, values[path], self._table_columns[path], self._request)
+            for path, column in self._file_columns.items()
+            if time is None or path not in time.columns
+        ]
+        table = SqlTable(name, name, ())
+        # Next to a unique id, a mere date is often an attribute, such as a birthday.
+        if time is None or (has_unique_id(others) and [types[path] for path in time.columns] == ["DATE"]):
+            table, view = self._propose_changing_table(table, others, time)
+        else:
+            table, view = self._propose_event_table(table, others, time)
         options = tuple(self._list_options(types, time if table.time else None))
         notes = tuple("".join(c if c.isprintable() else " " for c in note) for note in self._notes)
-        return FileTable(replace(table, columns=tuple(self._table_columns.values())), options, notes, group_name)
+        return FileTable(replace(table, columns=tuple(self._table_columns.values())), options, notes, view)
 
     def _choose_time(self) -> TimeChoice | None:
         request, columns = self._request, self._file_columns
@@ -136,11 +125,14 @@ class _Inference:
         self._request = replace(request, times=replace(request.times, time_format=time_format))
         return time
 
-    def _choose_types(self, time: TimeChoice | None) -> dict[str, str]:
-        columns = self._file_columns
-        values = {path: column.list_values(self._request.nulls) for path, column in columns.items()}
+    def _list_values(self) -> dict[str, pa.Array]:
+        """Return the different texts of each column, without nulls and symbols."""
+        values = {path: column.list_values(self._request.nulls) for path, column in self._file_columns.items()}
         symbols = find_symbols(self._sources[0])
-        values |= {path: remove_symbol(values[path], symbols[path]) for path in symbols.keys() & values.keys()}
+        return values | {path: remove_symbol(values[path], symbols[path]) for path in symbols.keys() & values.keys()}
+
+    def _choose_types(self, values: Mapping[str, pa.Array], time: TimeChoice | None) -> dict[str, str]:
+        columns = self._file_columns
         other_paths = [path for path in columns if time is None or path not in time.columns]
         texts = {path: values[path] for path in other_paths if pa.string() in columns[path].arrow_types}
         numbers = DecimalChoice(self._given.decimal) if self._given.decimal else choose_decimal(texts, self._notes)
@@ -157,23 +149,50 @@ class _Inference:
                 self._notes.append(note)
         return types
 
-    def _choose_keys(
-        self, table: SqlTable, labels: Sequence[FileColumn], types: Mapping[str, str], time: TimeChoice | None
-    ) -> SqlTable:
-        # Next to a unique id, a mere date is often an attribute, such as a birthday.
-        has_unique_id = bool(labels) and labels[0].is_unique
-        if time is None or (has_unique_id and [types[path] for path in time.columns] == ["DATE"]):
-            return replace(table, primary_key=self._choose_primary_key(labels))
-        self._notes.append("Every row counts, also if you import it twice. Declare an identity to prevent that.")
+    def _propose_event_table(
+        self, table: SqlTable, columns: Sequence[SampledColumn], time: TimeChoice
+    ) -> tuple[SqlTable, FirstView]:
         time_source = ",".join(time.columns)
         if time_source not in self._table_columns:
             self._add_column(time_source, EVENT_TIME, TIMESTAMPTZ)
-        table = replace(table, time=self._require(time_source, TIMESTAMPTZ))
-        key = choose_record_key(labels)
-        return replace(table, key=self._require(key.path, types[key.path])) if key else table
+        time_name = self._require(time_source, TIMESTAMPTZ)
+        timed_columns, times = self._select_timed_rows(columns, time)
+        proposal = propose_for_events(timed_columns, times, Extent.WHOLE)
+        for column in columns:
+            if column.name == proposal.key:
+                self._require(column.path, column.type)
+        self._notes.append(proposal.identity.note)
+        table = replace(table, key=proposal.key, time=time_name, identity=proposal.identity.names)
+        view = replace(proposal.view, zone=self._name_view_zone(time))
+        if view.has_calendar_grain and view.zone is None and self._given.times.zone is None:
+            self._notes.append(UTC_DAYS_NOTE)
+        return table, view
 
-    def _choose_primary_key(self, labels: Sequence[FileColumn]) -> tuple[str, ...]:
-        if paths := [column.path for column in choose_primary_key(labels)]:
+    def _propose_changing_table(
+        self, table: SqlTable, columns: Sequence[SampledColumn], date: TimeChoice | None
+    ) -> tuple[SqlTable, FirstView]:
+        table = replace(table, primary_key=self._choose_primary_key(columns))
+        if date is None or mentions(date.columns[0], BIRTH_WORDS):
+            return table, propose_for_rows(columns, table.primary_key)
+        dated_columns, dates = self._select_timed_rows(columns, date)
+        return table, propose_for_rows(dated_columns, table.primary_key, dates)
+
+    def _select_timed_rows(
+        self, columns: Sequence[SampledColumn], time: TimeChoice
+    ) -> tuple[list[SampledColumn], EventTimes]:
+        times_ms, has_time = read_times(self._file_columns, time.columns, time.time_format)
+        name = self._table_columns[",".join(time.columns)].name
+        timed_columns = list(columns) if has_time.all() else [column.select(has_time) for column in columns]
+        return timed_columns, EventTimes(name, times_ms[has_time])
+
+    def _name_view_zone(self, time: TimeChoice) -> str | None:
+        """Return the zone in which the import will read local times, unless that is UTC or unknown."""
+        if self._given.times.zone is not None:
+            return name_zone(self._given.times.zone)
+        return None if time.zone is None or time.zone == UNKNOWN_ZONE else name_zone(parse_zone(time.zone))
+
+    def _choose_primary_key(self, columns: Sequence[SampledColumn]) -> tuple[str, ...]:
+        if paths := [column.path for column in choose_primary_key(columns)]:
             self._notes.append(
                 f"{' with '.join(paths)} is unique here, so it is the primary key: rows that share it replace each other."
             )

@@ -28,6 +28,7 @@ from fluvial.producers.files.events import join_times
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import SourceFile
 from fluvial.producers.files.suggest.sample import Sample
+from fluvial.producers.inference.event_times import names_time, rank_time_name
 
 # Stands in a command for a zone that only the user knows.
 UNKNOWN_ZONE = "ZONE"
@@ -90,10 +91,10 @@ def choose_times(
         texts = _texts(sample, columns).drop_null()
         return (
             TIME in columns or (bool(inside) and columns[0].startswith(inside)),
-            len(columns) > 1 or bool(TIME_NAME.search(columns[0])) or not texts[0].as_py().isdecimal(),
+            len(columns) > 1 or names_time(columns[0]) or not texts[0].as_py().isdecimal(),
             len(texts.unique()) > 1,
             not _are_dates(texts.to_pylist()),
-            not has_name(columns[0], names.OTHER_TIME),
+            *rank_time_name(columns[0]),
             len(columns) > 1 or bool(TIME_NAME.search(columns[0])),
             not is_local(texts, candidates[columns][0]) or bool(_UTC_NAME.search(" ".join(columns))),
         )

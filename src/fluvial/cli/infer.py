@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from fluvial.producers.external.inference import Suggestion
     from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.source_files import SourceFile
+    from fluvial.producers.inference.measures import Measure
+    from fluvial.producers.inference.proposals import FirstView
     from fluvial.stream_apps.views.declare.definitions import SqlTable
 
 SAMPLED_RECORDS = 1_000
@@ -116,17 +118,19 @@ def infer(
     with Registry(settings.registry) as registry:
         name = detect_format(topic, batches, registry.schema_type)
         if change_table := suggest_change_table(topic, record_format("debezium", registry), batches, timezone, name):
-            text = _format_statements(
-                change_table.table, change_table.table.name, change_table.group, change_table.total
-            )
+            text = _format_statements(change_table.table, change_table.table.name, change_table.view)
             typer.echo(text if sql else _wrap_in_python(text), nl=False)
-            for note in (f"{topic} seems to have change data of a database, as {name}", *change_table.notes):
+            for note in (
+                f"{topic} seems to have change data of a database, as {name}",
+                *change_table.notes,
+                *change_table.view.list_notes(),
+            ):
                 typer.echo(f"note: {note}", err=True)
             return
         suggestion = suggest(topic, name, record_format(name, registry), batches, timezone, cleanup_policy)
     typer.echo(sql_text(suggestion) if sql else declaration_text(suggestion), nl=False)
     typer.echo(f"note: {topic} seems to have {suggestion.kind.description}, as {name}", err=True)
-    for note in suggestion.notes:
+    for note in (*suggestion.view.list_notes(), *suggestion.notes):
         if not sql or note != CHANGES_NOTE:
             typer.echo(f"note: {note}", err=True)
 
@@ -134,18 +138,19 @@ def infer(
 def _infer_file(
     path: Path, sources: Sequence["SourceFile"], request: "ImportRequest", given_options: Sequence[str]
 ) -> None:
-    from fluvial.producers.files.suggest.tables import choose_aggregate, infer_table
+    from fluvial.producers.files.suggest.tables import infer_table
+    from fluvial.producers.inference.view_text import name_view
 
     name = _as_name(path.name.partition(".")[0])
     print_findings(sources)
     inferred = infer_table(name, sources, request)
     table = inferred.table
-    typer.echo(_format_statements(table, name, inferred.group, *choose_aggregate(table)), nl=False)
-    for note in inferred.notes:
+    typer.echo(_format_statements(table, name, inferred.view), nl=False)
+    for note in (*inferred.notes, *inferred.view.list_notes()):
         typer.echo(f"Note: {note}", err=True)
     import_command = shlex.join(["fluvial", "import", name, str(path), *given_options])
     typer.echo("Check the types and keys. With this in views.sql, run:\n  fluvial up views.sql", err=True)
-    typer.echo(f"  {' '.join([import_command, *inferred.options])} --show {_view_name(table, name)}", err=True)
+    typer.echo(f"  {' '.join([import_command, *inferred.options])} --show {name_view(inferred.view, name)}", err=True)
 
 
 def sql_text(suggestion: "Suggestion") -> str:
@@ -154,7 +159,8 @@ def sql_text(suggestion: "Suggestion") -> str:
     # The topic of a table has its name, so that must differ from the source's.
     table = suggestion.as_table(f"{name}_copy")
     warning = f"-- {_describe_changes(suggestion)}\n" if suggestion.kind.has_changes and not table.primary_key else ""
-    return warning + _format_statements(table, name, suggestion.group, suggestion.total)
+    view = replace(suggestion.view, time=table.time)
+    return warning + _format_statements(table, name, view)
 
 
 def _wrap_in_python(sql: str) -> str:
@@ -162,38 +168,29 @@ def _wrap_in_python(sql: str) -> str:
     return f'from fluvial import Declaration\n\nDECLARATION = Declaration.from_sql("""\n{escaped}""")\n'
 
 
-def _format_statements(
-    table: "SqlTable", name: str, group: str | None, measure: str | None, function: str = "sum"
-) -> str:
-    """Return a table, and a view whose name begins with ``name``. It aggregates ``measure`` by ``group``."""
-    from fluvial.producers.table_text import format_name, format_table
+def _format_statements(table: "SqlTable", name: str, view: "FirstView") -> str:
+    """Return a table, and a view whose name begins with ``name``."""
+    from fluvial.producers.inference.view_text import format_view
+    from fluvial.producers.table_text import format_table
 
-    columns = [format_name(group)] if group else []
-    if table.time:
-        columns.append(f"time_bucket(INTERVAL 1 HOUR, {format_name(table.time)}) AS window_start")
-    columns.append("count(*) AS row_count")
-    if measure:
-        prefix = "total" if function == "sum" else function
-        columns.append(f"{function}({format_name(measure)}) AS {prefix}_{measure}")
-    lines = [format_table(table)]
-    options = " WITH (order = 'window_start DESC')" if table.time else ""
-    lines.append(f"CREATE MATERIALIZED VIEW {_view_name(table, name)}{options} AS")
-    lines.append(f"SELECT {', '.join(columns)}\nFROM {format_name(table.name)} GROUP BY ALL;\n")
-    return "\n".join(lines)
+    return f"{format_table(table)}\n{format_view(view, name, table.name)}"
 
 
 def declaration_text(suggestion: "Suggestion") -> str:
     """Return a Python file that declares a suggestion, and one pipeline."""
-    topic, source, total = suggestion.topic, suggestion.topic.source, suggestion.total
+    topic, source, view = suggestion.topic, suggestion.topic.source, suggestion.view
     assert source is not None
     table = _table_name(suggestion)
     paths = [f"            {_literal(name)}: {_literal(path)}," for name, path in source.fields.items()]
-    aggregates = '"count": Count()' + (f', "total": Sum({_literal(total)})' if total else "")
+    aggregates = {"count": "Count()", **(_format_aggregates(view.measure) if view.measure else {})}
+    window = _format_window(view)
+    classes = {"Declaration", "External", "Pipeline", "Topic"}
+    classes |= {call.partition("(")[0] for call in (window, *aggregates.values())}
+    pipeline = f"PER_{view.grain.upper()}"
     warning = f"# {_describe_changes(suggestion)}"
     lines = [
-        "from datetime import timedelta",
-        "",
-        f"from fluvial import Count, Declaration, External, Pipeline, {'Sum, ' if total else ''}Topic, Tumbling",
+        *(["from datetime import timedelta", ""] if "timedelta" in window else []),
+        f"from fluvial import {', '.join(sorted(classes))}",
         "",
         "SCHEMA = {",
         '    "type": "record",',
@@ -207,6 +204,8 @@ def declaration_text(suggestion: "Suggestion") -> str:
         f"    event={_literal(topic.event)},",
         f"    key={_literal(topic.key)},",
         f"    event_time={_literal(topic.event_time)},",
+        *([f"    identity={_format_names(topic.identity)},"] if topic.identity else []),
+        *([] if topic.identity_has_time else ["    identity_has_time=False,"]),
         "    source=External(",
         f"        {_literal(source.topic)},",
         f"        format={_literal(source.format)},",
@@ -217,16 +216,41 @@ def declaration_text(suggestion: "Suggestion") -> str:
         "    ),",
         ")",
         *([warning] if suggestion.kind.has_changes else []),
-        "PER_HOUR = Pipeline(",
+        f"{pipeline} = Pipeline(",
         "    source=EVENTS,",
-        f"    key={_literal(suggestion.group) if suggestion.group else '()'},",
-        "    window=Tumbling(timedelta(hours=1)),",
-        f"    aggregates={{{aggregates}}},",
-        f'    table="{table}_hour",',
+        f"    key={_format_names(view.groups)},",
+        f"    window={window},",
+        "    aggregates={" + ", ".join(f'"{name}": {call}' for name, call in aggregates.items()) + "},",
+        f'    table="{table}_{view.grain}",',
         ")",
-        "DECLARATION = Declaration(PER_HOUR, schemas=SCHEMA)",
+        f"DECLARATION = Declaration({pipeline}, schemas=SCHEMA)",
     ]
     return "\n".join(lines) + "\n"
+
+
+def _format_aggregates(measure: "Measure") -> dict[str, str]:
+    """Return the aggregates of a pipeline by the names of their columns."""
+    from fluvial.producers.inference.measures import MeasureKind
+
+    classes = {
+        MeasureKind.LEVEL: {"mean": "Mean"},
+        MeasureKind.AMOUNT: {"total": "Sum"},
+        MeasureKind.CUMULATIVE: {"increase": "Increase"},
+        MeasureKind.UNCLEAR: {"min": "Min", "max": "Max"},
+    }
+    return {column: f"{name}({_literal(measure.name)})" for column, name in classes[measure.kind].items()}
+
+
+def _format_window(view: "FirstView") -> str:
+    if not view.has_calendar_grain:
+        return f"Tumbling(timedelta({view.grain}s=1))"
+    # A calendar cannot have a fixed offset.
+    zone = view.zone if view.zone and view.zone[0] not in "+-" else "UTC"
+    return f"Calendar({_literal(view.grain)}, {_literal(zone)})"
+
+
+def _format_names(names: Sequence[Any]) -> str:
+    return _literal(names[0]) if len(names) == 1 else f"({', '.join(map(_literal, names))})"
 
 
 def _table_name(suggestion: "Suggestion") -> str:
@@ -238,10 +262,6 @@ def _as_name(text: str) -> str:
     from fluvial.producers.files.column_names import remove_accents
 
     return re.sub(r"\W", "_", remove_accents(text), flags=re.ASCII).lower().lstrip("_0123456789")[:40] or "events"
-
-
-def _view_name(table: "SqlTable", name: str) -> str:
-    return f"{name}_{'hour' if table.time else 'count'}"
 
 
 def _describe_changes(suggestion: "Suggestion") -> str:

@@ -50,7 +50,7 @@ def test_inferred_types_keep_versions_apart(tmp_path, first):
     records = [line.replace(b"{", b'{"time": 1772360000, "steps": 5, ') for line in path.read_bytes().splitlines()]
     suggestion = suggest("apps", "json", JsonFormat(), [as_records(records)], None)
     assert [field.kind for field in suggestion.fields if field.name == "v"] == ["string"]
-    assert suggestion.total == "steps"
+    assert suggestion.view.measure.name == "steps"
 
 
 def test_publish_and_gateway():

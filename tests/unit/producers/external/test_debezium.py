@@ -340,7 +340,7 @@ def test_avro_and_protobuf_are_detected_in_values_and_keys():
 def test_the_suggested_table_has_the_rows_of_postgresql():
     suggestion = suggest_change_table(SOURCE, JsonFormat(), [as_records(read_recording())], None)
     [table] = Declaration.from_sql(format_table(suggestion.table)).tables
-    assert (table.name, table.primary_key, suggestion.total) == ("orders", ("id",), "amount")
+    assert (table.name, table.primary_key, suggestion.view.measure.name) == ("orders", ("id",), "amount")
     assert count_rows(read_table(table, read_recording())[0]) == count_rows(read_postgresql_results()[-1]["orders"])
 
 

@@ -67,7 +67,7 @@ def test_types_key_and_time_follow_from_the_sample() -> None:
         "key": "string",
     }
     topic = suggestion.topic
-    assert (topic.key, topic.event_time, suggestion.group) == ("order_number", "order_createdAt", "store")
+    assert (topic.key, topic.event_time, suggestion.view.groups) == ("order_number", "order_createdAt", ("store",))
     assert "explode='lines'" in suggestion.notes[0]
     assert suggestion.notes[-1] == "all 4 sampled records fit"
 
@@ -130,7 +130,7 @@ def test_change_data_gets_a_warning_and_no_sum(
     assert "Sum" not in declaration_text(suggestion)
     assert kind in suggestion.kind.description
     assert "every version of a row" in suggestion.notes[0]
-    assert (suggestion.group, suggestion.topic.event_time) == (group, event_time)
+    assert (suggestion.view.groups, suggestion.topic.event_time) == ((group,) if group else (), event_time)
     assert "schema_type" not in declaration_text(suggestion)
 
 
@@ -138,7 +138,8 @@ def test_tombstones_and_compaction_show_that_records_replace_each_other() -> Non
     order = {"id": 1, "amount": 9.5, "at": NOON}
 
     def suggest_total(values: list[Any], cleanup_policy: str) -> str | None:
-        return suggest("orders", "json", JsonFormat(), [source_records(values)], None, cleanup_policy).total
+        measure = suggest("orders", "json", JsonFormat(), [source_records(values)], None, cleanup_policy).view.measure
+        return measure and measure.name
 
     assert suggest_total([order], "delete") == "amount"
     assert suggest_total([order], "compact,delete") is None

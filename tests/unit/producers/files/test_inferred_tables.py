@@ -12,7 +12,8 @@ from fluvial.producers.files.formats import ReadOptions, open_sources
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.files.source_files import ImportFileError
-from fluvial.producers.files.suggest.tables import FileTable, choose_aggregate, infer_table
+from fluvial.producers.files.suggest.tables import FileTable, infer_table
+from fluvial.producers.inference.measures import Measure, MeasureKind
 from support.table_imports import infer_and_import, write_column, write_lines, write_records
 
 
@@ -168,7 +169,7 @@ def test_date_with_a_short_year_is_the_time(tmp_path) -> None:
     path = write_lines(tmp_path, "Konto;Buchungstag;Betrag", "K1;02.03.26;-1.250,00", "K1;13.03.26;-3,20")
     inferred, imported = infer_and_import(path)
     assert imported.values("Buchungstag") == [datetime(2026, 3, day, tzinfo=UTC) for day in (2, 13)]
-    assert choose_aggregate(inferred.table) == ("Betrag", "sum")
+    assert inferred.view.measure == Measure("Betrag", MeasureKind.AMOUNT)
 
 
 def test_fields_of_later_records_are_declared(tmp_path) -> None:
@@ -185,7 +186,7 @@ def test_uplinks_need_no_mapping_and_get_the_mean_of_a_measure(tmp_path) -> None
     path = write_records(tmp_path, [uplink | {"reported_at": 1772360000 + second} for second in range(2)])
     inferred, imported = infer_and_import(path)
     assert (inferred.table.key, inferred.options) == ("dev_eui", ())
-    assert choose_aggregate(inferred.table) == ("decoded_temperature", "avg")
+    assert inferred.view.measure == Measure("decoded_temperature", MeasureKind.LEVEL)
     assert imported.values("place_latitude") == [45.1, 45.1]
 
 
@@ -202,6 +203,15 @@ def test_parquet_keeps_its_values(tmp_path) -> None:
     _, imported = infer_and_import(tmp_path / "sales.parquet")
     others = {"large": 2**64 - 1, "price": Decimal("21.3"), "kind": "a", "place_x": 1, "parts": '[{"x":1}]'}
     assert (imported.rows, imported.notes) == ([row | others], "")
+
+
+def test_unread_values_are_not_taken_for_unique(tmp_path) -> None:
+    pq.write_table(pa.table({"id": pa.array([bytes(16)] * 2, pa.uuid())}), tmp_path / "sales.parquet")
+    assert infer_file(tmp_path / "sales.parquet").table.primary_key == ("source_file", "source_row")
+
+
+def test_only_row_with_a_future_time_is_no_row_of_totals(tmp_path) -> None:
+    assert infer_lines(tmp_path, "season,starts_at", "summer,2999-06-21 10:00").table.time is None
 
 
 def test_reading_only_a_part_is_noted(tmp_path, monkeypatch) -> None:
@@ -257,11 +267,11 @@ def test_row_names_are_not_guessed_if_another_cell_may_lack_its_heading(tmp_path
         infer_lines(tmp_path, *lines)
 
 
-@pytest.mark.parametrize(("authors", "group"), [(3, "author"), (20, None)])
-def test_first_view_has_groups_of_several_rows_and_the_only_measure(tmp_path, authors, group) -> None:
+@pytest.mark.parametrize(("authors", "groups"), [(3, ("author",)), (20, ())])
+def test_first_view_has_groups_of_several_rows_and_the_only_measure(tmp_path, authors, groups) -> None:
     rows = [f"{row % 19},u{row % authors},2026-03-01T10:00:00Z,45.1,200,{row}" for row in range(20)]
     inferred = infer_lines(tmp_path, "tweet_id,author,created_at,lat,status,likes", *rows)
-    assert (inferred.group, choose_aggregate(inferred.table)) == (group, ("likes", "avg"))
+    assert (inferred.view.groups, inferred.view.measure) == (groups, Measure("likes", MeasureKind.AMOUNT))
 
 
 def test_time_shows_row_names_without_quotes(tmp_path) -> None:

@@ -1,0 +1,55 @@
+"""Which numbers are times, and which of several times is that of the event."""
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.producers.files.column_names import (
+    OTHER_TIME,
+    TIME_NAME,
+    has_name,
+    is_id_name,
+    is_measure_name,
+    is_time_name,
+)
+from fluvial.producers.inference.vocabulary import (
+    COUNTED_WORDS,
+    CUMULATIVE_WORDS,
+    EVENT_WORDS,
+    LATER_WORDS,
+    METERED_WORDS,
+    mentions,
+)
+
+# The years 2000 to 2039, in seconds.
+_EARLIEST, _LATEST = 946_684_800, 2_208_988_800
+
+
+def may_be_epochs(path: str, numbers: pa.Array) -> bool:
+    """Whether a column of numbers, given as texts, is to be read as times if it can be.
+
+    Unless its name clearly is that of a time, all numbers must be recent times in one unit.
+    """
+    if mentions(path, CUMULATIVE_WORDS | {"uptime", "runtime"}):
+        return False
+    if is_time_name(path):
+        return True
+    names_amount = is_measure_name(path) or mentions(path, COUNTED_WORDS | METERED_WORDS)
+    if names_amount or is_id_name(path):
+        return False
+    if not pc.all(pc.match_substring_regex(numbers, r"^[0-9]{9,19}(\.[0-9]+)?$")).as_py():
+        return False
+    # Phone numbers look like seconds, and the ids of posts like nanoseconds. So these units need a hint in the name.
+    units_per_second = (1, 1e3, 1e6, 1e9) if mentions(path, EVENT_WORDS | LATER_WORDS) else (1e3, 1e6)
+    values = np.asarray(numbers.cast(pa.float64()))
+    return any(_EARLIEST * unit <= values.min() and values.max() < _LATEST * unit for unit in units_per_second)
+
+
+def names_time(path: str) -> bool:
+    """Whether a name is that of a time, or of something that happens, such as ``started``."""
+    return TIME_NAME.search(path) is not None or mentions(path, EVENT_WORDS)
+
+
+def rank_time_name(path: str) -> tuple[bool, ...]:
+    """Return a rank that is highest for the time at which an event happened, and lower for when it ended or was stored."""
+    return not mentions(path, LATER_WORDS), not has_name(path, OTHER_TIME)
