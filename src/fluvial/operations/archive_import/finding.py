@@ -102,15 +102,15 @@ def _open_archive(place: str, own_topic: str) -> ArchivedTopic | None:
         return None
     footers = [_read_footer(own_files[0], topic, partition) for partition, own_files in files.items()]
     is_raw = all(footer.content == RECORDS for footer in footers)
+    if not is_raw and url is None:
+        return None
     if folder is not None and folder["part"]:
-        if not is_raw and url is None:
-            return None
         raise ArchiveError(f"{place} is only a part of an archive", hint=f"import {storage}/topic={topic}")
     if not is_raw:
         raise ArchiveError(
             f"{storage}/topic={topic} has decoded rows, which do not show all that was deleted",
             hint="import an archive made without --decoded and --results; "
-            "or add --format parquet --keep-accents to read a local folder like any Parquet files",
+            "or copy these to a local folder, which is read like any Parquet files",
         )
     topic_ids = {footer.topic_id for footer in footers}
     if len(topic_ids - {""}) > 1:
@@ -123,12 +123,19 @@ def _open_archive(place: str, own_topic: str) -> ArchivedTopic | None:
 
 
 def _refuse_other_topics(storage: ArchiveStorage, topic: str) -> None:
-    other_topics = [name for name in storage.topics() if archived_partitions(storage, name)]
+    other_topics = [name for name in storage.topics() if _has_raw_records(storage, name)]
     if other_topics:
         raise ArchiveError(
             f"the archive {storage} has no records of {topic}, only of {', '.join(other_topics)}",
             hint=f"to import one of these, name its folder, such as {storage}/topic={other_topics[0]}",
         )
+
+
+def _has_raw_records(storage: ArchiveStorage, topic: str) -> bool:
+    return any(
+        _read_footer(archived_files(storage, topic, partition)[0], topic, partition).content == RECORDS
+        for partition in archived_partitions(storage, topic)
+    )
 
 
 def _read_footer(file: ArchiveFile, topic: str, partition: int) -> Footer:

@@ -207,11 +207,11 @@ def test_folders_of_other_programs_are_no_archive(tmp_path):
     assert find_archive([str(tmp_path), str(tmp_path / "topic=t"), "-"], "t") is None
 
 
-def test_decoded_archive_is_refused(tmp_path):
+def test_decoded_rows_are_ordinary_files(tmp_path):
     schema = table_schema(CHANGES)
     write_archive(tmp_path, [(b"a", None, ())], rows=event_row_format(schema, StaticSchemas({1: schema})))
-    with pytest.raises(ArchiveError, match=r"decoded rows.*--format parquet"):
-        find_archive([str(tmp_path)], "t")
+    assert find_archive([str(tmp_path)], "t") is None
+    assert find_archive([str(tmp_path)], "other") is None
 
 
 def test_unfinished_files_are_ignored_and_accepted_gaps_are_listed(tmp_path):
