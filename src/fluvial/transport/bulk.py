@@ -12,7 +12,6 @@ import weakref
 from collections.abc import Callable
 
 from fluvial.transport.deliveries import DeliveryChunk
-from fluvial.transport.outgoing import OutgoingRecords
 from fluvial.transport.producer import ProducerOptions, ProducerThread, ReportCallback
 from fluvial.transport.publisher import Publisher
 
@@ -32,8 +31,7 @@ class BulkProducerThread(ProducerThread):
         _stop_preempting()
         super()._run()
 
-    def _produce_chunk(self, chunk: DeliveryChunk, records: OutgoingRecords, callback: ReportCallback) -> None:
-        super()._produce_chunk(chunk, records, callback)
+    def _end_producing(self, chunk: DeliveryChunk, callback: ReportCallback) -> None:
         # Not earlier: after an exception, the callback is freed although some records were never produced.
         weakref.finalize(callback, self._acknowledge_rest, chunk).atexit = False
 

@@ -13,6 +13,8 @@ from fluvial.formats.columnar.records import I64, Spans
 BY_KEY = -1
 NOW = 0
 
+# A key and a value.
+Record = tuple[bytes | None, bytes | None]
 Headers = list[tuple[str, bytes | None]]
 
 

@@ -22,7 +22,7 @@ from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, KafkaError, KafkaExceptio
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_producer_config
 from fluvial.transport.deliveries import DeliveryChunk, hash_record
-from fluvial.transport.outgoing import BY_KEY, NOW, OutgoingRecords
+from fluvial.transport.outgoing import BY_KEY, NOW, OutgoingRecords, Record
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class ProducerOptions:
 class ProducerThread:
     """Writes the records of each partition once and in order, and continues after records that have failed.
 
-    Public methods and `_enqueue` are called on the event loop, and the others on the thread.
+    Public methods and those that enqueue jobs are called on the event loop, and the others on the thread.
 
     Raises:
         SettingsError: a setting is missing, contradicts another, or names a file that cannot be read.
@@ -90,6 +90,7 @@ class ProducerThread:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.Thread(target=self._run, name="fluvial-publisher", daemon=True)
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._few: list[tuple[DeliveryChunk, Sequence[Record]]] = []
         self._settled_chunks: list[DeliveryChunk] = []
         self._stop_reason: str | None = None
         self._last_sent_at = float("-inf")
@@ -103,7 +104,23 @@ class ProducerThread:
 
     def send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
         """Queue at least one record. The chunk gets their outcome, and only the thread may change it."""
+        self._enqueue_few()
         self._enqueue(partial(self._send, chunk, records))
+        self._hurry_after_pause()
+
+    def send_few(self, chunk: DeliveryChunk, records: Sequence[Record]) -> None:
+        """Like `send`. The calls of one turn of the event loop are one job."""
+        if not self._few:
+            self._loop.call_soon(self._enqueue_few)
+        self._few.append((chunk, records))
+
+    def _enqueue_few(self) -> None:
+        if self._few:
+            self._enqueue(partial(self._send_few, self._few))
+            self._few = []
+            self._hurry_after_pause()
+
+    def _hurry_after_pause(self) -> None:
         now = time.monotonic()
         if now > self._last_sent_at + self._options.linger_ms / 1000:  # after a pause, no others are likely to follow
             self.hurry()
@@ -217,8 +234,26 @@ class ProducerThread:
         if self._is_starting:
             self._speed_up_start(chunk.delivery.topic)
 
+    def _send_few(self, chunks: Sequence[tuple[DeliveryChunk, Sequence[Record]]]) -> None:
+        self._skips_linger = False
+        for chunk, records in chunks:
+            callback = self._new_callback(chunk, 1)
+            for key, value in records:
+                try:
+                    self._client.produce(chunk.delivery.topic, value, key, BY_KEY, callback)
+                except KafkaException as e:
+                    chunk.failed_hashes.append(hash_record(key, value))
+                    self._fail(chunk, KafkaError(e.args[0].code()), key, BY_KEY)
+            self._end_producing(chunk, callback)
+        if self._is_starting:
+            self._speed_up_start(chunks[0][0].delivery.topic)
+
+    def _end_producing(self, chunk: DeliveryChunk, callback: ReportCallback) -> None:
+        """Is called when librdkafka has got or refused all records of a chunk."""
+
     def _produce_chunk(self, chunk: DeliveryChunk, records: OutgoingRecords, callback: ReportCallback) -> None:
         self._produce(chunk, records, repeat(callback))
+        self._end_producing(chunk, callback)
 
     def _speed_up_start(self, topic: str | None) -> None:
         """Request metadata: once connected, librdkafka asks for its producer id after these, or else after half a second."""

@@ -19,7 +19,7 @@ from fluvial.transport.deliveries import Delivery as Delivery
 from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
 from fluvial.transport.fencing import require_lease
 from fluvial.transport.gapless import GaplessProducerThread
-from fluvial.transport.outgoing import OutgoingRecords, from_columns, from_records
+from fluvial.transport.outgoing import OutgoingRecords, Record, from_columns, from_records
 from fluvial.transport.outgoing import ProducerRecord as ProducerRecord
 from fluvial.transport.producer import CLOSED, ProducerOptions, ProducerThread
 from fluvial.transport.record_batches import header_values
@@ -136,6 +136,26 @@ class Publisher:
         """Pass a few single records to the producer; otherwise like `publish`."""
         return await self._publish(topic, from_records(records))
 
+    def publish_at_once(self, topic: str, records: Sequence[Record]) -> "asyncio.Future[None] | None":
+        """Like `publish`, but far cheaper for a few records. Return None instead of waiting for capacity or failing at once.
+
+        The future is that of a `Delivery`. The caller may cancel it or give it an error, which does not stop the records.
+        `flush` does not wait for them.
+        """
+        size = 0
+        for key, value in records:
+            size += len(key or b"") + len(value or b"")
+        if self._gapless or self._fatal is not None or self._is_closed or self._admission.locked():
+            return None
+        if self._records + len(records) > self._max_in_flight or self._bytes + size > MAX_IN_FLIGHT_BYTES:
+            return None
+        require_lease()
+        delivery = Delivery(topic, len(records), self._loop)
+        chunk = self._add_chunk(delivery, len(records), size)
+        self._producer.send_few(chunk, records)
+        self._watch(chunk)
+        return delivery.future
+
     def forget_topics(self) -> None:
         """Let later records find their topics anew: librdkafka would refuse one that was deleted and created again."""
         self._producer.renew()
@@ -190,12 +210,15 @@ class Publisher:
                 ):
                     self._room.clear()
                     await self._room.wait()
-                self._records += records
-                self._bytes += size
+                return self._add_chunk(delivery, records, size)
         except asyncio.CancelledError:
             # These records will never be sent: without this, `flush`, and with it the shutdown, would wait for them indefinitely.
             delivery.fail("publishing was cancelled")
             raise
+
+    def _add_chunk(self, delivery: Delivery, records: int, size: int) -> DeliveryChunk:
+        self._records += records
+        self._bytes += size
         chunk = DeliveryChunk(delivery, records, size, open=records)
         self._chunks.add(chunk)
         return chunk
@@ -211,6 +234,9 @@ class Publisher:
             self._settle(chunk, chunk.records, self._fatal or CLOSED)
             return
         self._producer.send(chunk, records)
+        self._watch(chunk)
+
+    def _watch(self, chunk: DeliveryChunk) -> None:
         self._unacknowledged.add(chunk)
         if self._next_check is None:
             self._next_check = self._loop.call_later(CHECK_SECONDS, self._check_timeouts)

@@ -58,6 +58,36 @@ async def test_a_delivery_waits_for_its_last_partition(kafka: MockKafka, publish
     assert delivery.failed == 0
 
 
+async def test_records_published_at_once_each_have_their_own_outcome(kafka: MockKafka, publisher: Publisher) -> None:
+    kafka.take_away(TOPIC, 1)
+    present_key, absent_key = KEYS.take(np.unique(partition_for(KEYS, 2), return_index=True)[1]).tolist()
+    waiting = publisher.publish_at_once(TOPIC, [(present_key, b"0"), (absent_key, b"waits")])
+    refused = publisher.publish_at_once(TOPIC, [(present_key, TOO_LARGE.encode()), (present_key, b"1")])
+    stored = publisher.publish_at_once(TOPIC, [(present_key, b"2")])
+    later = await publisher.publish_records(TOPIC, [ProducerRecord(present_key, b"3")])
+    await stored
+    await later
+    with pytest.raises(PublishError, match="1 of 2 records"):
+        await refused
+    assert not waiting.done()
+    kafka.give_back(TOPIC, 1)
+    await waiting
+    values = [record.value() for record in read_to_end(kafka.settings, TOPIC, 2) if record.key() == present_key]
+    assert values == [b"0", b"1", b"2", b"3"]
+
+
+async def test_records_are_not_published_at_once_beyond_the_capacity(
+    kafka: MockKafka, publisher_class: type[Publisher]
+) -> None:
+    kafka.take_away(TOPIC, 0)
+    kafka.take_away(TOPIC, 1)
+    async with publisher_class(kafka.settings, max_in_flight=1) as publisher:
+        waiting = publisher.publish_at_once(TOPIC, [(b"a", b"1")])
+        assert publisher.publish_at_once(TOPIC, [(b"a", b"2")]) is None
+    with pytest.raises(PublishError, match="closed"):
+        await waiting
+
+
 async def test_a_failure_is_reported_although_later_records_succeed(kafka: MockKafka, publisher: Publisher) -> None:
     kafka.take_away(TOPIC, 1)
     kafka.answer_with_errors(PRODUCE, KafkaError.INVALID_TIMESTAMP)
