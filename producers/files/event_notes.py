@@ -108,7 +108,8 @@ class _DuplicateFinder:
 
     def _thin_out(self) -> None:
         entries = np.concatenate(self._parts)
-        if len(np.unique(entries["identity"])) > MAX_EVENTS // 2:
+        identities = np.sort(entries["identity"])  # `np.unique` uses a hash table, which is slower here
+        if np.count_nonzero(identities[1:] != identities[:-1]) >= MAX_EVENTS // 2:
             self._sampling *= 2
             self._parts = [entries[entries["identity"] % self._sampling == 0]]
         else:  # most events are duplicates, and sampling could miss their few identities
