@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
@@ -57,6 +58,7 @@ class EventField:
     ignores_unknown_members: bool = False
     sql_default: Any = None
     composes_accents: bool = False
+    former_names: tuple[str, ...] = ()
 
     @property
     def is_boolean(self) -> bool:
@@ -91,6 +93,13 @@ def ignores_unknown_fields(schema: Mapping[str, Any]) -> bool:
     return bool(schema.get(IGNORES_UNKNOWN_FIELDS))
 
 
+def map_former_names(fields: Sequence[EventField]) -> dict[str, str]:
+    """Return the present name for each former one, which senders and files may still use unless another field has it now."""
+    names = {field.name for field in fields}
+    return {former: field.name for field in fields for former in field.former_names if former not in names}
+
+
+@lru_cache(maxsize=4_096)
 def sql_field(name: str, sql_type: SqlType) -> EventField:
     """Return a nullable field for the values of a SQL type."""
     field = EventField(name, "typed", nullable=True, sql_type=sql_type)
@@ -110,7 +119,8 @@ def _field(declared: Mapping[str, Any]) -> EventField:
     nullable = isinstance(avro, list) and "null" in avro
     if SQL_TYPE in declared:
         column = sql_field(name, parse_sql_type(declared[SQL_TYPE]))
-        return replace(column, nullable=nullable, sql_default=declared.get(SQL_DEFAULT))
+        former_names = tuple(declared.get("aliases", ()))
+        return replace(column, nullable=nullable, sql_default=declared.get(SQL_DEFAULT), former_names=former_names)
     if isinstance(avro, list):
         rest = [b for b in avro if b != "null"]
         avro = rest[0] if len(rest) == 1 else "unsupported"

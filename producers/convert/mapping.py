@@ -1,15 +1,14 @@
-"""Payload mappings: JSON of any structure → sensor readings, one for each number. Pure, except for reading their files.
+"""Payload mappings: JSON of any structure → sensor readings, or the rows of a table. Pure, except for reading their files.
 
 A mapping names the object with the measures, and where the other fields are: in the payload or in the MQTT topic.
 """
 
-import json
 import re
 import tomllib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime, timedelta
-from decimal import Decimal
-from functools import cached_property
+from functools import cached_property, partial
 from importlib.resources import files
 from pathlib import Path
 from typing import Any, Literal
@@ -18,12 +17,25 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from pydantic import BaseModel, ConfigDict, ValidationError, field_validator
 
 from fluvial.errors import SettingsError
-from fluvial.producers.convert.written_values import WrittenNumber, parse_float
+from fluvial.producers.convert.json_values import load_json
+from fluvial.producers.convert.named_fields import (
+    CONTEXT,
+    EVENT_TIME,
+    MAX_DEPTH,
+    MAX_NAME_LENGTH,
+    METRIC,
+    TOO_DEEP,
+    UNIT,
+    VALUE,
+    ReportDropped,
+    RowBuilder,
+    read_measure,
+)
+from fluvial.producers.convert.payload_lists import StoredSample, split_samples
+from fluvial.producers.convert.sql_scalars import as_text
+from fluvial.producers.convert.written_values import EPOCH_NUMBER, EpochMs, StoredTime, UnparsedEvent, WrittenNumber
 from fluvial.producers.files.record_paths import resolve_path, value_at
-from fluvial.producers.gateway.device_times import EPOCH_NUMBER, time_of_receipt
-from fluvial.producers.gateway.validation import EpochMs, UnparsedEvent
 
-MAX_NAME_LENGTH, MAX_DEPTH = 1024, 16
 # A local time that occurs twice is the later one, unless that is further in the future than clocks differ.
 CLOCK_DIFFERENCE = timedelta(minutes=5)
 _PATH = re.compile(r"\{([^{}]+)\}")
@@ -34,6 +46,16 @@ class PayloadError(ValueError):
     """A payload cannot be mapped."""
 
 
+@dataclass(frozen=True, slots=True)
+class DeviceMessage:
+    """A message, with the named ``levels`` of its MQTT ``topic``. Over HTTP, these are the parameters of the request."""
+
+    topic: str
+    levels: Mapping[str, str]
+    payload: bytes
+    received_ms: int
+
+
 def _as_written(value: Any) -> str:
     return value.text if isinstance(value, WrittenNumber) else str(value)
 
@@ -42,7 +64,8 @@ class PayloadMapping(BaseModel):
     """One mapping. Texts may contain ``{name}``: a level of the MQTT topic, or a path in the payload such as ``a.b.0``.
 
     Numbers and booleans at and below ``values`` become readings; their path is the ``metric``. Texts are only values if
-    ``texts`` has their number. ``ignore`` has names that are no measures, ``units`` the units by the last name of a path.
+    they are numbers, or ``texts`` has their number. For other tables, see `RowBuilder`. ``ignore`` has names that are no
+    measures, ``units`` the units by the last name of a path.
     Messages whose topic contains ``skip`` (a regular expression) are ignored, and so are messages without a time whose topic
     contains ``skip_without_time``. Other messages without a time cause ``warning_without_time``. ``default_metric`` names a
     value that has no path. ``hint`` helps when ``values`` is missing.
@@ -80,53 +103,39 @@ class PayloadMapping(BaseModel):
         """Return whether a field or unit needs this name."""
         return name in self._used
 
-    def event_fields(self, levels: Iterable[str]) -> list[str]:
-        """Return the event fields that this mapping sets, for topics with these named levels."""
-        return ["value", "metric", *self.fields, *(name for name in levels if name not in self._used)]
+    def list_needed_columns(self, levels: Iterable[str]) -> list[str]:
+        """Return the columns that this mapping cannot do without, for topics with these named levels."""
+        names = [*self.fields, *(name for name in levels if name not in self._used)]
+        return [name for name in names if name not in CONTEXT]
 
-    def readings(
-        self,
-        mqtt_topic: str,
-        levels: Mapping[str, str],
-        payload: bytes,
-        received_ms: int,
-        numbers: Iterator[int] | None = None,
-        warn: Callable[[str], None] | None = None,
+    def map_message(
+        self, message: DeviceMessage, rows: RowBuilder, drop: ReportDropped, warn: Callable[[str], None]
     ) -> list[Any]:
-        """Return the readings of a message, `UnparsedEvent` if it is invalid.
+        """Return the events of a message, `UnparsedEvent` for invalid ones. They lack a time if the message has none.
 
-        ``levels`` are the named levels of its topic. Readings without a time get the time of receipt, and a ``sequence``
-        from ``numbers``, since several may arrive at the same time. ``warn`` gets `warning_without_time`.
+        ``warn`` gets `warning_without_time`.
         """
-        if self.skip is not None and self.skip.search(mqtt_topic):
+        if self.skip is not None and self.skip.search(message.topic):
             return []
         try:
-            content = self._parsed(payload)
+            content = self._parsed(message.payload)
             measures = _at(content, self.values)
             if measures is _MISSING or measures is None:
                 raise PayloadError(f"no {self.values} in the payload" + (f": {self.hint}" if self.hint else ""))
-            shared = {
-                name: self._text(text, levels, content) for name, text in self.fields.items() if name != "event_time"
-            }
-            known = {**{k: v for k, v in levels.items() if k not in self._used}, **shared}
-            common = {k: v for k, v in known.items() if v is not None}
-            time = self._time(levels, content, received_ms)
-            values = list(self._measures(measures, self.values, ""))
+            time = self._read_time(self._text(self.fields.get(EVENT_TIME, ""), message.levels, content, str), message)
+            if time is None and self.skip_without_time is not None and self.skip_without_time.search(message.topic):
+                return []
+            current, stored = split_samples(measures, partial(self._is_kept, rows))
+            build = partial(
+                self._build_readings if rows.takes_readings else self._build_row, message, content, rows, drop
+            )
+            current_events = build(time, current)
+            events = [event for sample in stored for event in self._build_stored(sample, message, build)]
         except PayloadError as e:
             return [UnparsedEvent(str(e))]
-        if time is None and values:
-            if self.skip_without_time is not None and self.skip_without_time.search(mqtt_topic):
-                return []
-            if self.warning_without_time and warn is not None:
-                warn(self.warning_without_time)
-        metrics = metric_names([path or self.default_metric for path, _ in values], common.get("metric"))
-        events = []
-        for (path, value), metric in zip(values, metrics, strict=True):
-            unit = self.units.get(_last_name(path))
-            when = {"event_time": time} if time is not None else time_of_receipt(received_ms, numbers)
-            event = {**common, "metric": metric, **when, "value": value}
-            events.append(event if unit is None else {**event, "unit": self._text(unit, levels, content)})
-        return events
+        if time is None and current_events and self.warning_without_time:
+            warn(self.warning_without_time)
+        return events + current_events
 
     def find_measures(self, content: Any) -> list[tuple[str, float, str | None]]:
         """Return metric, value and unit of each measure in a decoded payload that has ``values``.
@@ -135,14 +144,16 @@ class PayloadMapping(BaseModel):
             PayloadError: it is nested too deeply, or has too large a number.
         """
         measures = []
-        for path, value in self._measures(_at(content, self.values), self.values, ""):
-            unit = self.units.get(_last_name(path))
-            measures.append((path or self.default_metric, value, unit and self._text(unit, {}, content)))
+        for path, value in self._list_measures(_at(content, self.values), lambda names: None):
+            try:
+                measures.append((path or self.default_metric, float(value), self._find_unit(path, {}, content)))
+            except OverflowError:
+                raise PayloadError(f"{path}: not a finite number") from None
         return measures
 
     def _parsed(self, payload: bytes) -> Any:
         try:
-            return json.loads(payload, parse_float=parse_float)
+            return load_json(payload)
         except RecursionError:
             raise PayloadError("nested too deep") from None
         except ValueError:
@@ -150,22 +161,84 @@ class PayloadMapping(BaseModel):
                 raise PayloadError("not JSON") from None
             return payload.decode(errors="replace")
 
-    def _measures(self, value: Any, path: str, name: str, depth: int = 0) -> Iterator[tuple[str, float]]:
-        """Yield the numbers at and below a value, with their names."""
+    def _is_kept(self, rows: RowBuilder, steps: tuple[str, ...]) -> bool:
+        """Return whether the lists at and below a path keep their positions."""
+        name = ".".join(steps)
+        path = f"{self.values}.{name}" if self.values else name
+        is_used = any(used == path or re.match(rf"{re.escape(path)}\.\d", used) for used in self._used)
+        return is_used or steps[-1] in self.ignore or (not rows.takes_readings and rows.find_column(name) is not None)
+
+    def _build_stored(
+        self, sample: StoredSample, message: DeviceMessage, build: Callable[[Any, Any], list[Any]]
+    ) -> list[Any]:
+        try:
+            time = None if sample.time is None else self._read_time(str(sample.time), message)
+        except PayloadError as e:
+            return [UnparsedEvent(str(e))]
+        if time is None:
+            return [UnparsedEvent("a stored reading has no time, or one without a zone")]
+        return build(StoredTime(as_text(time)), sample.values)
+
+    def _build_readings(
+        self, message: DeviceMessage, content: Any, rows: RowBuilder, drop: ReportDropped, time: Any, measures: Any
+    ) -> list[Any]:
+        shared = self._find_shared_fields(message, content, time)
+        values = list(self._list_measures(measures, drop))
+        metrics = metric_names([path or self.default_metric for path, _ in values], shared.get(METRIC))
+        readings = []
+        for (path, value), metric in zip(values, metrics, strict=True):
+            unit = self._find_unit(path, message.levels, content)
+            readings.append({**shared, METRIC: metric, VALUE: value, **({} if unit is None else {UNIT: unit})})
+        return [event for _, event in rows.fit_readings(readings, drop)]
+
+    def _build_row(
+        self, message: DeviceMessage, content: Any, rows: RowBuilder, drop: ReportDropped, time: Any, measures: Any
+    ) -> list[Any]:
+        shared = self._find_shared_fields(message, content, time)
+        context = {name: value for name, value in shared.items() if name in CONTEXT}
+        labels = {name: value for name, value in shared.items() if name not in CONTEXT and name not in self.fields}
+        values = {name: value for name, value in shared.items() if name not in CONTEXT and name in self.fields}
+        for path, value in self._list_values(measures, self.values, "", rows):
+            name = path or self.default_metric
+            is_number = isinstance(value, str) and rows.is_number_column(name)
+            values[name] = self.texts.get(value, value) if is_number else value
+        if not rows.has_event_time and rows.time_column is not None:
+            context.setdefault(EVENT_TIME, EpochMs(message.received_ms))
+        row = rows.build_row(context, labels, values, drop) if values else None
+        return [] if row is None else [row]
+
+    def _find_shared_fields(self, message: DeviceMessage, content: Any, time: Any) -> dict[str, Any]:
+        """Return what the topic and ``fields`` say about all measures."""
+        shared: dict[str, Any] = {name: level for name, level in message.levels.items() if name not in self._used}
+        shared |= {name: self._text(text, message.levels, content) for name, text in self.fields.items()}
+        shared[EVENT_TIME] = time
+        return {name: value for name, value in shared.items() if value is not None}
+
+    def _find_unit(self, path: str, levels: Mapping[str, str], content: Any) -> str | None:
+        unit = self.units.get(_last_name(path))
+        return unit and self._text(unit, levels, content)
+
+    def _list_measures(self, measures: Any, drop: ReportDropped) -> Iterator[tuple[str, Any]]:
+        for name, value in self._list_values(measures, self.values, ""):
+            number = read_measure(self.texts.get(value, value) if isinstance(value, str) else value)
+            if number is not None:
+                yield name, number
+            elif value is not None:
+                drop([name or self.default_metric])
+
+    def _list_values(
+        self, value: Any, path: str, name: str, rows: RowBuilder | None = None, depth: int = 0
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield the single values at and below a value, with their names. An object or list with a column stays whole."""
         if depth > MAX_DEPTH or len(name) > MAX_NAME_LENGTH:  # a long name would be repeated for each number below it
-            raise PayloadError("nested too deep, or a name that is too long")
-        if isinstance(value, str):
-            value = self.texts.get(value)
-        if isinstance(value, int | float | Decimal):
-            try:
-                yield name, float(value)
-            except OverflowError:
-                raise PayloadError(f"{name}: not a finite number") from None
-        elif isinstance(value, dict | list):
-            for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
-                below = f"{path}.{key}" if path else str(key)
-                if key not in self.ignore and below not in self._used:
-                    yield from self._measures(inner, below, f"{name}.{key}" if name else str(key), depth + 1)
+            raise PayloadError(TOO_DEEP)
+        if not isinstance(value, dict | list) or (rows is not None and rows.find_column(name) is not None):
+            yield name, value
+            return
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            below = f"{path}.{key}" if path else str(key)
+            if key not in self.ignore and below not in self._used:
+                yield from self._list_values(inner, below, f"{name}.{key}" if name else str(key), rows, depth + 1)
 
     def _text(
         self, text: str, levels: Mapping[str, str], content: Any, write: Callable[[Any], str] = _as_written
@@ -176,9 +249,8 @@ class PayloadMapping(BaseModel):
             return None
         return _PATH.sub(lambda m: write(found[m[1]]), text)
 
-    def _time(self, levels: Mapping[str, str], content: Any, received_ms: int) -> Any:
-        """Return the time of a message as `EventValidator` accepts it, or None for the time of receipt."""
-        text = self._text(self.fields.get("event_time", "{}"), levels, content, str)  # 1.7E9 is a time, too
+    def _read_time(self, text: str | None, message: DeviceMessage) -> Any:
+        """Return a time as `EventValidator` accepts it, or None for the time of receipt."""
         if not text or text == "{}":
             return None
         if EPOCH_NUMBER.fullmatch(text):
@@ -194,7 +266,7 @@ class PayloadMapping(BaseModel):
                 return None
             raise PayloadError(f"{text}: a time without a zone; set gateway.mqtt_time_zone")
         later = moment.replace(tzinfo=self.time_zone, fold=1).timestamp() * 1000
-        if later > received_ms + CLOCK_DIFFERENCE.total_seconds() * 1000:
+        if later > message.received_ms + CLOCK_DIFFERENCE.total_seconds() * 1000:
             later = moment.replace(tzinfo=self.time_zone, fold=0).timestamp() * 1000
         return EpochMs(later)
 

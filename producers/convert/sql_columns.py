@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from datetime import UTC
 from decimal import Decimal
 from itertools import pairwise
-from math import isfinite
 from typing import Any
 
 import numpy as np
@@ -17,18 +16,22 @@ import pyarrow.compute as pc
 from fluvial.formats.avro.sql_types import SqlType
 from fluvial.formats.avro.sql_values import column_of, find_misfits, member_values, stored_values
 from fluvial.formats.avro.tables import TableRules
-from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
+from fluvial.formats.avro.uuids import UUID_LENGTH
+from fluvial.formats.columnar.arrow_columns import find_valid, mask_of, spans_to_arrow
 from fluvial.formats.columnar.columns import concat_columns, take_or_null
 from fluvial.formats.columnar.records import Column, Doubles, Mask, Spans, take
 from fluvial.producers.convert.accents import compose, compose_column
 from fluvial.producers.convert.list_texts import parse_postgresql_array
+from fluvial.producers.convert.python_values import as_cells
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, parse_decimal, store_scalar
 from fluvial.producers.convert.time_formats import AUTO, parse_formatted
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.unknown_fields import UNKNOWN_FIELD, describe_unknown_table_fields
+from fluvial.producers.convert.usual_values import convert_usual_values
 from fluvial.producers.convert.values import (
     DEFAULT_NULLS,
     MIXED,
+    NAN,
     bytes_of,
     coded_null,
     convert_column,
@@ -40,7 +43,7 @@ from fluvial.producers.convert.values import (
     to_doubles,
     to_utf8,
 )
-from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenNumber, parse_float
+from fluvial.producers.convert.written_values import WrittenNumber, parse_float
 from fluvial.producers.event_topics import EventField, sql_field
 from fluvial.producers.files.rejections import InvalidRows
 
@@ -56,11 +59,15 @@ def convert_field(
     invalid: InvalidRows,
     name: str,
 ) -> Column:
-    """Return cells as the column of any field; see `convert_column`. Only SQL columns take a list of Python values."""
-    if field.sql_type is None:
-        column = convert_column(cells, field, rules, nulls, invalid, name)
-        return compose_column(column) if field.composes_accents else column
+    """Return an array or a list of Python values as the column of any field; see `convert_column`.
+
+    All ways into a topic end here, so that a value means the same in each.
+    """
     where = field.name if name == field.name else f"{field.name} (column {name})"
+    if field.sql_type is None:
+        array = as_cells(cells, field, invalid, where) if isinstance(cells, list) else cells
+        column = convert_column(array, field, rules, nulls, invalid, name)
+        return compose_column(column) if field.composes_accents else column
     conversion = _Conversion(
         field.sql_type, rules, nulls, invalid, where, field.ignores_unknown_members, field.composes_accents
     )
@@ -112,21 +119,52 @@ class _Conversion:
         field = sql_field(self.where, sql_type)
         if sql_type.members:
             return column_of(self._store_nested(self._as_values(cells)), sql_type)
-        if sql_type.name == "DATE" and self.rules.time_format is not None:
-            cells = _rewrite_dates(self._as_values(cells), self.rules.time_format)
         if field.kind == "typed":
-            column = column_of(self._apply(store_scalar, self._as_values(cells)), sql_type)
-        elif field.kind == "number":
-            column = self._convert_numbers(self._as_array(cells))
-        else:
-            rules = replace(self.rules, zone=UTC) if sql_type.name == "TIMESTAMP" else self.rules
-            column = convert_column(self._as_array(cells), field, rules, self.nulls, self.invalid, self.where)
-        if self.composes_accents and _has_composed_texts(sql_type):
+            return self._convert_typed(cells)
+        array = self._as_array(cells, field)
+        if field.kind == "number":
+            return self._convert_numbers(array)
+        rules = replace(self.rules, zone=UTC) if sql_type.name == "TIMESTAMP" else self.rules
+        return self._finish(convert_column(array, field, rules, self.nulls, self.invalid, self.where))
+
+    def _convert_typed(self, cells: pa.Array | list[Any]) -> Column:
+        usual = None if self._changes_usual_values else convert_usual_values(cells, self.sql_type)
+        if usual is None:
+            return self._store_scalars(cells)
+        column, is_converted = usual
+        rows = (~is_converted).nonzero()[0]
+        if not len(rows):
+            return column
+        unusual = replace(self, invalid=InvalidRows(len(rows)))
+        others = unusual._store_scalars([cells[row] for row in rows] if isinstance(cells, list) else cells.take(rows))
+        self.invalid.mark_from(unusual.invalid, rows)
+        order = np.arange(len(column))
+        order[rows] = len(column) + np.arange(len(rows))
+        return take(concat_columns([column, others]), order)
+
+    @property
+    def _changes_usual_values(self) -> bool:
+        """Whether an option gives a date another order, or lets a number, a date or a UUID stand for null."""
+        has_date_format = self.sql_type.name == "DATE" and self.rules.only_format is not None
+        return has_date_format or any(len(text) == UUID_LENGTH or any(map(str.isdigit, text)) for text in self.nulls)
+
+    def _store_scalars(self, cells: pa.Array | list[Any]) -> Column:
+        values = self._as_values(cells)
+        if self.sql_type.name == "DATE" and self.rules.time_format is not None:
+            values = _rewrite_dates(values, self.rules.time_format)
+        return self._finish(column_of(self._apply(store_scalar, values), self.sql_type))
+
+    def _finish(self, column: Column) -> Column:
+        """Compose accents, and replace the values that do not fit or that mean null."""
+        if self.composes_accents and _has_composed_texts(self.sql_type):
             column = compose_column(column)
-        is_misfit = find_misfits(column, sql_type)
-        self.invalid.mark(is_misfit, f"{self.where}: {describe_misfit(sql_type)}")
-        is_dropped = is_misfit | self._find_missing_texts(column)
-        return take_or_null(column, np.where(is_dropped, -1, np.arange(len(column)))) if is_dropped.any() else column
+        is_dropped = find_misfits(column, self.sql_type)
+        self.invalid.mark(is_dropped, f"{self.where}: {describe_misfit(self.sql_type)}")
+        if self.sql_type.name == "VARCHAR" and self._missing_texts:
+            is_dropped |= self._find_missing_texts(column)
+        if not np.count_nonzero(is_dropped):
+            return column
+        return take_or_null(column, np.where(is_dropped, -1, np.arange(len(column))))
 
     @property
     def _missing_texts(self) -> Sequence[str]:
@@ -141,20 +179,17 @@ class _Conversion:
         return [text for text in ("", *self.nulls) if text not in self.sql_type.labels]
 
     def _find_missing_texts(self, column: Column) -> Mask:
-        if self.sql_type.name != "VARCHAR" or not self._missing_texts:
-            return np.zeros(len(column), np.bool_)
         assert isinstance(column, Spans)
         texts = spans_to_arrow(column, pa.large_binary())
         return mask_of(pc.is_in(texts, pa.array(self._missing_texts, texts.type)))
 
-    def _as_array(self, cells: pa.Array | list[Any]) -> pa.Array:
-        if isinstance(cells, list):
-            return pa.array(self._apply(_write_cell, cells), pa.large_binary())
-        # These would be rounded to doubles on their way to an integer.
-        is_wide = pa.types.is_decimal(cells.type) or cells.type == pa.uint64()
-        return (
-            self._as_array([None if n is None else f"{Decimal(n):f}" for n in cells.to_pylist()]) if is_wide else cells
-        )
+    def _as_array(self, cells: pa.Array | list[Any], field: EventField) -> pa.Array:
+        if not isinstance(cells, list):
+            # Others would be rounded to doubles on their way to an integer.
+            if not pa.types.is_decimal(cells.type) and cells.type != pa.uint64():
+                return cells
+            cells = [None if number is None else f"{Decimal(number):f}" for number in cells.to_pylist()]
+        return as_cells(cells, field, self.invalid, self.where)
 
     def _as_values(self, cells: pa.Array | list[Any]) -> list[Any]:
         if isinstance(cells, list):
@@ -171,10 +206,14 @@ class _Conversion:
         return self._without_missing(values)
 
     def _without_missing(self, values: list[Any]) -> list[Any]:
-        """Replace the texts for null by None. In a decimal as in a double, the code -999 also matches -999.00."""
+        """Replace the texts for null by None. In a decimal as in a double, the code -999 also matches -999.00.
+
+        A decimal has no NaN, so that is null too.
+        """
         texts = {*self._missing_texts, *map(str.encode, self._missing_texts)}
         values = [None if _as_comparable(value) in texts else value for value in values]
-        if self.sql_type.is_decimal and (codes := null_codes(self.nulls)):
+        if self.sql_type.is_decimal:
+            codes = null_codes((*self.nulls, NAN))
             return [None if _is_code(value, codes) else value for value in values]
         return values
 
@@ -225,7 +264,7 @@ class _Conversion:
         cells = decoded_array(cells)
         is_special = np.zeros(len(cells), np.bool_)
         if pa.types.is_floating(cells.type):
-            is_special = ~mask_of(pc.is_finite(cells).fill_null(True))
+            is_special = find_valid(cells) & ~np.isfinite(cells.to_numpy(zero_copy_only=False))
         elif (bytes_of(cells) | 32 == ord("n")).any():
             cells = to_utf8(cells, self.invalid, self.where)
             is_special = mask_of(pc.match_substring_regex(cells, NOT_FINITE).fill_null(False))
@@ -254,12 +293,6 @@ def _compose_keys(entries: dict[str, Any], _: SqlType) -> dict[str, Any]:
     """Keys that only differ in their spelling stay as they are, or one value would be lost."""
     composed = {compose(key): value for key, value in entries.items()}
     return composed if len(composed) == len(entries) else entries
-
-
-def _write_cell(value: Any, sql_type: SqlType) -> bytes:
-    """Only texts need the spelling of a number. An integer would take the text 12E4 for a hexadecimal id."""
-    is_exact_double = isinstance(value, WrittenNumber) and len(value.text) <= EXACT_DIGITS and isfinite(value)
-    return as_text(float(value) if is_exact_double and sql_type.name != "VARCHAR" else value).encode()
 
 
 def _as_comparable(value: Any) -> str | bytes | None:

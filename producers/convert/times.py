@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
+from fluvial.formats.columnar.arrow_columns import find_valid, mask_of, spans_to_arrow
 from fluvial.formats.columnar.columns import read_only, spans_from_strings
 from fluvial.formats.columnar.records import F64, I64, U8, Longs, Mask, Spans
 from fluvial.producers.convert.time_formats import (
@@ -205,7 +205,7 @@ def times_from_arrow(array: pa.Array, per_second: int, rules: TimeRules, invalid
     Raises:
         pa.ArrowInvalid, pa.ArrowNotImplementedError: the array is of another type.
     """
-    valid: Mask = array.is_valid().to_numpy(zero_copy_only=False).astype(np.bool_)
+    valid: Mask = find_valid(array)
     kind = array.type
     if pa.types.is_date(kind):
         array = array.cast(pa.timestamp("ms"))

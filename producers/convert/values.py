@@ -17,7 +17,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import mask_of, spans_from_arrow
+from fluvial.formats.columnar.arrow_columns import find_valid, mask_of, spans_from_arrow
 from fluvial.formats.columnar.columns import concat_spans, spans_from_strings
 from fluvial.formats.columnar.records import (
     I64,
@@ -116,6 +116,7 @@ SQL_TRUTH_WORDS = (
 NUMBER = r"^[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?$"
 NUMBER_OR_NAN = rf"{NUMBER}|^[+-]?[nN][aA][nN]$"
 NOT_A_NUMBER = "?"
+NAN = "NaN"
 NAN_HINT = "if NaN stands for a missing value, use --null NaN"
 
 MIXED = pa.json_(pa.large_string())
@@ -186,7 +187,7 @@ def _times(
     try:
         return times_from_arrow(array, field.per_second, rules, invalid, where)
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
-        valid = mask_of(array.is_valid())
+        valid = find_valid(array)
         invalid.mark(valid, f"{where}: {array.type} is not a time", EXPLODE_HINT if is_list(array.type) else "")
         return Longs(np.zeros(len(array), np.int64), valid)
 
@@ -269,7 +270,7 @@ def to_doubles(array: pa.Array, nulls: Sequence[str], invalid: InvalidRows, wher
         return Doubles(np.zeros(len(array)), np.zeros(len(array), np.bool_))
     if pa.types.is_boolean(array.type):
         array = array.cast(pa.int8())
-    given = mask_of(array.is_valid())
+    given = find_valid(array)
     texts = to_utf8(array, invalid, where) if is_text(array.type) else None
     if texts is not None:
         array, given = _numeric_texts(texts, nulls, pa.float64())
@@ -277,7 +278,7 @@ def to_doubles(array: pa.Array, nulls: Sequence[str], invalid: InvalidRows, wher
         invalid.mark(given, f"{where}: {array.type} is not a number")
         return Doubles(np.zeros(len(array)), np.zeros(len(array), np.bool_))
     missing = coded_null(array, nulls)
-    valid = mask_of(array.is_valid()) & ~missing
+    valid = find_valid(array) & ~missing
     if array.type == pa.float32():  # through its shortest text, so that 21.3 does not become 21.299999237060547
         array = array.cast(pa.string())
     values = np.asarray(array.cast(pa.float64(), safe=False).fill_null(0.0))
@@ -325,8 +326,10 @@ def to_longs(array: pa.Array, field: EventField, nulls: Sequence[str], invalid: 
     array = decoded_array(array)
     if pa.types.is_boolean(array.type):
         array = array.cast(pa.int8())
+    if field.sql_type is not None and not pa.types.is_integer(array.type):
+        nulls = (*nulls, NAN)  # an integer has none, and one failed probe must not cost a whole row
     if pa.types.is_integer(array.type) and array.type != pa.uint64():
-        valid = mask_of(array.is_valid()) & ~coded_null(array, nulls)
+        valid = find_valid(array) & ~coded_null(array, nulls)
         values = np.asarray(array.cast(pa.int64()).fill_null(0))
     elif is_text(array.type):
         whole = _whole_texts(to_utf8(array, invalid, where), field, nulls, invalid, where)
@@ -374,7 +377,7 @@ def _numeric_texts(texts: pa.Array, nulls: Sequence[str], kind: pa.DataType) -> 
     texts = pc.if_else(pc.is_in(texts, pa.array(["", *nulls], texts.type)), null, texts)
     given = mask_of(texts.is_valid())
     if pa.types.is_integer(kind):
-        return _parse_integers(texts), given
+        return _parse_integers(_as_bits(texts, ("false", "true"), ())), given
     texts = _as_bits(texts, ("false", "true", "off", "on"), ())
     return pc.if_else(pc.match_substring_regex(texts, NUMBER_OR_NAN), texts, null).cast(kind), given
 
@@ -442,7 +445,7 @@ def to_texts(array: pa.Array, nulls: Sequence[str], invalid: InvalidRows, where:
     if kind == MIXED:
         return _from_mixed(array, invalid, where, path)
     if pa.types.is_nested(kind):
-        given = mask_of(array.is_valid())
+        given = find_valid(array)
         if is_list(kind):
             invalid.mark(given, f"{where}: a list, not a text", f"in NDJSON, --map {path}.0 takes its first item")
         else:
@@ -504,7 +507,7 @@ def _from_mixed(array: pa.Array, invalid: InvalidRows, where: str, path: str) ->
 
 def _from_floats(array: pa.Array, nulls: Sequence[str], invalid: InvalidRows, where: str) -> pa.Array:
     """Return 41.0 as "41". Mark long integers, of which a floating-point column has lost some digits."""
-    given = mask_of(array.is_valid()) & ~coded_null(array, nulls)
+    given = find_valid(array) & ~coded_null(array, nulls)
     numbers = np.where(given, np.asarray(array.cast(pa.float64()).fill_null(0.0)), 0.0)
     whole = numbers == np.floor(numbers)
     exact = np.abs(numbers) < _EXACT[array.type]

@@ -11,6 +11,7 @@ import numpy as np
 from fluvial.formats.avro.decode_kernel import FRAME
 from fluvial.formats.columnar.records import RecordColumns, RowError, Spans
 from fluvial.producers.convert.json_scanner import MAX_DEPTH, SCALAR, SCANNED, ScanOutput, build_tree, scan_json
+from fluvial.producers.convert.json_values import decode_json
 from fluvial.producers.convert.written_values import WrittenNumber
 from fluvial.producers.external.cells import DECODE, Cells, cells_of_documents
 from fluvial.producers.external.json_schemas import (
@@ -114,7 +115,7 @@ def _parse(value: bytes) -> tuple[dict[str, Any] | None, str]:
 
 def _parse_text(text: str) -> Any:
     try:
-        return _DECODER.decode(text)
+        return decode_json(text, _DECODER)
     except json.JSONDecodeError:
         raise
     except (RecursionError, ValueError):

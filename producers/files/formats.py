@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal
 
+from fluvial.producers.convert.named_fields import RowBuilder
 from fluvial.producers.convert.values import DecimalSeparator
 from fluvial.producers.files.avro_file import read_avro
 from fluvial.producers.files.csv_file import CsvFile
@@ -63,6 +64,7 @@ class ReadOptions:
         time_columns: ``FIRST..LAST``, the columns whose names are times.
         may_have_units: whether lines without numbers below the header of a table are units; otherwise they are data.
         sensor_columns: ``A,B``, the sensors with which the names of columns begin or end.
+        point_rows: the rows that points of line protocol become; without it, they are sensor readings.
     """
 
     kind: Format | None = None
@@ -75,6 +77,7 @@ class ReadOptions:
     time_columns: str | None = None
     may_have_units: bool = True
     sensor_columns: str | None = None
+    point_rows: RowBuilder | None = None
 
 
 def open_sources(files: Sequence[InputFile], options: ReadOptions) -> list[SourceFile]:
@@ -139,11 +142,10 @@ def _open_text(file: InputFile, kind: Format, options: ReadOptions) -> SourceFil
     if kind == "line-protocol":
         from fluvial.producers.files.line_protocol import read_line_protocol, text_field_notes  # loads the gateway
 
-        notes += [
-            "line protocol: each numeric field is counted as a line",
-            *text_field_notes(_text_sample(file, encoding)),
-        ]
-        return RecordFile(file, partial(read_line_protocol, file, encoding), notes)
+        if options.point_rows is None:
+            notes.append("line protocol: each numeric field is counted as a line")
+            notes += text_field_notes(_text_sample(file, encoding))
+        return RecordFile(file, partial(read_line_protocol, file, encoding, options.point_rows), notes)
     if kind == "senml":
         from fluvial.producers.files.senml_file import read_senml  # loads the gateway
 

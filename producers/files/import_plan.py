@@ -22,7 +22,7 @@ from fluvial.producers.convert.values import (
     is_measure,
     similar_to_number,
 )
-from fluvial.producers.event_topics import EventField
+from fluvial.producers.event_topics import EventField, map_former_names
 from fluvial.producers.files.clocks import find_clock
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import ImportFileError, MeltedColumn, SourceFile, comparable_name, list_names
@@ -167,7 +167,7 @@ def plan_import(
     _check_columns(hashed, sources, "--hash")
     free = [f for f in fields if f.name not in taken and f.kind != "unsupported"]
     columns = {**request.columns, **{f.name: f.name for f in free if _available(f, sources)}}
-    columns |= _match_sql_fields(free, sources)
+    columns |= _match_sql_fields(free, map_former_names(fields), sources)
     used = frozenset([*(c for f, text in columns.items() for c in joined.get(f, (text,))), *hashed])
     melted = [_parse_melt(text, sources, used, request) for text in request.melt]
     melt, notes = tuple(m for m, _ in melted), [note for _, note in melted if note]
@@ -197,6 +197,8 @@ def plan_import(
         clock = find_clock(sources, times)
         if clock is not None and clock.contradicts(request.times.zone):
             notes.append(f"--timezone {request.times.zone} may shift the times. {clock.advice}")
+    if not melt and any(f.sql_type is not None and not f.ignores_unknown_members for f in fields):
+        notes += _describe_unread_columns(used, sources)
     symbols = _find_field_symbols(fields, columns, sources)
     notes += [f"the numbers of {name} are read without their {symbol}" for name, symbol in symbols.items()]
     return ImportPlan(
@@ -235,12 +237,28 @@ def _spell_as_in_files(request: ImportRequest, sources: Sequence[SourceFile]) ->
     )
 
 
-def _match_sql_fields(fields: Sequence[EventField], sources: Sequence[SourceFile]) -> dict[str, str]:
+def _match_sql_fields(
+    fields: Sequence[EventField], new_names: Mapping[str, str], sources: Sequence[SourceFile]
+) -> dict[str, str]:
     """Return the paths that the columns of a SQL table are named after. Every file must have the required ones."""
     paths = match_columns([f.name for f in fields if f.sql_type is not None], sources)
+    former_paths = match_columns(new_names, sources)
+    paths = {new_names[former]: path for former, path in former_paths.items() if path not in paths.values()} | paths
     return {
         f.name: paths[f.name] for f in fields if f.name in paths and _available(replace(f, name=paths[f.name]), sources)
     }
+
+
+def _describe_unread_columns(used: frozenset[str], sources: Sequence[SourceFile]) -> list[str]:
+    """Return a note about the columns of files that a table does not store. Derived ones, which begin with @, don't count."""
+    names = dict.fromkeys(name for source in sources for name in source.available() if not name.startswith("@"))
+    read_names = set(map(comparable_name, used))
+    unread = [
+        name
+        for name, own in zip(names, map(comparable_name, names), strict=True)
+        if not any(own == other or own.startswith(f"{other}.") or other.startswith(f"{own}.") for other in read_names)
+    ]
+    return [f"not imported, because the table has no such columns: {list_names(unread)}"] if unread else []
 
 
 def _find_field_symbols(

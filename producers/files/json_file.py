@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from pydantic_core import from_json
 
+from fluvial.producers.convert.json_values import load_json
 from fluvial.producers.convert.sql_scalars import write_json
 from fluvial.producers.convert.written_values import EXACT_DIGITS, Exactness, WrittenNumber, parse_float
 from fluvial.producers.files.input_files import InputFile
@@ -103,12 +104,12 @@ class JsonRecords:
         changed_number = _LONG_NUMBER if exactness == "digits" else _WRITTEN_NUMBER
         if not changed_number.search(raw):
             return record
-        return json.loads(raw, parse_float=parse_float, object_hook=plain_value if self._typed else None)
+        return load_json(raw, _EXACT_TYPED_DECODER) if self._typed else load_json(raw)
 
     def _parse(self, raw: bytes) -> tuple[Record | None, str]:
         """Return a record, or None and the reason."""
         try:
-            record = json.loads(raw, object_hook=plain_value) if self._typed else _load_json(raw)
+            record = load_json(raw, _TYPED_DECODER) if self._typed else _load_json(raw)
         except UnicodeDecodeError:
             return None, NOT_UTF8
         except ValueError as e:
@@ -118,11 +119,16 @@ class JsonRecords:
         return (record, "") if isinstance(record, dict) else (None, "not a JSON object")
 
 
+_PLAIN_DECODER = json.JSONDecoder()
+_TYPED_DECODER = json.JSONDecoder(object_hook=plain_value)
+_EXACT_TYPED_DECODER = json.JSONDecoder(object_hook=plain_value, parse_float=parse_float)
+
+
 def _load_json(raw: bytes) -> Any:
     try:
         return from_json(raw, cache_strings="keys")
     except ValueError:  # the standard library is slower, but accepts more and says what is wrong
-        return json.loads(raw)
+        return load_json(raw, _PLAIN_DECODER)
 
 
 # pandas writes {"time": {"0": …}} or {"columns": […], "index": […], "data": [[…]]}, InfluxDB {"results": [{"series": […]}]}.

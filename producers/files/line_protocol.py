@@ -1,21 +1,22 @@
-"""Files in InfluxDB's line protocol. Points become the same readings as at the gateway, so history and live data match."""
+"""Files in InfluxDB's line protocol. Points become the same events as at the gateway, so history and live data match."""
 
 import re
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from functools import lru_cache
+from typing import Any
 
+from fluvial.producers.convert.named_fields import RowBuilder
 from fluvial.producers.convert.time_parser import SIZES
-from fluvial.producers.convert.times import format_time
+from fluvial.producers.convert.written_values import EpochMs, EpochUs, UnparsedEvent, WrittenNumber
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.record_file import RecordBatch, truncated_batch
 from fluvial.producers.files.record_paths import Record
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.source_files import NOT_UTF8
 from fluvial.producers.files.text_files import BlockReader
-from fluvial.producers.gateway.influx import ParsedLine, Point, parse_points, to_readings
-from fluvial.producers.gateway.validation import UnparsedEvent
+from fluvial.producers.gateway.line_protocol import ParsedLine, Point, parse_points, to_readings, to_rows
+from fluvial.producers.gateway.notices import shorten
 
 # `influx_inspect export` writes these statements before the points.
 _STATEMENT = re.compile(rb"(?m)^CREATE (?:DATABASE|RETENTION POLICY) [^\n]*")
@@ -30,42 +31,68 @@ def is_line_protocol(beginning: bytes) -> bool:
 
 def text_field_notes(beginning: bytes) -> list[str]:
     """Return a note about the fields in the first lines that are not imported."""
-    names = sorted(to_readings(_points_in_nanoseconds(beginning), 1, 0).text_fields)
+    text_fields: set[str] = set()
+    to_readings(_points_in_nanoseconds(beginning), 1, 0, text_fields.update)
+    names = sorted(map(shorten, text_fields))
     return [f"text fields are not imported, since readings are numbers: {', '.join(names)}"] if names else []
 
 
-def read_line_protocol(file: InputFile, encoding: str | None, size: int) -> Iterator[RecordBatch]:
-    """Yield one record per numeric field, with the fields of a sensor reading."""
+def read_line_protocol(
+    file: InputFile, encoding: str | None, rows: RowBuilder | None, size: int
+) -> Iterator[RecordBatch]:
+    """Yield one of the ``rows`` for each point; without these, a sensor reading for each numeric field."""
     blocks = BlockReader(file, size, encoding)
     rest, lines_before = b"", 0
     for block in blocks:
         text, line_end, rest = (rest + block).rpartition(b"\n")
         if line_end:
-            yield _parse_batch(text, lines_before, blocks.position)
+            yield _parse_batch(text, rows, lines_before, blocks.position)
             lines_before += text.count(b"\n") + 1
     if blocks.damage:
         yield truncated_batch(lines_before + 1, blocks.damage, file.size)
     elif rest:
-        yield _parse_batch(rest, lines_before, file.size)
+        yield _parse_batch(rest, rows, lines_before, file.size)
 
 
-def _parse_batch(text: bytes, lines_before: int, position: int) -> RecordBatch:
+def _parse_batch(text: bytes, rows: RowBuilder | None, lines_before: int, position: int) -> RecordBatch:
     texts = text.decode(errors="backslashreplace").split("\n")
-    readings = to_readings(_points_in_nanoseconds(text), 1, 0)
-    format_ms = lru_cache(maxsize=None)(lambda ms: format_time(ms, 1_000))
+    points = _points_in_nanoseconds(text)
+    # The notes of the import name the fields that it does not store.
+    events = to_readings(points, 1, 0, _ignore) if rows is None else to_rows(points, 1, 0, rows, _ignore)
     records: list[Record] = []
     lines: list[int] = []
     rejected: list[RejectedLine] = []
-    for event, line in zip(readings.events, readings.lines, strict=True):
+    for line, event in events:
         if isinstance(event, UnparsedEvent):
             reason = event.reason.partition(": check the parameter")[0]
             rejected.append(RejectedLine(lines_before + line, reason, texts[line - 1], reason.partition("'")[0]))
         elif "\\x" in texts[line - 1] and not _is_utf8(event):
             rejected.append(RejectedLine(lines_before + line, NOT_UTF8, texts[line - 1]))
         else:
-            records.append({**event, "event_time": format_ms(event["event_time"])})
+            records.append(event)
             lines.append(lines_before + line)
-    return RecordBatch(records, lines, lambda i: texts[lines[i] - lines_before - 1], rejected, position)
+    plain_records = [{name: _as_json(value) for name, value in record.items()} for record in records]
+    return RecordBatch(
+        plain_records,
+        lines,
+        lambda i: texts[lines[i] - lines_before - 1],
+        rejected,
+        position,
+        lambda _: [
+            plain | {name: value for name, value in record.items() if isinstance(value, WrittenNumber)}
+            for plain, record in zip(plain_records, records, strict=True)
+        ],
+    )
+
+
+def _as_json(value: Any) -> Any:
+    if isinstance(value, EpochMs | EpochUs):
+        return value.isoformat()
+    return float(value) if isinstance(value, WrittenNumber) else value
+
+
+def _ignore(names: Iterable[str]) -> None:
+    pass
 
 
 def _points_in_nanoseconds(text: bytes) -> list[ParsedLine]:

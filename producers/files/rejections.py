@@ -60,6 +60,12 @@ class InvalidRows:
             self._code[row] = len(self._rows)
             self._rows.append(InvalidRow(reason, hint, kind))
 
+    def mark_from(self, part: "InvalidRows", rows: I64) -> None:
+        """Mark the invalid rows of a part, which has these ``rows``."""
+        for position in part.bad_rows().tolist():
+            fault = part.row(position)
+            self.mark_row(int(rows[position]), fault.reason, fault.hint, fault.kind)
+
     def quote(self, row: int, text: str, hint: str) -> None:
         """Add the text of the invalid cell to the reason of a row, and a hint, unless it has these already."""
         fault = self.row(row)

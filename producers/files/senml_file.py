@@ -6,8 +6,10 @@ from typing import Any
 
 import numpy as np
 
+from fluvial.producers.convert.named_fields import read_measure
 from fluvial.producers.convert.time_parser import LATEST_EPOCH
 from fluvial.producers.convert.times import format_time
+from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.json_file import MAX_LINE_BYTES
 from fluvial.producers.files.json_objects import split_objects
@@ -16,7 +18,6 @@ from fluvial.producers.files.record_paths import Record
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.text_files import BlockReader
 from fluvial.producers.gateway.senml import LABELS, RELATIVE_BELOW, SenmlError, parse_senml_records
-from fluvial.producers.gateway.validation import UnparsedEvent
 
 _BASE_FIELDS = frozenset(name for label, name in LABELS.items() if label < 0)
 
@@ -105,6 +106,8 @@ class _PackParser:
             return None
         if isinstance(reading, UnparsedEvent):
             raise SenmlError(reading.reason)
+        if (number := read_measure(reading["value"])) is None:
+            raise SenmlError("SenML: not a number or a boolean")
         if reading["event_time"] < RELATIVE_BELOW * 1_000:
             raise SenmlError("SenML: the time is relative to when the pack was sent; add that time as bt")
-        return {**record, **reading, "event_time": format_time(reading["event_time"], 1_000)}
+        return {**record, **reading, "value": float(number), "event_time": format_time(reading["event_time"], 1_000)}

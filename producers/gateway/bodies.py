@@ -3,11 +3,9 @@
 import asyncio
 import base64
 import io
-import json
 import logging
 import zlib
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -18,11 +16,13 @@ from starlette.responses import Response
 
 from fluvial.errors import FluvialError
 from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.producers.convert.written_values import parse_float
-from fluvial.producers.event_topics import EventField
-from fluvial.producers.gateway.envelopes import AmbiguousEnvelopeError, unwrap_events
+from fluvial.producers.convert.json_values import parse_event_json, parse_json_lines
+from fluvial.producers.convert.written_values import UnparsedEvent
+from fluvial.producers.gateway.combining import EventList
+from fluvial.producers.gateway.envelopes import AmbiguousEnvelopeError, report_envelope_fields, unwrap_events
 from fluvial.producers.gateway.ingest import (
     MEDIUM_BATCH_BYTES,
+    SMALL_BATCH_BYTES,
     SMALL_BATCH_EVENTS,
     BatchCheck,
     BatchRejectedError,
@@ -31,7 +31,7 @@ from fluvial.producers.gateway.ingest import (
     log_error,
 )
 from fluvial.producers.gateway.senml import parse_senml_records
-from fluvial.producers.gateway.validation import EventValidator, UnparsedEvent, ValidatedBatch, frame_events
+from fluvial.producers.gateway.validation import EventValidator, KeyPrefix, ValidatedBatch, frame_events
 
 log = logging.getLogger(__name__)
 
@@ -52,24 +52,36 @@ JSON_OBJECTS, CBOR_OBJECTS, LINE_PROTOCOL_OBJECTS = b"[{", bytes(range(0x80, 0xC
 REJECTED_TAGS = (0, 1, 2, 3, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000)
 
 
-async def read_body(request: Request, limit: int, grow: ReserveMore) -> bytes:
+def read_headers(request: Request) -> dict[str, str]:
+    """Return the first value of each header. Starlette would search them again for each name."""
+    return {name.decode("latin-1"): value.decode("latin-1") for name, value in reversed(request.scope["headers"])}
+
+
+async def read_body(request: Request, headers: Mapping[str, str], limit: int, grow: ReserveMore) -> bytes:
     """Receive a body and decompress it. Both sizes are reserved, since a small compressed body may become large."""
-    too_large = BatchRejectedError("too-large", f"the body has more than {limit:,} bytes", hint="send smaller batches")
-    declared = request.headers.get("content-length", "0")
+    declared = headers.get("content-length", "0")
     if declared.isdigit() and int(declared) > limit:
-        raise too_large
-    parts, size = [], 0
-    async for part in request.stream():
+        raise _build_too_large_error(limit)
+    parts, size, has_more = [], 0, True
+    while has_more:
+        message = await request.receive()
+        if message["type"] == "http.disconnect":
+            raise ClientDisconnect
+        part, has_more = message.get("body", b""), message.get("more_body", False)
         size += len(part)
         if size > limit:
-            raise too_large
+            raise _build_too_large_error(limit)
         grow(len(part))
         parts.append(part)
     body = b"".join(parts)
-    if "content-encoding" in request.headers:
-        body = await asyncio.to_thread(decompress_body, body, request.headers["content-encoding"], limit)
+    if "content-encoding" in headers:
+        body = await asyncio.to_thread(decompress_body, body, headers["content-encoding"], limit)
         grow(len(body))
     return body
+
+
+def _build_too_large_error(limit: int) -> BatchRejectedError:
+    return BatchRejectedError("too-large", f"the body has more than {limit:,} bytes", hint="send smaller batches")
 
 
 async def reserve_parsed(body: bytes, objects: bytes, grow: ReserveMore) -> None:
@@ -143,8 +155,8 @@ def _gunzip(body: bytes, limit: int) -> bytes:
     return b"".join(out)
 
 
-def parse_body(body: bytes, content_type: str, fields: Sequence[EventField] = ()) -> ParsedBody:
-    """Return the number of events in a body, and the function that checks them. ``fields`` are those of its topic.
+def parse_body(body: bytes, content_type: str, validator: EventValidator | None = None) -> ParsedBody:
+    """Return the number of events in a body, and the function that checks them. ``validator`` is that of its topic.
 
     Raises:
         BatchRejectedError: the body does not match its type, or the type is unknown.
@@ -154,16 +166,17 @@ def parse_body(body: bytes, content_type: str, fields: Sequence[EventField] = ()
     if parser is None:
         problem = f"unknown Content-Type {kind}" if kind else "Content-Type is missing"
         raise UnknownFormatError("invalid", problem, hint=f"use one of {', '.join(PARSERS)}")
-    return _parse_json(body, fields) if parser is _parse_json else parser(body)
+    return _parse_json(body, validator) if parser is _parse_json else parser(body)
 
 
 def parsed_objects(objects: list[Any]) -> ParsedBody:
     """Return the number of some events, and the function that checks them."""
+    return len(objects), EventList(objects)
 
-    def check(validator: EventValidator, now_ms: int, prefix: str) -> ValidatedBatch:
-        return validator.from_objects(objects, now_ms, prefix=prefix)
 
-    return len(objects), check
+def parsed_placed_objects(placed: Sequence[tuple[int, Any]]) -> ParsedBody:
+    """The same for events that each come with the index under which the sender knows them."""
+    return len(placed), EventList([event for _, event in placed], positions=[index for index, _ in placed])
 
 
 def _built_when_admitted(events: int, make: Callable[[], list[Any]]) -> ParsedBody:
@@ -177,70 +190,36 @@ def _built_when_admitted(events: int, make: Callable[[], list[Any]]) -> ParsedBo
     return events, check
 
 
-def _parse_json(body: bytes, fields: Sequence[EventField] = ()) -> ParsedBody:
-    value = _load_json(body)
+def _parse_json(body: bytes, validator: EventValidator | None = None) -> ParsedBody:
+    value = parse_event_json(body)
     if isinstance(value, UnparsedEvent):
         raise BatchRejectedError("invalid", value.reason, hint="send an object, or a list of objects")
     try:
-        return parsed_objects(unwrap_events(value, fields))
+        events = unwrap_events(value, validator.fields if validator else ())
     except AmbiguousEnvelopeError as e:
         raise BatchRejectedError("invalid", str(e), hint="send a list of events, each with all its columns") from None
+    if validator is not None:
+        report_envelope_fields(value, events, validator.dropped_fields.add)
+    return parsed_objects(events)
 
 
 def _parse_ndjson(body: bytes) -> ParsedBody:
-    lines = int(np.count_nonzero(np.frombuffer(body, np.uint8) == ord("\n"))) + (not body.endswith(b"\n"))
+    lines = body.count(b"\n") + (not body.endswith(b"\n"))
     if lines < SMALL_BATCH_EVENTS:
+        if len(body) <= SMALL_BATCH_BYTES:
+            return parsed_objects(parse_json_lines(body))
         lines = sum(1 for line in body.split(b"\n") if line.strip())
 
     def check(validator: EventValidator, now_ms: int, prefix: str) -> ValidatedBatch:
         batch = validator.from_json_lines(body, now_ms, prefix=prefix)
-        return validator.from_objects(_lines(body), now_ms, prefix=prefix) if batch is None else batch
+        return validator.from_objects(parse_json_lines(body), now_ms, prefix=prefix) if batch is None else batch
 
     return lines, check
 
 
-def _lines(body: bytes) -> list[Any]:
-    """Return the value of each line.
-
-    All lines share one decoder: `json.loads` would create one per line, which takes longer than parsing a small object.
-    """
-    try:
-        text = body.decode()
-    except UnicodeDecodeError:
-        return [_load_json(line) for line in body.split(b"\n") if line.strip()]
-    values: list[Any] = []
-    for line in text.split("\n"):
-        bare = line.strip(" \t\r")
-        try:
-            value, end = _scan(bare)
-        except (ValueError, RecursionError):
-            end = -1
-        if end == len(bare):
-            values.append(value)
-        elif (again := line.encode()).strip():  # for the reason of the error
-            values.append(_load_json(again))
-    return values
-
-
-def _load_json(text: bytes) -> Any:
-    try:
-        return json.loads(text, parse_float=parse_float, parse_constant=_reject_constant)
-    except RecursionError:
-        return UnparsedEvent("not JSON: nested too deep")
-    except ValueError as e:
-        return UnparsedEvent(f"not JSON: {e}")
-
-
-def _reject_constant(name: str) -> Any:
-    raise ValueError(f"{name} is not JSON")
-
-
-_scan = json.JSONDecoder(parse_float=parse_float, parse_constant=_reject_constant).raw_decode
-
-
 def _parse_cloud_events(body: bytes) -> ParsedBody:
     """A JSON batch of CloudEvents, or a single structured one: the data of each is an event of the topic."""
-    value = _load_json(body)
+    value = parse_event_json(body)
     if not isinstance(value, list | dict):
         raise BatchRejectedError("invalid", "not a CloudEvents batch", hint="send a JSON list of CloudEvents")
     events = value if isinstance(value, list) else [value]
@@ -255,7 +234,7 @@ def _event_data(event: Any) -> Any:
         return UnparsedEvent(f"a CloudEvent without {', '.join(missing)}")
     if "data_base64" in event:
         try:
-            return _load_json(base64.b64decode(event["data_base64"], validate=True))
+            return parse_event_json(base64.b64decode(event["data_base64"], validate=True))
         except (ValueError, TypeError):
             return UnparsedEvent("data_base64 is not valid Base64")
     return event.get("data", UnparsedEvent("a CloudEvent without data"))
@@ -263,7 +242,7 @@ def _event_data(event: Any) -> Any:
 
 def parse_event_grid(body: bytes) -> ParsedBody:
     """A list in Azure's Event Grid schema: the data of each item is an event of the topic."""
-    value = _load_json(body)
+    value = parse_event_json(body)
     if not isinstance(value, list):
         raise BatchRejectedError("invalid", "not a list of Event Grid events", hint="choose the Event Grid schema")
     return _built_when_admitted(len(value), lambda: [_event_grid_data(e) for e in value])
@@ -280,13 +259,10 @@ def _senml_parser(load: Callable[[bytes], Any]) -> Callable[[bytes], ParsedBody]
         pack = load(body)
 
         def check(validator: EventValidator, now_ms: int, prefix: str) -> ValidatedBatch:
-            if validator.event != "fluvial.iot.SensorReading":
-                raise BatchRejectedError(
-                    "invalid", f"SenML is for sensor readings, not {validator.event}", hint="send JSON"
-                )
             placed = parse_senml_records(pack, now_ms)
-            checked = validator.from_objects([event for _, event in placed], now_ms, prefix=prefix)
-            return replace(checked, rejected=tuple(replace(r, index=placed[r.index][0]) for r in checked.rejected))
+            events = validator.rows.fit_readings([reading for _, reading in placed], validator.dropped_fields.add)
+            _, check_events = parsed_placed_objects([(placed[position][0], event) for position, event in events])
+            return check_events(validator, now_ms, prefix)
 
         return (len(pack) if isinstance(pack, list) else 1), check
 
@@ -294,7 +270,7 @@ def _senml_parser(load: Callable[[bytes], Any]) -> Callable[[bytes], ParsedBody]
 
 
 def _load_json_pack(body: bytes) -> Any:
-    value = _load_json(body)
+    value = parse_event_json(body)
     if isinstance(value, UnparsedEvent):
         raise BatchRejectedError("invalid", value.reason, hint="see RFC 8428")
     return value
@@ -346,11 +322,13 @@ def _length_prefixed_parts(body: bytes) -> list[bytes]:
 
 
 def _parse_payloads(parts: list[bytes]) -> ParsedBody:
-    def check(validator: EventValidator, now_ms: int, prefix: str) -> ValidatedBatch:
-        values = [frame_single_object(p, validator) if p[:2] == SINGLE_OBJECT else p for p in parts]
-        return validator.from_framed(spans_from_strings(values), now_ms, prefix=prefix)
+    return len(parts), EventList(parts, validate_avro)
 
-    return len(parts), check
+
+def validate_avro(validator: EventValidator, events: Sequence[bytes], now_ms: int, prefix: KeyPrefix) -> ValidatedBatch:
+    """Validate events in Confluent framing, or Avro single objects."""
+    values = [frame_single_object(event, validator) if event[:2] == SINGLE_OBJECT else event for event in events]
+    return validator.from_framed(spans_from_strings(values), now_ms, prefix=prefix)
 
 
 def frame_single_object(event: bytes, validator: EventValidator) -> bytes:

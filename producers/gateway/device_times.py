@@ -1,84 +1,139 @@
-"""The time of receipt for live messages whose device has no clock, or a wrong one. Pure.
+"""The times and the order of live messages, whose devices may have no clock, a wrong one or a coarse one. No I/O.
 
 `EventValidator` has the rule for implausible times. It rejects them, which suits senders that get a response and may send old
 events. A device that reports over MQTT or through a payload mapping gets no response, and has just measured what it reports.
 """
 
-import re
+import time
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime
+from itertools import count
 from typing import Any
 
-from fluvial.producers.convert.time_parser import SIZES
-from fluvial.producers.gateway.validation import EpochMs, EventValidator
+from fluvial.producers.convert.named_fields import METRIC, SEQUENCE
+from fluvial.producers.convert.time_parser import EARLIEST_EPOCH, SIZES
+from fluvial.producers.convert.written_values import EPOCH_NUMBER, EpochMs, EpochUs, StoredTime
+from fluvial.producers.gateway.notices import HourlyWarnings
+from fluvial.producers.gateway.validation import EventValidator
 
-# Some epoch numbers are also ISO 8601 times without separators, such as 1801011200123.0. As in an import, they are numbers.
-EPOCH_NUMBER = re.compile(r"[-+]?[0-9]{1,19}(?:\.[0-9]*)?")
-# Numbers without a unit are only epoch times from 1980 on. Smaller ones are the time since the device has started.
-EARLIEST_EPOCH_SECONDS = 315_532_800
-
-
-def time_of_receipt(received_ms: int, numbers: Iterator[int] | None, time_field: str = "event_time") -> dict[str, int]:
-    """Return the fields of an event that is dated by its receipt.
-
-    Several may arrive in one millisecond, so each gets a ``sequence`` from ``numbers``: otherwise they would be duplicates.
-    """
-    fields: dict[str, int] = {time_field: EpochMs(received_ms)}
-    return fields if numbers is None else {**fields, "sequence": next(numbers)}
+# The last message of at least half as many series is remembered.
+MAX_SERIES = 200_000
+# So many different contents of a series at one time are recognised when a broker sends them again.
+MAX_CONTENTS = 16
 
 
-def replace_implausible_times(
-    events: list[Any], validator: EventValidator, received_ms: int, numbers: Iterator[int] | None = None
-) -> int:
-    """Give the events of one message that have an implausible time the time of receipt, in place. Return their number.
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """How a message has arrived. ``source`` names its route or mapping in the log. A broker flags what it ``is_repeating``."""
 
-    Events of one series with different times are left to be rejected: one time of receipt cannot stand for all of them.
-    """
-    time_field = validator.time_field
-    implausible = [
-        position
-        for position, event in enumerate(events)
-        if isinstance(event, dict)
-        and (ms := _epoch_ms(event.get(time_field))) is not None
-        and not validator.is_plausible_time(ms, received_ms)
-    ]
-    if not implausible:
-        return 0
-    series = _series_with_one_time([events[position] for position in implausible], time_field)
-    replaced = [position for position in implausible if _series(events[position], time_field) in series]
-    for position in replaced:
-        event = events[position]
-        own_numbers = numbers if event.get("sequence") is None else None
-        events[position] = {**event, **time_of_receipt(received_ms, own_numbers, time_field)}
-    return len(replaced)
+    time_ms: int
+    source: str
+    is_repeating: bool = False
 
 
-def _series_with_one_time(events: Sequence[Mapping[str, Any]], time_field: str) -> set[str]:
-    distinct = {(_series(event, time_field), event[time_field]) for event in events}
-    return {series for series, times in Counter(series for series, _ in distinct).items() if times == 1}
+class LiveMessages:
+    """Completes the events of live messages, in the order of their arrival. ``times_replaced`` counts implausible times."""
+
+    def __init__(self, warnings: HourlyWarnings) -> None:
+        self._warnings = warnings
+        self.times_replaced = 0
+        # They begin with the time, so that they also ascend across restarts.
+        self._numbers = count(time.time_ns())
+        # Of each series: its last time, and the sequence numbers of its contents at that time, the newest last.
+        self._recent: dict[int, tuple[Any, dict[int, int | None]]] = {}
+        self._older: dict[int, tuple[Any, dict[int, int | None]]] = {}
+
+    def complete(self, events: list[Any], validator: EventValidator, receipt: Receipt) -> None:
+        """Give the events of one message a time and a ``sequence`` where they need one, in place."""
+        if not validator.has_event_time:
+            return
+        time_field = validator.time_field
+        column = next(field for field in validator.fields if field.name == time_field)
+        timeless, implausible = [], []
+        for position, event in enumerate(events):
+            if not isinstance(event, dict) or any(name in event for name in column.former_names):
+                continue
+            if (own_time := event.get(time_field)) is None:
+                timeless += [position] if column.sql_default is None else []
+            elif (ms := _epoch_ms(own_time)) is not None and not validator.is_plausible_time(ms, receipt.time_ms):
+                implausible.append(position)
+            elif validator.has_sequence and event.get(SEQUENCE) is None and not isinstance(own_time, StoredTime):
+                self._number_equal_times(event, validator, receipt)
+        if implausible := _keep_series_with_one_time(events, implausible, time_field):
+            self.times_replaced += len(implausible)
+            self._warnings.warn(
+                f"{receipt.source}: the clock of a device is not set or is ahead; the time of receipt is used"
+            )
+        if timeless and validator.ignores_unknown_fields:  # a misspelled time is not rejected then
+            self._warnings.warn(f"{receipt.source}: a message has no {time_field}; the time of receipt is used")
+        self._set_time_of_receipt([events[position] for position in sorted(timeless + implausible)], validator, receipt)
+
+    def _set_time_of_receipt(self, events: list[dict[str, Any]], validator: EventValidator, receipt: Receipt) -> None:
+        """Several may arrive in one millisecond, which must not make them duplicates."""
+        if not events:
+            return
+        first_us = validator.receipt_times.take(receipt.time_ms, len(events))
+        # The readings of one message were measured together.
+        step_us = 0 if validator.rows.takes_readings else 1
+        for number, event in enumerate(events):
+            is_table = validator.table is not None
+            event[validator.time_field] = EpochUs(first_us + number * step_us) if is_table else EpochMs(receipt.time_ms)
+            if validator.has_sequence and event.get(SEQUENCE) is None:
+                event[SEQUENCE] = next(self._numbers)
+
+    def _number_equal_times(self, event: dict[str, Any], validator: EventValidator, receipt: Receipt) -> None:
+        """Give a new content at the last time of its series a greater sequence. A repetition stays a duplicate."""
+        series = hash((validator.topic, repr(event.get(validator.key)), repr(event.get(METRIC))))
+        own_time, content = event[validator.time_field], hash(repr(event))
+        last_time, numbers = self._recent.get(series) or self._older.get(series) or (None, {})
+        if last_time != own_time:
+            numbers = {content: None}
+        elif content not in numbers or not (receipt.is_repeating or content == next(reversed(numbers))):
+            numbers.pop(content, None)
+            numbers[content] = next(self._numbers)
+            if len(numbers) > MAX_CONTENTS:
+                del numbers[next(iter(numbers))]
+        if numbers[content] is not None:
+            event[SEQUENCE] = numbers[content]
+        self._recent[series] = own_time, numbers
+        if len(self._recent) >= MAX_SERIES // 2:
+            self._older, self._recent = self._recent, {}
 
 
-def _series(event: Mapping[str, Any], time_field: str) -> str:
+def _keep_series_with_one_time(events: Sequence[Any], positions: list[int], time_field: str) -> list[int]:
+    """Leave out the events of a series with different times: one time of receipt cannot stand for all of them."""
+    if len(positions) < 2:
+        return positions
+    series = {position: _describe_series(events[position], time_field) for position in positions}
+    distinct = {(series[position], events[position][time_field]) for position in positions}
+    times_of_series = Counter(name for name, _ in distinct)
+    return [position for position in positions if times_of_series[series[position]] == 1]
+
+
+def _describe_series(event: Mapping[str, Any], time_field: str) -> str:
     """Return what an event is about: its texts, such as sensor and metric."""
     return repr(sorted(item for item in event.items() if isinstance(item[1], str) and item[0] != time_field))
 
 
-def _epoch_ms(time: Any) -> float | None:
-    """Return the instant that a device means, or None if the value is not a time."""
-    if isinstance(time, EpochMs):
-        return time
-    if isinstance(time, str):
-        if not EPOCH_NUMBER.fullmatch(time):
-            return _iso_ms(time)
-        time = float(time)
-    if isinstance(time, bool) or not isinstance(time, int | float) or not abs(time) < 2**63:
+def _epoch_ms(own_time: Any) -> float | None:
+    """Return the instant that a device means now, or None if the value is no time or that of a stored reading."""
+    if isinstance(own_time, EpochMs):
+        return own_time
+    if isinstance(own_time, StoredTime):
         return None
-    if time < EARLIEST_EPOCH_SECONDS:
+    if isinstance(own_time, str):
+        if not EPOCH_NUMBER.fullmatch(own_time):
+            return _iso_ms(own_time)
+        own_time = float(own_time)
+    if isinstance(own_time, bool) or not isinstance(own_time, int | float) or not abs(own_time) < 2**63:
+        return None
+    if own_time < EARLIEST_EPOCH:  # the time since the device has started
         return 0
-    per_second: int = 1000 ** bisect_right(SIZES, time)
-    return time * 1000 / per_second
+    per_second: int = 1000 ** bisect_right(SIZES, own_time)
+    return own_time * 1000 / per_second
 
 
 def _iso_ms(text: str) -> float | None:

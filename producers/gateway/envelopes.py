@@ -7,6 +7,7 @@ acknowledge values that are not stored.
 from collections.abc import Mapping, Sequence, Set
 from typing import Any
 
+from fluvial.producers.convert.named_fields import ReportDropped
 from fluvial.producers.event_topics import EventField
 
 EVENTS = "events"
@@ -51,6 +52,12 @@ def is_plain_envelope(value: Any, fields: Sequence[EventField]) -> bool:
         return False
     names = {field.name for field in fields}
     return value.keys() & names <= {EVENTS} and _has_event(items, names)
+
+
+def report_envelope_fields(value: Any, events: list[Any], drop: ReportDropped) -> None:
+    """Name the further fields of a JSON value, if it is the envelope of these events."""
+    if isinstance(value, dict) and events is value.get(EVENTS) and len(value) > 1:
+        drop(value.keys() - {EVENTS})
 
 
 def _has_event(items: list[Any], names: Set[str]) -> bool:

@@ -7,6 +7,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import grpc
@@ -20,8 +21,11 @@ from fluvial.errors import FluvialError
 from fluvial.formats.columnar.columns import spans_from_strings, string_lists
 from fluvial.formats.columnar.records import Column, Doubles, Longs
 from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.gateway.bodies import validate_avro
+from fluvial.producers.gateway.combining import EventList
 from fluvial.producers.gateway.idempotency import IDEMPOTENCY_KEY, RequestId
 from fluvial.producers.gateway.ingest import (
+    SMALL_BATCH_EVENTS,
     BatchCheck,
     BatchRejectedError,
     IngestResult,
@@ -30,7 +34,7 @@ from fluvial.producers.gateway.ingest import (
     build_request_id,
     log_error,
 )
-from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch, frame_events
+from fluvial.producers.gateway.validation import EventValidator, KeyPrefix, ValidatedBatch, frame_events, frame_head
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
 from fluvial.serving.web.keys import Grant
@@ -247,26 +251,34 @@ def _batch_check(request: Any) -> tuple[int, BatchCheck]:
         raise BatchRejectedError("invalid", "the batch has no events", hint="set readings, posts or avro")
     if kind == "avro":
         avro = request.avro
+        if len(avro.events) < SMALL_BATCH_EVENTS:
+            head = frame_head(avro.schema_id)
+            return len(avro.events), EventList([head + event for event in avro.events], validate_avro)
 
         def check_avro(validator: EventValidator, now_ms: int, prefix: str) -> ValidatedBatch:
             return validator.from_framed(frame_events(avro.schema_id, avro.events), now_ms, prefix=prefix)
 
         return len(avro.events), check_avro
     events = getattr(request, kind).events
-    columns_of = columns_of_readings if kind == "readings" else columns_of_posts
+    return len(events), EventList(events, _VALIDATE_TYPED[kind])
 
-    def check(validator: EventValidator, now_ms: int, prefix: str) -> ValidatedBatch:
-        if validator.event != EVENT_TYPES[kind]:
-            raise BatchRejectedError(
-                "invalid", f"{validator.topic} accepts {validator.event}, not {kind}", hint="see its schema"
-            )
-        columns, invalid = columns_of(events), InvalidRows(len(events))
-        time = columns["event_time"]
-        assert isinstance(time, Longs)
-        invalid.mark(time.values == 0, "event_time_ms: missing")  # 0 is protobuf's default, not the start of 1970
-        return validator.from_columns(columns, now_ms, invalid, prefix=prefix)
 
-    return len(events), check
+def _validate_typed(
+    kind: str, validator: EventValidator, events: Sequence[Any], now_ms: int, prefix: KeyPrefix
+) -> ValidatedBatch:
+    if validator.event != EVENT_TYPES[kind]:
+        raise BatchRejectedError(
+            "invalid", f"{validator.topic} accepts {validator.event}, not {kind}", hint="see its schema"
+        )
+    columns = columns_of_readings(events) if kind == "readings" else columns_of_posts(events)
+    invalid = InvalidRows(len(events))
+    time = columns["event_time"]
+    assert isinstance(time, Longs)
+    invalid.mark(time.values == 0, "event_time_ms: missing")  # 0 is protobuf's default, not the start of 1970
+    return validator.from_columns(columns, now_ms, invalid, prefix=prefix)
+
+
+_VALIDATE_TYPED = {kind: partial(_validate_typed, kind) for kind in EVENT_TYPES}
 
 
 def grpc_server(

@@ -9,7 +9,7 @@ import json
 import logging
 import math
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from importlib.resources import files
 from typing import Any
@@ -22,8 +22,8 @@ from starlette.routing import Route
 
 from fluvial.diagnostics.metrics import READY, ServiceCollector, gauge, new_registry, render
 from fluvial.diagnostics.traces import CALLER, TRACEPARENT
-from fluvial.producers.convert.mapping import PayloadMapping
-from fluvial.producers.event_topics import EventField
+from fluvial.producers.convert.mapping import DeviceMessage, PayloadMapping
+from fluvial.producers.convert.named_fields import SENSOR_ID
 from fluvial.producers.gateway.bodies import (
     CBOR_OBJECTS,
     JSON_OBJECTS,
@@ -32,13 +32,16 @@ from fluvial.producers.gateway.bodies import (
     parse_event_grid,
     parsed_objects,
     read_body,
+    read_headers,
     reserve_parsed,
     respond,
 )
+from fluvial.producers.gateway.device_times import Receipt
 from fluvial.producers.gateway.idempotency import IDEMPOTENCY_KEY
 from fluvial.producers.gateway.influx import influx_routes
 from fluvial.producers.gateway.ingest import (
     MEDIUM_BATCH_BYTES,
+    SMALL_BATCH_BYTES,
     BatchRejectedError,
     IdempotencyConflictError,
     IngestResult,
@@ -49,6 +52,7 @@ from fluvial.producers.gateway.ingest import (
     build_request_id,
 )
 from fluvial.producers.gateway.metrics import BridgeCounts, ingest_metrics
+from fluvial.producers.gateway.validation import EventValidator
 from fluvial.serving.web.keys import Grant
 from fluvial.stream_apps.pipelines.declare.lookups import TOPIC_PREFIX
 
@@ -74,9 +78,9 @@ def cloud_events_consent(request: Request) -> Response | None:
     return Response(headers={"WebHook-Allowed-Origin": origin, "WebHook-Allowed-Rate": "*", "Allow": "POST, OPTIONS"})
 
 
-def is_aws_confirmation(request: Request) -> bool:
+def is_aws_confirmation(headers: Mapping[str, str]) -> bool:
     """Return whether AWS IoT asks to confirm a destination."""
-    return request.headers.get("x-amz-rules-engine-message-type") == "DestinationConfirmation"
+    return headers.get("x-amz-rules-engine-message-type") == "DestinationConfirmation"
 
 
 async def log_aws_confirmation(request: Request, grow: ReserveMore) -> None:
@@ -116,7 +120,7 @@ async def event_grid_consent(request: Request, grow: ReserveMore) -> Response:
 async def _confirmation(request: Request, grow: ReserveMore) -> Any:
     """Return the JSON of a confirmation request, or None if it is something else."""
     try:
-        return json.loads(await read_body(request, MAX_CONFIRMATION_BYTES, grow))
+        return json.loads(await read_body(request, request.headers, MAX_CONFIRMATION_BYTES, grow))
     except (ValueError, RecursionError):
         return None
 
@@ -164,51 +168,55 @@ def http_app(
         return await publish(request)
 
     async def _published(request: Request) -> Response:
-        CALLER.set(request.headers.get(TRACEPARENT, ""))
-        if is_aws_confirmation(request):
+        headers = read_headers(request)
+        CALLER.set(headers.get(TRACEPARENT, ""))
+        if is_aws_confirmation(headers):
             with ingest.memory.reserve() as grow:
                 await log_aws_confirmation(request, grow)
             return Response()
-        if request.headers.get(EVENT_GRID) == "SubscriptionValidation":
+        if headers.get(EVENT_GRID) == "SubscriptionValidation":
             with ingest.memory.reserve() as grow:
                 return await event_grid_consent(request, grow)
-        grant = authenticate(request.headers.get("authorization"))
+        grant = authenticate(headers.get("authorization"))
         if grant is None:
             return problem_response(
                 401, "unauthenticated", "send Authorization: Bearer <key>; `fluvial keys add` creates a key"
             )
         with ingest.memory.reserve() as grow:
-            body = await read_body(request, max_body_bytes, grow)
-            is_cbor = "cbor" in request.headers.get("content-type", "").lower()
+            body = await read_body(request, headers, max_body_bytes, grow)
+            is_cbor = "cbor" in headers.get("content-type", "").lower()
             await reserve_parsed(body, CBOR_OBJECTS if is_cbor else JSON_OBJECTS, grow)
-            return await _taken(request, grant, body)
+            return await _taken(request, headers, grant, body)
 
-    async def _taken(request: Request, grant: Grant, body: bytes) -> Response:
-        topic, name = request.path_params["topic"], request.query_params.get("mapping")
-        key = request.headers.get(IDEMPOTENCY_KEY)
+    async def _taken(request: Request, headers: Mapping[str, str], grant: Grant, body: bytes) -> Response:
+        topic = request.path_params["topic"]
+        name = request.query_params.get("mapping") if request.scope["query_string"] else None
+        key = headers.get(IDEMPOTENCY_KEY)
         # With a mapping, the parameters are a part of the events.
         parameters = b"" if name is None else request.scope["query_string"]
         request_id = None if key is None else build_request_id(key, parameters, body)
         if name is None:
-            validator = ingest.topics.get(topic)
-            events, check = await _parse_body(body, request, validator.fields if validator else ())
+            events, check = await _parse_body(body, headers, ingest.topics.get(topic))
         else:
-            events, check = await asyncio.to_thread(mapped_body, name, request, body)
+            events, check = await map_body(name, request, grant, body)
         return _result_response(await ingest.submit(topic, grant, events, check, size=len(body), request_id=request_id))
 
-    def mapped_body(name: str, request: Request, body: bytes) -> ParsedBody:
+    async def map_body(name: str, request: Request, grant: Grant, body: bytes) -> ParsedBody:
         """Map a JSON body. The other query parameters have the role of the levels of an MQTT topic."""
         mapping = (mappings or {}).get(name)
         if mapping is None:
             raise BatchRejectedError("invalid", "unknown mapping", hint=f"use one of {', '.join(mappings or ())}")
         topic, now_ms = request.path_params["topic"], ingest.clock_ms()
         validator = ingest.topics.get(topic)
-        fields = {f.name for f in validator.fields} if validator else set()
-        named = {k: v for k, v in request.query_params.items() if k in fields or mapping.uses(k)}
-        readings = mapping.readings("", named, body, now_ms, warn=ingest.warnings.warn)
-        if validator is not None:
-            ingest.correct_times(topic, readings, now_ms, f"mapping {name}")
-        return parsed_objects(readings)
+        if validator is None or not grant.may_publish(topic):  # `submit` says so
+            return parsed_objects([])
+        names = {SENSOR_ID, *(field.name for field in validator.fields)}
+        levels = {key: text for key, text in request.query_params.items() if key in names or mapping.uses(key)}
+        message = DeviceMessage("", levels, body, now_ms)
+        read = partial(mapping.map_message, message, validator.rows, validator.dropped_fields.add, ingest.warnings.warn)
+        events = await asyncio.to_thread(read) if len(body) > SMALL_BATCH_BYTES else read()
+        ingest.live_messages.complete(events, validator, Receipt(now_ms, f"mapping {name}"))
+        return parsed_objects(events)
 
     async def healthz(request: Request) -> Response:
         return JSONResponse({"status": "alive"})
@@ -261,15 +269,17 @@ def api_description(name: str) -> dict[str, object]:
     return found
 
 
-async def _parse_body(body: bytes, request: Request, fields: Sequence[EventField]) -> ParsedBody:
+async def _parse_body(body: bytes, headers: Mapping[str, str], validator: EventValidator | None) -> ParsedBody:
     """Parse a body, in a thread if it is large."""
-    content_type = request.headers.get("content-type", "")
-    is_event_grid = EVENT_GRID in request.headers and content_type.startswith("application/json")
-    parse = parse_event_grid if is_event_grid else partial(parse_body, content_type=content_type, fields=fields)
+    content_type = headers.get("content-type", "")
+    is_event_grid = EVENT_GRID in headers and content_type.startswith("application/json")
+    parse = parse_event_grid if is_event_grid else partial(parse_body, content_type=content_type, validator=validator)
     return await asyncio.to_thread(parse, body) if len(body) > MEDIUM_BATCH_BYTES else parse(body)
 
 
 def _result_response(answer: IngestResult) -> Response:
+    if not answer.rejected and not answer.is_replayed:
+        return Response(b'{"accepted":%d,"rejected":[]}' % answer.accepted, media_type="application/json")
     rejected = [{"index": r.index, "kind": r.kind, "reason": r.reason} for r in answer.rejected]
     headers = {"Idempotent-Replayed": "true"} if answer.is_replayed else {}
     if rejected and not answer.accepted:

@@ -20,6 +20,7 @@ from hashlib import blake2b
 
 from fluvial.formats.columnar.records import Spans
 from fluvial.producers.gateway.validation import RejectedEvent
+from fluvial.transport.outgoing import Record
 
 # The name of the HTTP header, and of gRPC's metadata.
 IDEMPOTENCY_KEY = "idempotency-key"
@@ -34,6 +35,8 @@ _ENTRY = struct.Struct(f"<{_DIGEST_BYTES}sII")
 _BUCKETS = 1 << 14
 # The Python objects of a sender in one generation, and those of a response with details.
 _SENDER_BYTES, _DETAILS_BYTES = 200, 1_000
+# Those of a record in a list.
+_RECORD_BYTES = 130
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,17 +52,24 @@ class RequestId:
 
 
 @dataclass(frozen=True, slots=True)
-class EncodedRecords:
-    """The keys and values of records for a topic."""
+class EncodedColumns:
+    """The keys and values of many records."""
 
-    topic: str
     keys: Spans
     values: Spans
 
-    @property
-    def size(self) -> int:
-        """The bytes that they keep in memory."""
-        return sum(part.buffer.nbytes + part.start.nbytes + part.length.nbytes for part in (self.keys, self.values))
+    def __len__(self) -> int:
+        return len(self.values)
+
+
+# For a few records, columns would cost more than they save.
+Records = EncodedColumns | list[Record]
+
+
+def _measure_memory(records: Records) -> int:
+    if isinstance(records, list):
+        return sum(_RECORD_BYTES + len(key or b"") + len(value or b"") for key, value in records)
+    return sum(part.buffer.nbytes + part.start.nbytes + part.length.nbytes for part in (records.keys, records.values))
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +85,7 @@ class StoredResponse:
     checksum: int
     accepted: int
     rejections: bytes = b""
-    unacknowledged: EncodedRecords | None = None
+    unacknowledged: Records | None = None
 
     @property
     def has_details(self) -> bool:
@@ -87,7 +97,7 @@ class StoredResponse:
         """The bytes that it takes in a `ResponseStore`."""
         if not self.has_details:
             return _ENTRY.size
-        record_bytes = 0 if self.unacknowledged is None else self.unacknowledged.size
+        record_bytes = 0 if self.unacknowledged is None else _measure_memory(self.unacknowledged)
         return _ENTRY.size + _DETAILS_BYTES + len(self.rejections) + record_bytes
 
 

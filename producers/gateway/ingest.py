@@ -22,19 +22,25 @@ import numpy as np
 
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import ArrayHistogram
-from fluvial.diagnostics.traces import NO_TRACING, Tracer
+from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
 from fluvial.errors import FluvialError, PublishError
 from fluvial.formats.avro.schema import RegistryUnavailableError
-from fluvial.producers.gateway.device_times import replace_implausible_times
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.producers.gateway.combining import CheckedEvents, EventList, RequestCombiner
+from fluvial.producers.gateway.device_times import LiveMessages
 from fluvial.producers.gateway.idempotency import (
-    EncodedRecords,
+    EncodedColumns,
+    Records,
     RequestId,
     ResponseStore,
     StoredResponse,
     compress_rejections,
     decompress_rejections,
 )
-from fluvial.producers.gateway.validation import EventValidator, RejectedEvent, SchemaNotCachedError, ValidatedBatch
+from fluvial.producers.gateway.notices import HourlyWarnings
+from fluvial.producers.gateway.timeouts import Timeouts
+from fluvial.producers.gateway.validation import EventValidator, RejectedEvent, ValidatedBatch
+from fluvial.producers.gateway.writer_schemas import SchemaNotCachedError
 from fluvial.serving.web.keys import Grant, RateLimiter
 from fluvial.transport.deliveries import DeliveryError, hash_record
 from fluvial.transport.publisher import Publisher, publish_traced
@@ -44,15 +50,17 @@ RejectionKind = Literal["busy", "unavailable", "denied", "invalid", "too-large",
 BatchCheck = Callable[[EventValidator, int, str], ValidatedBatch]
 # Batches with fewer events are checked on the event loop: a thread would cost more than it saves.
 SMALL_BATCH_EVENTS = 50
+# Up to this size, they are combined with those of other requests.
+SMALL_BATCH_BYTES = 16 << 10
 # So are those that are known to be within both of these limits. They take a few milliseconds, less than the event loop would
 # wait for the GIL among several threads.
 MEDIUM_BATCH_EVENTS, MEDIUM_BATCH_BYTES = 1_000, 256 << 10
 # While a batch waits for the rate limit of a key, it checks this often whether the gateway is closing.
 MAX_SLEEP_SECONDS = 1.0
-WARN_SECONDS = 3600.0
 MAX_IDEMPOTENCY_KEY_LENGTH = 255
 # The approximate size of an attempt's task and delivery, without its records.
 ATTEMPT_BYTES = 8 << 10
+NOT_IN_TIME = "Kafka did not acknowledge in time"
 
 T = TypeVar("T")
 ReserveMore = Callable[[int], None]
@@ -82,12 +90,12 @@ class IdempotencyConflictError(BatchRejectedError):
 class UnacknowledgedError(BatchRejectedError):
     """Kafka has not acknowledged a batch. ``remainder`` has the records that have failed, if it has acknowledged others."""
 
-    def __init__(self, message: str, remainder: EncodedRecords | None = None) -> None:
+    def __init__(self, message: str, remainder: Records | None = None) -> None:
         super().__init__("unavailable", message, hint="send the same request again", retry_after_seconds=5)
         self.remainder = remainder
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class IngestResult:
     """The result of a batch: the number of ``accepted`` (stored) events, and the ``rejected`` ones with reasons.
 
@@ -99,7 +107,7 @@ class IngestResult:
     is_replayed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Batch:
     """The arguments of `IngestService.submit`. Times are those of `time.monotonic`."""
 
@@ -136,21 +144,6 @@ def build_request_id(key: str, *contents: bytes) -> RequestId:
     return RequestId(key, checksum)
 
 
-class HourlyWarnings:
-    """Logs each warning at most once an hour. Their texts must not contain data of senders, which would make them endless."""
-
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
-        self._logged_at: dict[str, float] = {}
-
-    def warn(self, message: str) -> None:
-        """Log a warning, unless it was logged in the last hour."""
-        now, logged_at = self._clock(), self._logged_at.get(message)
-        if logged_at is None or now - logged_at >= WARN_SECONDS:
-            self._logged_at[message] = now
-            log.warning("%s", message)
-
-
 class IngestService:
     """Accepts batches for the topics of one deployment. One instance per process handles concurrent requests.
 
@@ -179,7 +172,7 @@ class IngestService:
         self.topics = topics
         self.max_in_flight = max_in_flight
         self.memory = MemoryBudget(max_in_flight_bytes)
-        self._ack_timeout_seconds = ack_timeout_seconds
+        self._timeouts = Timeouts(ack_timeout_seconds)
         self._rates = RateLimiter(events_per_second)
         self.clock_ms = clock_ms
         self._waiting = 0
@@ -187,8 +180,9 @@ class IngestService:
         self.closed = asyncio.Event()
         self.counts: dict[tuple[str, str], int] = {}
         self.failed_logins = 0
-        self.times_replaced = 0
         self.warnings = HourlyWarnings()
+        self.live_messages = LiveMessages(self.warnings)
+        self._combiner = RequestCombiner(clock_ms)
         self.batch_events = ArrayHistogram(metrics.GATEWAY_BATCH_EVENTS)
         self.ack_seconds = ArrayHistogram(metrics.GATEWAY_ACK_SECONDS)
 
@@ -206,17 +200,6 @@ class IngestService:
     def waiting(self) -> int:
         """The number of events that wait for Kafka's acknowledgement."""
         return self._waiting
-
-    def correct_times(
-        self, topic: str, events: list[Any], received_ms: int, source: str, numbers: Iterator[int] | None = None
-    ) -> None:
-        """Replace the implausible times in the events of one live message; see `replace_implausible_times`.
-
-        ``source`` names the route or mapping in the log.
-        """
-        if replaced := replace_implausible_times(events, self.topics[topic], received_ms, numbers):
-            self.times_replaced += replaced
-            self.warnings.warn(f"{source}: the clock of a device is not set or is ahead; the time of receipt is used")
 
     async def wait_for_capacity(self, grant: Grant, events: int, size: int = 0) -> None:
         """Wait until a batch of this size would not be rejected as busy, for senders that support backpressure.
@@ -307,35 +290,34 @@ class IngestService:
         return result
 
     async def _ingest(self, batch: _Batch, validator: EventValidator) -> IngestResult:
-        checked = await self._run_check(batch, validator)
-        if checked.accepted:
+        records, rejected = await self._run_check(batch, validator)
+        if len(records):
             _check_deadline(batch.deadline)
-            await self._wait_for_kafka(self._publish(EncodedRecords(checked.topic, checked.keys, checked.values)))
-        return IngestResult(checked.accepted, checked.rejected)
+            await self._publish(validator.topic, records, self._timeouts)
+        return IngestResult(len(records), rejected)
 
     async def _ingest_once(
         self, batch: _Batch, digest: bytes, checksum: int, validator: EventValidator
     ) -> IngestResult:
-        checked = await self._run_check(batch, validator)
-        records = EncodedRecords(checked.topic, checked.keys, checked.values) if checked.accepted else None
-        response = StoredResponse(checksum, checked.accepted, compress_rejections(checked.rejected), records)
-        await self._publish_and_store(batch, digest, response)
-        return IngestResult(checked.accepted, checked.rejected)
+        records, rejected = await self._run_check(batch, validator)
+        response = StoredResponse(checksum, len(records), compress_rejections(rejected), records or None)
+        await self._publish_and_store(batch, validator.topic, digest, response)
+        return IngestResult(len(records), rejected)
 
     async def _complete(
-        self, batch: _Batch, digest: bytes, response: StoredResponse, _: EventValidator
+        self, batch: _Batch, digest: bytes, response: StoredResponse, validator: EventValidator
     ) -> IngestResult:
-        await self._publish_and_store(batch, digest, response)
+        await self._publish_and_store(batch, validator.topic, digest, response)
         return IngestResult(response.accepted, decompress_rejections(response.rejections))
 
-    async def _publish_and_store(self, batch: _Batch, digest: bytes, response: StoredResponse) -> None:
+    async def _publish_and_store(self, batch: _Batch, topic: str, digest: bytes, response: StoredResponse) -> None:
         """Publish the unacknowledged records of a response, and store it with those that remain."""
         sender, size = batch.grant.name, ATTEMPT_BYTES + response.size
         self._reserve_response(sender, size)
         try:
             if response.unacknowledged is not None:
                 _check_deadline(batch.deadline)
-                await self._publish(response.unacknowledged)
+                await self._publish(topic, response.unacknowledged)
             self.responses.add(
                 sender, digest, StoredResponse(response.checksum, response.accepted, response.rejections)
             )
@@ -395,7 +377,18 @@ class IngestService:
             )
         return validator
 
-    async def _run_check(self, batch: _Batch, validator: EventValidator) -> ValidatedBatch:
+    async def _run_check(self, batch: _Batch, validator: EventValidator) -> CheckedEvents:
+        is_small = batch.events < SMALL_BATCH_EVENTS and (batch.size or 0) <= SMALL_BATCH_BYTES
+        if not is_small or not isinstance(batch.check, EventList):
+            await self._combiner.let_earlier_requests_pass()
+        else:
+            combined = self._combiner.add(validator, batch.check, batch.grant.prefix)
+            if combined is not None and (checked := await combined) is not None:
+                return checked
+        alone = await self._check_alone(batch, validator)
+        return alone.list_records() if is_small else EncodedColumns(alone.keys, alone.values), alone.rejected
+
+    async def _check_alone(self, batch: _Batch, validator: EventValidator) -> ValidatedBatch:
         is_medium = batch.size is not None and batch.size <= MEDIUM_BATCH_BYTES and batch.events <= MEDIUM_BATCH_EVENTS
         try:
             if batch.events < SMALL_BATCH_EVENTS or is_medium:
@@ -407,21 +400,42 @@ class IngestService:
 
     async def _wait_for_kafka(self, acknowledgement: Awaitable[T]) -> T:
         try:
-            async with asyncio.timeout(self._ack_timeout_seconds):
+            async with asyncio.timeout(self._timeouts.seconds):
                 return await acknowledgement
         except TimeoutError as e:
-            raise UnacknowledgedError("Kafka did not acknowledge in time") from e
+            raise UnacknowledgedError(NOT_IN_TIME) from e
 
-    async def _publish(self, records: EncodedRecords) -> None:
-        """Return when Kafka has acknowledged all records. Otherwise raise `UnacknowledgedError`, when all have an outcome."""
-        span = self._traces.sending(records.topic, len(records.values))
+    async def _publish(self, topic: str, records: Records, timeouts: Timeouts | None = None) -> None:
+        """Return when Kafka has acknowledged all records.
+
+        Raises:
+            UnacknowledgedError: all have an outcome, and some have failed. Or their time in ``timeouts`` has passed.
+        """
+        span = self._traces.sending(topic, len(records))
+        outcome = (
+            self._publisher.publish_at_once(topic, records) if span is None and isinstance(records, list) else None
+        )
+        if outcome is None:
+            publishing = self._publish_columns(topic, _as_columns(records), span)
+            await (publishing if timeouts is None else self._wait_for_kafka(publishing))
+            return
+        if timeouts is not None:
+            timeouts.watch(outcome)
+        try:
+            await outcome
+        except TimeoutError as e:
+            raise UnacknowledgedError(NOT_IN_TIME) from e
+        except PublishError as e:
+            raise UnacknowledgedError(e.message, _find_remainder(_as_columns(records), [e])) from e
+
+    async def _publish_columns(self, topic: str, records: EncodedColumns, span: TraceSpan | None) -> None:
         errors: list[BaseException] = []
         try:
             if span is None:
-                await (await self._publisher.publish(records.topic, records.keys, records.values))
+                await (await self._publisher.publish(topic, records.keys, records.values))
                 return
             with span:
-                deliveries = await publish_traced(self._publisher, records.topic, records.keys, records.values, span)
+                deliveries = await publish_traced(self._publisher, topic, records.keys, records.values, span)
                 outcomes = await asyncio.gather(*deliveries, return_exceptions=True)
                 if errors := [outcome for outcome in outcomes if outcome is not None]:
                     raise errors[0]
@@ -444,7 +458,14 @@ def _replay(response: StoredResponse) -> IngestResult:
     return IngestResult(response.accepted, decompress_rejections(response.rejections), is_replayed=True)
 
 
-def _find_remainder(records: EncodedRecords, errors: Sequence[BaseException]) -> EncodedRecords | None:
+def _as_columns(records: Records) -> EncodedColumns:
+    if isinstance(records, EncodedColumns):
+        return records
+    keys, values = zip(*records, strict=True)
+    return EncodedColumns(spans_from_strings(keys), spans_from_strings(values))
+
+
+def _find_remainder(records: EncodedColumns, errors: Sequence[BaseException]) -> EncodedColumns | None:
     """Return the records that have failed with these errors, or None unless it is known that Kafka has others."""
     failed_hashes: Counter[int] = Counter()
     for error in errors:
@@ -461,7 +482,7 @@ def _find_remainder(records: EncodedRecords, errors: Sequence[BaseException]) ->
             has_failed[row] = True
     if failed_hashes.total():
         return None
-    return EncodedRecords(records.topic, records.keys.take(has_failed), records.values.take(has_failed))
+    return EncodedColumns(records.keys.take(has_failed), records.values.take(has_failed))
 
 
 def _check_deadline(deadline: float | None) -> None:

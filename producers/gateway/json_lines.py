@@ -15,6 +15,7 @@ from fluvial.formats.columnar.records import F64, I64, Column, DoubleLists, Doub
 from fluvial.producers.convert.json_scanner import (
     ARRAY,
     BLANK,
+    BOOLEAN,
     DOUBLE,
     ITEM_SHIFT,
     LONG,
@@ -28,7 +29,7 @@ from fluvial.producers.convert.json_scanner import (
 from fluvial.producers.convert.sql_columns import convert_field, fill_default
 from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.convert.values import fill_nulls
-from fluvial.producers.event_topics import EventField, Kind
+from fluvial.producers.event_topics import EventField, Kind, map_former_names
 from fluvial.producers.files.rejections import InvalidRows
 
 # Arrow's strings have offsets of 32 bits.
@@ -56,8 +57,11 @@ class JsonLinesReader:
 
     def __init__(self, fields: Sequence[EventField], *, is_closed: bool = True) -> None:
         self._fields = fields
-        self._tree = build_tree([(field.name,) for field in fields])._replace(is_closed=is_closed)
-        self._refused_types = ~np.array([NULL | _accepted_types(field) for field in fields], np.int64)
+        # No type is usual under a former name.
+        accepted_types = {field.name: NULL | _accepted_types(field) for field in fields}
+        accepted_types |= dict.fromkeys(map_former_names(fields), 0)
+        self._tree = build_tree([(name,) for name in accepted_types])._replace(is_closed=is_closed)
+        self._refused_types = ~np.array(list(accepted_types.values()), np.int64)
         self._has_lists = any(_accepted_types(field) & ARRAY for field in fields)
 
     def read(self, body: bytes) -> tuple[dict[str, Column], InvalidRows] | None:
@@ -109,6 +113,8 @@ def _split_lines(body: bytes) -> Spans:
 
 
 def _accepted_types(field: EventField) -> int:
+    if field.is_boolean:
+        return BOOLEAN | LONG
     return TEXT | LONG | DOUBLE if field.sql_type is not None and field.sql_type.is_decimal else _TYPES[field.kind]
 
 
@@ -130,6 +136,8 @@ def _to_column(field: EventField, values: Spans, longs: I64, items: Spans, inval
         case "number":
             return Doubles(_to_doubles(values), values.length >= 0)
         case "integer":
+            if field.is_boolean:
+                longs = longs + ((values.length > 0) & (values.buffer[values.start] == ord("t")))
             if np.count_nonzero((longs < field.low) | (longs > field.high)):
                 raise _UnusualValueError
             return Longs(longs, values.length >= 0)

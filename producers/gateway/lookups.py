@@ -8,9 +8,11 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import SchemaSource
 from fluvial.formats.columnar.records import Column, Spans
 from fluvial.plan.graph import Catalog
+from fluvial.producers.convert.objects import ObjectReader
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.files.rejections import InvalidRows
-from fluvial.producers.gateway.validation import CachedSchemas, EventValidator, ValidatedBatch
+from fluvial.producers.gateway.validation import EventValidator, KeyPrefix, ValidatedBatch
+from fluvial.producers.gateway.writer_schemas import CachedSchemas
 from fluvial.producers.lookup_versions import complete_versions, new_record_keys, version_fields, version_privacy
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.declare.lookups import VALID_FROM, Lookup
@@ -41,13 +43,14 @@ class VersionValidator(EventValidator):
             privacy=privacy,
         )
         self.fields = version_fields(lookup)
+        self._objects = ObjectReader(self.fields)
         self._lookup = lookup
 
-    def from_json_lines(self, body: bytes, now_ms: int, *, prefix: str = "") -> None:
+    def from_json_lines(self, body: bytes, now_ms: int, *, prefix: KeyPrefix = "") -> None:
         """Return None, so that the lines are parsed and passed to `from_objects`."""
 
     def from_columns(
-        self, columns: Mapping[str, Column], now_ms: int, invalid: InvalidRows | None = None, *, prefix: str = ""
+        self, columns: Mapping[str, Column], now_ms: int, invalid: InvalidRows | None = None, *, prefix: KeyPrefix = ""
     ) -> ValidatedBatch:
         """See `EventValidator`."""
         invalid = invalid or InvalidRows(len(columns[self.key]))
@@ -55,11 +58,13 @@ class VersionValidator(EventValidator):
             complete_versions(self._lookup, columns, now_ms, invalid), now_ms, invalid, prefix=prefix
         )
 
-    def _keeps_payloads(self, columns: Mapping[str, Column]) -> bool:
+    @property
+    def has_event_time(self) -> bool:
+        """False: a version may be valid from 1970 on, or from next year."""
         return False
 
-    def _check_times(self, columns: Mapping[str, Column], invalid: InvalidRows, now_ms: int) -> None:
-        """Accept any: a version may be valid from 1970 on, or from next year."""
+    def _keeps_payloads(self, columns: Mapping[str, Column]) -> bool:
+        return False
 
     def _record_keys(self, columns: Mapping[str, Column]) -> Spans:
         return new_record_keys(len(columns[self.key]))

@@ -35,7 +35,7 @@ def ingest_metrics(ingest: IngestService, bridge: BridgeCounts) -> Callable[[], 
         yield MetricFamily(metrics.GATEWAY_IDEMPOTENCY_BYTES, {(): ingest.responses.used_bytes})
         yield MetricFamily(metrics.GATEWAY_BATCH_EVENTS, {(): ingest.batch_events})
         yield MetricFamily(metrics.GATEWAY_ACK_SECONDS, {(): ingest.ack_seconds})
-        yield MetricFamily(metrics.GATEWAY_TIMES_REPLACED, {(): ingest.times_replaced})
+        yield MetricFamily(metrics.GATEWAY_TIMES_REPLACED, {(): ingest.live_messages.times_replaced})
         yield bridge.messages.family()
         yield bridge.qos_zero.family()
         yield MetricFamily(metrics.GATEWAY_MQTT_CONNECTED, {(): int(bridge.connected)})

@@ -13,10 +13,10 @@ import json
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count, groupby
+from itertools import groupby
 from pathlib import Path
 from threading import Lock
 from typing import Any, Literal
@@ -29,12 +29,16 @@ from paho.mqtt.properties import Properties
 
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.formats.versions import MQTT_STATE
-from fluvial.producers.gateway.ingest import HourlyWarnings, IngestService, log_error
+from fluvial.producers.convert.mapping import DeviceMessage
+from fluvial.producers.convert.named_fields import keep_measures
+from fluvial.producers.convert.written_values import UnparsedEvent
+from fluvial.producers.gateway.device_times import Receipt
+from fluvial.producers.gateway.ingest import IngestService, log_error
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt_delivery import INTERNAL_ERROR, KeepRejected, MqttDelivery, MqttMessage
-from fluvial.producers.gateway.mqtt_routes import SPARKPLUG, MqttRoute, parse_events
+from fluvial.producers.gateway.mqtt_routes import SPARKPLUG, MqttRoute, read_message
+from fluvial.producers.gateway.notices import HourlyWarnings
 from fluvial.producers.gateway.sparkplug import BirthFile, Events, SparkplugDecoder, rebirth_payload, state_payload
-from fluvial.producers.gateway.validation import UnparsedEvent
 
 READ_BYTES = 1 << 18
 PUBLISH, HIGHEST_QOS = 0x30, 1
@@ -201,7 +205,6 @@ class MqttMessageParser:
         self._counts = counts
         self._qos_zero = QosZeroMonitor(counts)
         self._request_rebirth = request_rebirth
-        self._numbers = count(time.time_ns())
         self._matched: dict[str, tuple[MqttRoute | None, dict[str, str]]] = {}
 
     def events_of(self, batch: Sequence[MqttMessage], session: int, now_ms: int) -> EventsByTopic:
@@ -232,20 +235,13 @@ class MqttMessageParser:
         self._counts.waiting = self._nodes.waiting.messages
         return found
 
-    def _find_numbers(self, topic: str) -> Iterator[int] | None:
-        """Return the sequence numbers for the events of a topic, if it has that field now."""
-        return self._numbers if self._ingest.topics[topic].has_sequence else None
-
     def _parse(self, route: MqttRoute, levels: dict[str, str], m: MqttMessage) -> list[Any]:
-        numbers = self._find_numbers(route.topic)
-        if route.mapping is None:
-            events = parse_events(levels, m.payload, m.received_ms, numbers, self._ingest.topics[route.topic].fields)
-        else:
-            warn = self._ingest.warnings.warn
-            events = route.mapping.readings(m.topic, levels, m.payload, m.received_ms, numbers, warn)
-            if not events:
-                self._counts.messages.add(1, "ignored")
-        self._ingest.correct_times(route.topic, events, m.received_ms, route.pattern, numbers)
+        validator = self._ingest.topics[route.topic]
+        message = DeviceMessage(m.topic, levels, m.payload, m.received_ms)
+        events = read_message(route, message, validator, self._ingest.warnings.warn)
+        if not events and route.mapping is not None:
+            self._counts.messages.add(1, "ignored")
+        self._ingest.live_messages.complete(events, validator, Receipt(m.received_ms, route.pattern, m.repeated))
         return events
 
     def _sparkplug(self, m: MqttMessage, session: int) -> Events:
@@ -257,14 +253,19 @@ class MqttMessageParser:
 
     def _add(self, found: EventsByTopic, events: Events) -> None:
         for _, group in groupby(events, lambda pair: id(pair[0])):
-            messages, of_message = (list(column) for column in zip(*group, strict=True))
+            messages, readings = (list(column) for column in zip(*group, strict=True))
             m = messages[0]
             route = self._route_of(m.topic)[0] or self._routes[0]
-            numbers = self._find_numbers(route.topic)
-            self._ingest.correct_times(route.topic, of_message, m.received_ms, route.pattern, numbers)
+            validator = self._ingest.topics[route.topic]
+            drop = validator.dropped_fields.add
+            readings = keep_measures(readings, drop) if validator.rows.takes_readings else readings
+            of_message = [event for _, event in validator.rows.fit_readings(readings, drop)]
+            self._ingest.live_messages.complete(
+                of_message, validator, Receipt(m.received_ms, route.pattern, m.repeated)
+            )
             of_topic, origin = found.setdefault(route.topic, ([], []))
             of_topic += of_message
-            origin += messages
+            origin += [m] * len(of_message)
 
     def _route_of(self, mqtt_topic: str) -> tuple[MqttRoute | None, dict[str, str]]:
         """Return the first route that matches, and the fields from the topic's levels."""

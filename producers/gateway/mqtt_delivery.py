@@ -19,11 +19,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from fluvial.producers.convert.unknown_fields import UNKNOWN_FIELD
+from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.idempotency import RequestId
 from fluvial.producers.gateway.ingest import BatchRejectedError, IngestService, log_error
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
-from fluvial.producers.gateway.validation import EventValidator, UnparsedEvent, ValidatedBatch
+from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch
 from fluvial.serving.web.keys import Grant
 
 log = logging.getLogger(__name__)
@@ -154,10 +155,14 @@ class MqttDelivery:
             (route.pattern if route else "") if hidden else m.topic,
             None if hidden else m.payload,
             len(m.payload),
-            # The name of an unknown field is the sender's data as well.
-            UNKNOWN_FIELD if hidden and reasons[0].startswith(UNKNOWN_FIELD) else reasons[0],
+            _hide_data(reasons[0]) if hidden else reasons[0],
             len(reasons),
         )
+
+
+def _hide_data(reason: str) -> str:
+    """Return a reason without the value that it quotes. The name of an unknown field is the sender's data as well."""
+    return UNKNOWN_FIELD if reason.startswith(UNKNOWN_FIELD) else reason.partition(': "')[0]
 
 
 class RejectedMessageFile:

@@ -9,7 +9,7 @@ import json
 import logging
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
@@ -22,16 +22,20 @@ from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.formats.avro.sql_types import MICROS, SQL_TABLE
 from fluvial.formats.parsing.timestamps import iso
-from fluvial.producers.convert.mapping import PayloadMapping, metric_names
-from fluvial.producers.convert.written_values import parse_float
-from fluvial.producers.event_topics import EventField, EventTopic, event_fields
-from fluvial.producers.gateway.device_times import replace_implausible_times, time_of_receipt
-from fluvial.producers.gateway.envelopes import EVENTS, is_plain_envelope
+from fluvial.producers.convert.json_values import load_json
+from fluvial.producers.convert.mapping import DeviceMessage, PayloadMapping, metric_names
+from fluvial.producers.convert.named_fields import EVENT_TIME, METRIC, SENSOR_ID, VALUE, read_measure
+from fluvial.producers.convert.sql_scalars import as_text
+from fluvial.producers.convert.written_values import UnparsedEvent
+from fluvial.producers.event_topics import EventField, EventTopic
+from fluvial.producers.gateway.device_times import LiveMessages, Receipt
+from fluvial.producers.gateway.envelopes import EVENTS, is_plain_envelope, report_envelope_fields
+from fluvial.producers.gateway.notices import HourlyWarnings
 from fluvial.producers.gateway.senml import parse_senml
-from fluvial.producers.gateway.validation import EventValidator, RejectedEvent, UnparsedEvent
+from fluvial.producers.gateway.validation import EventValidator, RejectedEvent
 
 # A level, or the rest of the topic: {sensor_id}, {sensor_id#}
-FIELD = re.compile(r"\{([a-z_]+)(#?)\}")
+FIELD = re.compile(r"\{([A-Za-z_][A-Za-z0-9_]*)(#?)\}")
 SPARKPLUG = "spBv1.0/"
 
 log = logging.getLogger(__name__)
@@ -86,7 +90,7 @@ def parse_routes(
 ) -> tuple[MqttRoute, ...]:
     """Return the routes of a setting: ``pattern=topic``, ``pattern=mapping`` or ``mapping``, separated by commas.
 
-    ``topics`` has the fields of each event topic. A mapping without a pattern has its own.
+    ``topics`` has the fields of each event topic. A mapping without a pattern has its own. ``mapping:topic`` replaces its topic.
 
     Raises:
         SettingsError: a route is malformed, or names a topic, mapping or field that does not exist.
@@ -95,10 +99,11 @@ def parse_routes(
     routes: list[MqttRoute] = []
     for text in (t.strip() for t in setting.split(",") if t.strip()):
         pattern, equals, target = (part.strip() for part in text.rpartition("="))
+        target, _, own_topic = (part.strip() for part in target.partition(":"))
         mapping = mappings.get(target)
-        hint = "e.g. plants/{site}/{sensor_id}/{metric}=iot.readings, zigbee2mqtt, spBv1.0/#=iot.readings"
+        hint = "e.g. plants/{site}/{sensor_id}/{metric}=iot.readings, zigbee2mqtt, tasmota:my_table, spBv1.0/#=iot.readings"
         patterns = mapping.topics if mapping and not equals else (pattern,)
-        if not equals and mapping is None:
+        if mapping is None and (own_topic or not equals):
             known = f"; mappings are {', '.join(mappings)}" if mappings else ""
             raise SettingsError(f"gateway.mqtt_routes: {text!r} is not a route", hint=hint + known)
         if not patterns:
@@ -106,7 +111,7 @@ def parse_routes(
                 f"gateway.mqtt_routes: the mapping {target} has no topics", hint=f"use PATTERN={target}"
             )
         for each in patterns:
-            route = MqttRoute(each, mapping.to if mapping else target, mapping)
+            route = MqttRoute(each, (own_topic or mapping.to) if mapping else target, mapping)
             _check_route(route, topics, hint)
             for other in routes:
                 if _overlap(route.filter.split("/"), other.filter.split("/")) and not _separate_trees(route, other):
@@ -126,7 +131,7 @@ def _check_route(route: MqttRoute, topics: Mapping[str, Sequence[str]], hint: st
         raise SettingsError(f"gateway.mqtt_routes: {pattern!r} is not a topic pattern", hint=hint)
     if topic not in topics:
         raise SettingsError(f"gateway.mqtt_routes: no event topic {topic}", hint=f"topics are {', '.join(topics)}")
-    fields = route.fields if route.mapping is None else route.mapping.event_fields(route.fields)
+    fields = route.fields if route.mapping is None else route.mapping.list_needed_columns(route.fields)
     unknown = [f for f in fields if f not in topics[topic]]
     if unknown:
         raise SettingsError(f"gateway.mqtt_routes: {topic} has no field {', '.join(unknown)}", hint=hint)
@@ -153,31 +158,36 @@ def _overlap(a: Sequence[str], b: Sequence[str]) -> bool:
     return True
 
 
-def parse_events(
-    levels: dict[str, str],
-    payload: bytes,
-    received_ms: int,
-    numbers: Iterator[int] | None = None,
-    fields: Sequence[EventField] = (),
+def read_message(
+    route: MqttRoute, message: DeviceMessage, validator: EventValidator, warn: Callable[[str], None]
 ) -> list[Any]:
-    """Return the events of a payload that is not Sparkplug, as objects (`UnparsedEvent` for invalid ones).
+    """Return the events of a message that is not Sparkplug, as objects (`UnparsedEvent` for invalid ones).
 
-    A number is the ``value``, at the time it was received. An object has the other ``fields`` of the event topic, or is the
-    envelope of a batch. A list is SenML or a list of objects. A payload must not contradict the fields from topic levels.
-    A value without a time gets the time of receipt. Since several may arrive at the same time, they get a ``sequence`` from
-    ``numbers``.
+    They lack a time if the message has none: see `LiveMessages`.
+    """
+    if route.mapping is None:
+        return parse_events(message, validator)
+    return route.mapping.map_message(message, validator.rows, validator.dropped_fields.add, warn)
+
+
+def parse_events(message: DeviceMessage, validator: EventValidator) -> list[Any]:
+    """`read_message` for a route without a mapping.
+
+    A number is the ``value``. An object has the other fields of the event topic, or is the envelope of a batch. A list is
+    SenML or a list of objects. A payload must not contradict the fields from topic levels.
     """
     try:
-        value = json.loads(payload, parse_float=parse_float)
+        value = load_json(message.payload)
     except (ValueError, RecursionError):
         return [UnparsedEvent("not JSON")]
-    if isinstance(value, int | float) and not isinstance(value, bool):
-        return [{**time_of_receipt(received_ms, numbers), **levels, "value": value}]
-    if _is_senml(value, fields):
-        return _senml_events(value, levels, received_ms, numbers)
-    if is_plain_envelope(value, fields):
+    if not isinstance(value, bool) and (number := read_measure(value)) is not None:
+        return [{**message.levels, VALUE: number}]
+    if _is_senml(value, validator.fields):
+        return _senml_events(value, message, validator)
+    if is_plain_envelope(value, validator.fields):
+        report_envelope_fields(value, value[EVENTS], validator.dropped_fields.add)
         value = value[EVENTS]
-    return [_with_levels(v, levels) for v in (value if isinstance(value, list) else [value])]
+    return [_with_levels(v, message.levels) for v in (value if isinstance(value, list) else [value])]
 
 
 def _is_senml(value: Any, fields: Sequence[EventField]) -> bool:
@@ -188,26 +198,29 @@ def _is_senml(value: Any, fields: Sequence[EventField]) -> bool:
     return not any(column.name in first for column in fields)
 
 
-def _senml_events(
-    pack: list[Any], levels: dict[str, str], received_ms: int, numbers: Iterator[int] | None
-) -> list[Any]:
-    events = parse_senml(pack, received_ms, levels.get("sensor_id"))
+def _senml_events(pack: list[Any], message: DeviceMessage, validator: EventValidator) -> list[Any]:
+    levels = message.levels
+    events = parse_senml(pack, message.received_ms, levels.get(SENSOR_ID) or levels.get(validator.key))
     readings = [event for event in events if not isinstance(event, UnparsedEvent)]
-    metrics = metric_names([reading["metric"] for reading in readings], levels.get("metric"))
+    metrics = metric_names([reading[METRIC] for reading in readings], levels.get(METRIC))
     for reading, metric in zip(readings, metrics, strict=True):
-        if reading["event_time"] == received_ms:
-            reading |= time_of_receipt(received_ms, numbers)
-        reading |= {**levels, "metric": metric}
-    return events
+        if reading[EVENT_TIME] == message.received_ms and validator.has_event_time:
+            del reading[EVENT_TIME]
+        reading |= {**levels, METRIC: metric}
+    return [event for _, event in validator.rows.fit_readings(events, validator.dropped_fields.add)]
 
 
-def _with_levels(value: Any, levels: dict[str, str]) -> Any:
+def _with_levels(value: Any, levels: Mapping[str, str]) -> Any:
     if not isinstance(value, dict):
         return UnparsedEvent("not a number, an object or a list of objects")
-    other = [f for f, v in levels.items() if value.get(f, v) != v]
+    other = [f for f, v in levels.items() if f in value and not _is_spelled_as(value[f], v)]
     if other:
         return UnparsedEvent(f"{other[0]}: the payload contradicts the topic")
     return {**value, **levels}
+
+
+def _is_spelled_as(value: Any, level: str) -> bool:
+    return not isinstance(value, dict | list) and as_text(value) == level
 
 
 def events_of_message(
@@ -229,17 +242,13 @@ def events_of_message(
         )
     now_ms = time.time_ns() // 1_000_000
     into = next(t for t in topics if t.topic == route.topic)
-    if route.mapping is None:
-        events = parse_events(levels, payload, now_ms, fields=event_fields(into.schema))
-    else:
-        events = route.mapping.readings(mqtt_topic, levels, payload, now_ms, warn=log.warning)
     validator = EventValidator(
         into.topic, into.schema, key=into.key, event_time=into.event_time, not_empty=into.not_empty,
         encoder=Encoder(into.schema, 1), decoder=Decoder(into.schema, StaticSchemas({1: into.schema})),
         max_ahead_ms=max_ahead_ms,
     )  # fmt: skip
-    if replace_implausible_times(events, validator, now_ms):
-        log.warning("the clock of the device is not set or is ahead; the time of receipt is used")
+    events = read_message(route, DeviceMessage(mqtt_topic, levels, payload, now_ms), validator, log.warning)
+    LiveMessages(HourlyWarnings()).complete(events, validator, Receipt(now_ms, route.pattern))
     checked = validator.from_objects(events, now_ms)
     encoded = [io.BytesIO((checked.values.bytes_at(i) or b"")[5:]) for i in range(checked.accepted)]
     decoded: list[Any] = [fastavro.schemaless_reader(value, into.schema, None) for value in encoded]

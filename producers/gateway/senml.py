@@ -4,7 +4,8 @@ import re
 from decimal import Decimal
 from typing import Any
 
-from fluvial.producers.gateway.validation import EpochMs, UnparsedEvent
+from fluvial.producers.convert.values import is_quoted_number
+from fluvial.producers.convert.written_values import EpochMs, UnparsedEvent, parse_float
 
 # CBOR labels (RFC 8428, table 4).
 LABELS = {
@@ -35,7 +36,7 @@ def parse_senml(pack: Any, now_ms: int, sensor: str | None = None) -> list[Any]:
 
     The last ":" or "/" of the resolved name separates device and metric, but never inside a device identifier. A name
     without a metric has the metric "value" (for positions and battery levels: the unit). If ``sensor`` is given, a
-    plain name is the metric. Booleans are 0 and 1. Records with texts, data or only a sum are not readings.
+    plain name is the metric. Records with data or only a sum are not readings.
     """
     return [reading for _, reading in parse_senml_records(pack, now_ms, sensor)]
 
@@ -71,11 +72,13 @@ def _reading(fields: dict[str, Any], base: dict[str, Any], now_ms: int, sensor: 
         if not name:
             raise SenmlError("no name")
         if "vb" in fields:
-            value: Any = float(bool(fields["vb"]))
+            value: Any = bool(fields["vb"])
         elif "v" in fields:
-            value = _number(fields["v"]) + _number(base.get("bv", 0))
+            value = _number(fields["v"]) + _number(base["bv"]) if "bv" in base else _as_value(fields["v"])
+        elif isinstance(fields.get("vs"), str):
+            value = fields["vs"]
         else:
-            raise SenmlError("not a number or a boolean")
+            raise SenmlError("not a number, a boolean or a text")
         seconds = _number(base.get("bt", 0)) + _number(fields.get("t", 0))
         at = now_ms + round(seconds * 1000) if seconds < RELATIVE_BELOW else round(seconds * 1000)
     except SenmlError as e:
@@ -111,9 +114,16 @@ def _text(value: Any) -> str:
     return value
 
 
+def _as_value(value: Any) -> Any:
+    """Return a number with all of its digits, for a column of decimals."""
+    return value if isinstance(value, Decimal) else _number(value)
+
+
 def _number(value: Any) -> int | float:
     if isinstance(value, Decimal):  # CBOR's decimal fractions
         return float(value)
+    if isinstance(value, str) and is_quoted_number(value):
+        return parse_float(value.strip())
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise TypeError
     return value

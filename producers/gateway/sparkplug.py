@@ -17,8 +17,8 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from fluvial.formats.versions import MQTT_STATE
+from fluvial.producers.convert.written_values import EpochMs, UnparsedEvent
 from fluvial.producers.gateway.mqtt_delivery import MqttMessage
-from fluvial.producers.gateway.validation import EpochMs, UnparsedEvent
 from fluvial.schemas import sparkplug_pb2 as pb
 
 # Sparkplug 3.0, 6.4.16: signed integers travel as unsigned ones of 32 or 64 bits.
@@ -154,9 +154,8 @@ class SparkplugDecoder:
     def decode(self, m: MqttMessage, session: int = 0) -> SparkplugEvents:
         """Return the readings of a message, and after a birth also those of the messages that waited for it.
 
-        ``sensor_id`` is ``group/node`` or ``group/node/device``, ``metric`` is the metric's name. Booleans are 0 and 1;
-        texts, nulls and other types are ignored. ``session`` is the number of the first connection of the broker's
-        session.
+        ``sensor_id`` is ``group/node`` or ``group/node/device``, ``metric`` is the metric's name. Values keep their types;
+        nulls are ignored. ``session`` is the number of the first connection of the broker's session.
         """
         levels = m.topic.split("/")
         if len(levels) not in (4, 5) or levels[2] not in BIRTHS | DATA | DEATHS:
@@ -325,7 +324,7 @@ def _readings(
             yield UnparsedEvent("a metric whose name is not UTF-8")
             continue
         kind = x.WhichOneof("value")
-        if x.is_null or kind in (None, "string_value", "bytes_value") or _is_control(name):
+        if x.is_null or kind is None or _is_control(name):
             continue
         if datatype == UNKNOWN_TYPE and _needs_type(x):
             yield UnparsedEvent("an integer that may be negative: no birth has stated its datatype")
@@ -342,7 +341,7 @@ def _readings(
             if message.HasField("timestamp")
             else m.received_ms
         )
-        yield {"sensor_id": sensor, "metric": name, "event_time": EpochMs(at), "value": float(value)}
+        yield {"sensor_id": sensor, "metric": name, "event_time": EpochMs(at), "value": value}
 
 
 def _birth_line(device: Device, names: Names) -> str:

@@ -1,29 +1,22 @@
 """Validation of events before Kafka: check, encode, key. Pure: no clock, no connection. Gateways and feeds share it.
 
-JSON is converted strictly, without coercion of numbers and strings, and each event is validated separately. Of all requests, only
-those with an unknown writer schema wait for the registry.
+Each event is validated separately. Of all requests, only those with an unknown writer schema wait for the registry.
 """
 
-import asyncio
 import json
-import re
-import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
-from threading import Lock
 from typing import Any
-from uuid import UUID
 
 import numpy as np
-import pyarrow as pa
 from fastavro.schema import fingerprint, to_parsing_canonical_form
 
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import RegistryUnavailableError, SchemaSource
-from fluvial.formats.avro.sql_types import RECORD_TIME
+from fluvial.formats.avro.schema import SchemaSource
+from fluvial.formats.avro.sql_types import MICROS, RECORD_TIME, TAKES_TIME_OF_RECEIPT
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.keys import as_key_text
 from fluvial.formats.columnar.records import (
@@ -32,13 +25,14 @@ from fluvial.formats.columnar.records import (
     Column,
     Doubles,
     Longs,
-    Mask,
     RecordColumns,
     Spans,
     take_columns,
 )
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.hashtags import with_normal_hashtags
+from fluvial.producers.convert.named_fields import SEQUENCE, RowBuilder
+from fluvial.producers.convert.objects import ObjectReader
 from fluvial.producers.convert.privacy import (
     NO_PRIVACY_RULES,
     PrivacyRules,
@@ -46,69 +40,20 @@ from fluvial.producers.convert.privacy import (
     check_private_fields,
     topic_privacy_rules,
 )
-from fluvial.producers.convert.sql_columns import NOT_FINITE, convert_field, mark_violations
-from fluvial.producers.convert.times import NO_ZONE, TimeRules
-from fluvial.producers.convert.unknown_fields import describe_unknown_fields, describe_unknown_table_fields
-from fluvial.producers.event_topics import EventField, EventTopic, event_fields, event_topic, ignores_unknown_fields
+from fluvial.producers.convert.receipt_times import ReceiptTimes
+from fluvial.producers.convert.sql_columns import mark_violations
+from fluvial.producers.convert.times import NO_ZONE
+from fluvial.producers.convert.usual_values import warm_up_usual_values
+from fluvial.producers.event_topics import EventTopic, event_fields, event_topic, ignores_unknown_fields
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.json_lines import JsonLinesReader
+from fluvial.producers.gateway.notices import DroppedFieldLog
+from fluvial.producers.gateway.writer_schemas import CachedSchemas, FurtherFieldReporter
 from fluvial.settings import Settings
+from fluvial.transport.outgoing import Record
 
-REQUEST_SECONDS = 1.0
-RETRY_SECONDS = 5.0
-
-
-class SchemaNotCachedError(Exception):
-    """The schema is not cached, and the registry must not block the event loop: call again in a thread."""
-
-
-class CachedSchemas:
-    """A `SchemaSource` that queries another one in threads only, one at a time, and pauses after a failure.
-
-    A request to a registry that does not respond may take 20 s. If all threads waited for it, no request would be
-    served.
-    """
-
-    def __init__(self, schemas: SchemaSource, clock: Callable[[], float] = time.monotonic) -> None:
-        self._schemas = schemas
-        self._clock = clock
-        self._requesting = Lock()
-        self._retry_at = float("-inf")
-
-    def by_id(self, schema_id: int | UUID) -> Any:
-        """Return the schema of an id; see `SchemaSource.by_id`.
-
-        Raises:
-            SchemaNotCachedError: the call is in the thread of an event loop.
-        """
-        if _on_loop():
-            raise SchemaNotCachedError
-        if not self._requesting.acquire(timeout=REQUEST_SECONDS):
-            raise _unavailable(schema_id)
-        try:
-            if self._clock() < self._retry_at:
-                raise _unavailable(schema_id)
-            try:
-                return self._schemas.by_id(schema_id)
-            except RegistryUnavailableError:
-                self._retry_at = self._clock() + RETRY_SECONDS
-                raise
-        finally:
-            self._requesting.release()
-
-
-def _unavailable(schema_id: int | UUID) -> RegistryUnavailableError:
-    return RegistryUnavailableError(
-        f"the schema registry does not respond, and schema id {schema_id} is unknown", hint="check that it is running"
-    )
-
-
-def _on_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
+# What the record keys of a batch must begin with: one text for all of its events, or one for each.
+KeyPrefix = str | Sequence[str]
 
 
 # A record contains its key twice and has at most 1 MiB. Two keys together may have 64 KiB in a table.
@@ -120,12 +65,6 @@ SAMPLE_MS = 1_000_000_000_000
 UNSET_CLOCK_MS = range(-86_400_000, 365 * 86_400_000)
 UNSET_CLOCK = "in 1970, so the clock of the device is not set; publish events of that time with `fluvial import`"
 SAMPLES = {"text": "x", "number": 0.5, "integer": 1, "time": SAMPLE_MS, "texts": ["x"], "numbers": [0.5]}
-
-TYPE_NAMES = {
-    "text": "a text", "number": "a number", "integer": "a 64-bit integer",
-    "time": "a time (RFC 3339 text or epoch ms)",
-    "texts": "a list of texts", "numbers": "a list of numbers",
-}  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +92,10 @@ class ValidatedBatch:
     def accepted(self) -> int:
         """The number of valid events."""
         return len(self.values)
+
+    def list_records(self) -> list[Record]:
+        """Return the key and value of each valid event."""
+        return list(zip(self.keys.as_iterable(), self.values.as_iterable(), strict=True))
 
 
 class EventValidator:
@@ -188,10 +131,15 @@ class EventValidator:
         self._encoder = encoder
         self._decoder = decoder
         self._max_ahead_ms = max_ahead_ms
-        self._names = frozenset(f.name for f in self.fields)
-        self._ignores_unknown_fields = ignores_unknown_fields(schema)
-        self._describe_unknown = describe_unknown_fields if self.table is None else describe_unknown_table_fields
-        self._json_lines = JsonLinesReader(self.fields, is_closed=not self._ignores_unknown_fields)
+        self.ignores_unknown_fields = ignores_unknown_fields(schema)
+        self._takes_time_of_receipt = bool(schema.get(TAKES_TIME_OF_RECEIPT))
+        if self._takes_time_of_receipt:
+            self.fields = tuple(replace(f, nullable=True) if f.name == event_time else f for f in self.fields)
+        self.receipt_times = ReceiptTimes()
+        self.dropped_fields = DroppedFieldLog(topic)
+        self.rows = RowBuilder(self.fields, self.table, key, event_time)
+        self._objects = ObjectReader(self.fields)
+        self._json_lines = JsonLinesReader(self.fields, is_closed=not self.ignores_unknown_fields)
         canonical = to_parsing_canonical_form(dict(schema))
         self.fingerprint = bytes.fromhex(fingerprint(canonical, "CRC-64-AVRO"))
 
@@ -206,8 +154,13 @@ class EventValidator:
 
     @cached_property
     def has_sequence(self) -> bool:
-        """Whether events have a sequence number."""
-        return any((field.name, field.kind) == ("sequence", "integer") for field in self.fields)
+        """Whether events have a sequence number that is large enough for those of the gateway."""
+        return any((f.name, f.kind, f.high) == (SEQUENCE, "integer", 2**63 - 1) for f in self.fields)
+
+    @property
+    def has_event_time(self) -> bool:
+        """Whether each event needs a time that a device's clock can have shown."""
+        return self.time_field != RECORD_TIME
 
     def warm_up(self) -> None:
         """Compile or load the kernels now, so that the first batch does not wait for it."""
@@ -216,30 +169,18 @@ class EventValidator:
         self.from_objects([{**sample, self.time_field: TIME_AS_TEXT}, None], SAMPLE_MS)
         self.from_json_lines(json.dumps(sample).encode(), SAMPLE_MS)
         self.from_framed(values, SAMPLE_MS)
+        warm_up_usual_values(self.fields)
 
-    def from_objects(self, objects: Sequence[Any], now_ms: int, *, prefix: str = "") -> ValidatedBatch:
+    def from_objects(self, objects: Sequence[Any], now_ms: int, *, prefix: KeyPrefix = "") -> ValidatedBatch:
         """Validate n parsed JSON values, one per event. An `UnparsedEvent` stands for an event that could not be parsed.
 
         Times are RFC 3339 texts with a zone, or plausible epoch numbers (see `TimeRules`). Every record key must start
         with ``prefix``.
         """
-        invalid = InvalidRows(len(objects))
-        events: list[Mapping[str, Any]] = []
-        for i, value in enumerate(objects):
-            if isinstance(value, dict):
-                if not value.keys() <= self._names and not self._ignores_unknown_fields:
-                    invalid.mark_row(i, self._describe_unknown(value.keys() - self._names))
-                events.append(value)
-            else:
-                reason = value.reason if isinstance(value, UnparsedEvent) else "not a JSON object"
-                invalid.mark_row(i, reason)
-                events.append({})
-        columns = {
-            f.name: column_from_json([e.get(f.name, f.sql_default) for e in events], f, invalid) for f in self.fields
-        }
+        columns, invalid = self._objects.read(objects)
         return self.from_columns(columns, now_ms, invalid, prefix=prefix)
 
-    def from_json_lines(self, body: bytes, now_ms: int, *, prefix: str = "") -> ValidatedBatch | None:
+    def from_json_lines(self, body: bytes, now_ms: int, *, prefix: KeyPrefix = "") -> ValidatedBatch | None:
         """Validate an NDJSON body like `from_objects` validates its parsed lines, but faster.
 
         None: a line is not JSON, or has an unknown field or a value of another type. `from_objects` has the reasons for these.
@@ -251,12 +192,12 @@ class EventValidator:
         return self.from_columns(columns, now_ms, invalid, prefix=prefix)
 
     def from_columns(
-        self, columns: Mapping[str, Column], now_ms: int, invalid: InvalidRows | None = None, *, prefix: str = ""
+        self, columns: Mapping[str, Column], now_ms: int, invalid: InvalidRows | None = None, *, prefix: KeyPrefix = ""
     ) -> ValidatedBatch:
         """Validate n events that are given as columns of the topic's schema."""
         n = len(columns[self.key])
         invalid = invalid or InvalidRows(n)
-        columns = columns if self.table is None else self.table.split_time(columns)
+        columns = self.complete_columns(columns, now_ms)
         self._check(columns, invalid, now_ms, prefix)
         rows = invalid.good.nonzero()[0]
         if len(rows) < n:
@@ -265,7 +206,17 @@ class EventValidator:
         keys = self._record_keys(columns)
         return self._reject_oversized(keys, self._encoder.encode(columns), rejected_events(invalid), rows)
 
-    def from_framed(self, values: Spans, now_ms: int, *, prefix: str = "") -> ValidatedBatch:
+    def complete_columns(self, columns: Mapping[str, Column], now_ms: int) -> Mapping[str, Column]:
+        """Return the fields of the schema for converted columns, with the time of receipt if the table asks for it."""
+        if self.table is None:
+            return columns
+        if self._takes_time_of_receipt and MICROS not in columns:
+            times = columns[self.time_field]
+            assert isinstance(times, Longs)
+            columns = {**columns, self.time_field: self.receipt_times.fill(times, now_ms)}
+        return self.table.split_time(columns)
+
+    def from_framed(self, values: Spans, now_ms: int, *, prefix: KeyPrefix = "") -> ValidatedBatch:
         """Validate n events in Confluent framing, with any writer schema.
 
         Valid events are published unchanged, unless they have private fields or hashtags that are not normalised.
@@ -296,7 +247,7 @@ class EventValidator:
     def _record_keys(self, columns: Mapping[str, Column]) -> Spans:
         return as_key_text(columns[self.key]) if self.table is None else self.table.record_keys(columns)
 
-    def _check(self, columns: Mapping[str, Column], invalid: InvalidRows, now_ms: int, prefix: str) -> None:
+    def _check(self, columns: Mapping[str, Column], invalid: InvalidRows, now_ms: int, prefix: KeyPrefix) -> None:
         for name in self._not_empty:
             column = columns[name]
             if isinstance(column, Spans):
@@ -309,11 +260,23 @@ class EventValidator:
             for name, column in columns.items():
                 if isinstance(column, Doubles):
                     invalid.mark(column.valid & ~np.isfinite(column.values), f"{name}: not a finite number")
-        if self.time_field != RECORD_TIME:
+        if self.has_event_time:
             self._check_times(columns, invalid, now_ms)
         if prefix:
-            keys = as_key_text(columns[self.key]) if self.table is None else self.table.record_keys(columns)
-            invalid.mark(~_starts_with(keys, prefix.encode()), f"{self.key}: this API key may only publish {prefix}…")
+            self._check_prefixes(columns, invalid, prefix)
+
+    def _check_prefixes(self, columns: Mapping[str, Column], invalid: InvalidRows, prefix: KeyPrefix) -> None:
+        """Of a record key with several columns, the first one or the whole key must have the prefix."""
+        if self.table is None:
+            keys = as_key_text(columns[self.key])
+        else:
+            keys = replace(self.table, record_key=self.table.record_key[:1]).record_keys(columns)
+        prefixes = [prefix] * len(keys) if isinstance(prefix, str) else prefix
+        rows = _find_other_beginnings(keys, prefixes)
+        if rows and self.table is not None and len(self.table.record_key) > 1:
+            rows &= _find_other_beginnings(self.table.record_keys(columns), prefixes)
+        for row in rows:
+            invalid.mark_row(row, f"{self.key}: this API key may only publish {prefixes[row]}…")
 
     def _check_times(self, columns: Mapping[str, Column], invalid: InvalidRows, now_ms: int) -> None:
         time = columns[self.time_field]
@@ -333,13 +296,6 @@ class EventValidator:
         return ValidatedBatch(self.topic, keys, values, tuple(sorted(rejected, key=lambda r: r.index)))
 
 
-@dataclass(frozen=True, slots=True)
-class UnparsedEvent:
-    """Takes the place of an event that could not be parsed."""
-
-    reason: str
-
-
 def check_table_rows(table: TableRules, columns: Mapping[str, Column], invalid: InvalidRows) -> None:
     """Mark the rows of a SQL table that lack a value or fail a check, or whose record key is too long."""
     for name, is_missing in table.find_missing(columns):
@@ -350,19 +306,22 @@ def check_table_rows(table: TableRules, columns: Mapping[str, Column], invalid: 
             invalid.mark(column.length > MAX_KEY_BYTES, f"{name}: more than {MAX_KEY_BYTES:,} bytes")
 
 
+def frame_head(schema_id: int) -> bytes:
+    """Return what precedes Avro data in Confluent framing."""
+    return b"\0" + schema_id.to_bytes(4, "big")
+
+
 def frame_events(schema_id: int, events: Sequence[bytes]) -> Spans:
     """Return Avro data in Confluent framing."""
-    head = b"\0" + schema_id.to_bytes(4, "big")
+    head = frame_head(schema_id)
     data = events[:]  # protobuf slices faster than it iterates
     length = np.fromiter(map(len, data), np.int64, len(data)) + len(head)
     return Spans(np.frombuffer(head.join([b"", *data]), np.uint8), length.cumsum() - length, length)
 
 
-def _starts_with(keys: Spans, prefix: bytes) -> Mask:
-    fits: Mask = keys.length >= len(prefix)
-    beginnings = keys.buffer[keys.start[fits, np.newaxis] + np.arange(len(prefix))]
-    fits[fits] = (beginnings == np.frombuffer(prefix, np.uint8)).all(axis=1)
-    return fits
+def _find_other_beginnings(keys: Spans, prefixes: Sequence[str]) -> set[int]:
+    pairs = enumerate(zip(keys.as_iterable(), map(str.encode, prefixes), strict=True))
+    return {row for row, (key, prefix) in pairs if not (key or b"").startswith(prefix)}
 
 
 def rejected_events(invalid: InvalidRows) -> list[RejectedEvent]:
@@ -371,121 +330,6 @@ def rejected_events(invalid: InvalidRows) -> list[RejectedEvent]:
         RejectedEvent(i, "invalid", invalid.reason(i).replace(NO_ZONE, "a time without a zone"))
         for i in invalid.bad_rows().tolist()
     ]
-
-
-class EpochMs(int):
-    """A time in epoch milliseconds by definition of its format. JSON defines no unit, so there it is detected."""
-
-
-def column_from_json(cells: list[Any], field: EventField, invalid: InvalidRows) -> Column:
-    """Return n values (None is null or missing) as a column. Values of another type are marked.
-
-    Whether a value is valid does not depend on the other values of its batch.
-    """
-    if field.kind != "time" or EpochMs not in set(map(type, cells)):
-        return _to_column(cells, field, TimeRules(), invalid)
-    declared = np.fromiter((type(c) is EpochMs for c in cells), np.bool_, len(cells))
-    values, valid = np.zeros(len(cells), np.int64), np.zeros(len(cells), np.bool_)
-    for rows, rules in (
-        (np.flatnonzero(declared), TimeRules(epoch_unit="ms")),
-        (np.flatnonzero(~declared), TimeRules()),
-    ):
-        own = InvalidRows(len(rows))
-        times = _to_column([cells[i] for i in rows.tolist()], field, rules, own)
-        assert isinstance(times, Longs)
-        values[rows], valid[rows] = times.values, times.valid
-        for i in own.bad_rows().tolist():
-            invalid.mark_row(int(rows[i]), own.reason(i))
-    return Longs(values, valid)
-
-
-def _to_column(cells: list[Any], field: EventField, rules: TimeRules, invalid: InvalidRows) -> Column:
-    if field.kind == "typed":
-        return convert_field(cells, field, rules, (), invalid, field.name)
-    if field.kind == "number" and field.sql_type is not None:  # JSON has these only as texts
-        cells = [
-            float(cell) if isinstance(cell, str) and re.match(NOT_FINITE, cell, re.ASCII) else cell for cell in cells
-        ]
-    if field.is_boolean:
-        cells = [int(cell) if isinstance(cell, bool | np.bool_) else cell for cell in cells]
-    try:
-        array = pa.array(cells)
-    except (pa.ArrowInvalid, pa.ArrowTypeError, OverflowError, UnicodeEncodeError):
-        array = None
-    # Arrow converts true among numbers to 1.
-    mixed = field.kind == "numbers" or (field.kind in ("number", "integer", "time") and bool in set(map(type, cells)))
-    if array is None or mixed or not _fits(array.type, field):
-        array, wrong = _converted(cells, field)
-        if field.kind == "text" and field.sql_type is not None:
-            is_fraction = np.array([isinstance(cell, float) for cell in cells], np.bool_)
-            invalid.mark(is_fraction, f"{field.name}: not a text (put the number in quotes)")
-        invalid.mark(wrong, f"{field.name}: not {TYPE_NAMES[field.kind]}")
-    return convert_field(array, field, rules, (), invalid, field.name)
-
-
-def _fits(kind: pa.DataType, field: EventField) -> bool:
-    """Whether an array of this type holds only values that the field accepts from JSON."""
-    t = pa.types
-    match field.kind:
-        case "text" | "time" if t.is_string(kind):
-            return True
-        case "integer" | "time" | "number" if t.is_integer(kind):
-            return True
-        case "number":
-            return bool(t.is_floating(kind))
-        case "texts" | "numbers" if t.is_list(kind):
-            item = kind.value_type
-            return bool(t.is_string(item) if field.kind == "texts" else t.is_floating(item) or t.is_integer(item))
-    return bool(t.is_null(kind))
-
-
-def _converted(cells: list[Any], field: EventField) -> tuple[pa.Array, Mask]:
-    """Return cells of any types as an array of the field's type, and a mask of those that do not fit (null)."""
-    kinds: dict[str, tuple[pa.DataType, Callable[[Any], Any]]] = {
-        "text": (pa.string(), _text), "time": (pa.string(), _time), "integer": (pa.int64(), _whole),
-        "number": (pa.float64(), _number),
-        "texts": (pa.list_(pa.string()), lambda v: [_text(x) for x in _list(v)]),
-        "numbers": (pa.list_(pa.float64()), lambda v: [_number(x) for x in _list(v)]),
-    }  # fmt: skip
-    kind, convert = kinds[field.kind]
-    wrong = np.zeros(len(cells), np.bool_)
-    values: list[Any] = []
-    for i, cell in enumerate(cells):
-        try:
-            values.append(None if cell is None else convert(cell))
-        except (TypeError, ValueError, OverflowError):
-            values.append(None)
-            wrong[i] = True
-    return pa.array(values, kind), wrong
-
-
-def _text(value: Any) -> str:
-    if not isinstance(value, str):
-        raise TypeError
-    value.encode()
-    return value
-
-
-def _time(value: Any) -> str:
-    return str(_whole(value)) if isinstance(value, int) else _text(value)
-
-
-def _whole(value: Any) -> int:
-    if isinstance(value, bool) or not isinstance(value, int) or not -(1 << 63) <= value < 1 << 63:
-        raise TypeError
-    return value
-
-
-def _number(value: Any) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError
-    return float(value)
-
-
-def _list(value: Any) -> list[Any]:
-    if not isinstance(value, list):
-        raise TypeError
-    return value
 
 
 def event_validators(settings: Settings, catalog: Catalog, registry: Registry) -> dict[str, EventValidator]:
@@ -515,6 +359,9 @@ def event_validator(
         SettingsError: a private field does not exist, or the file of pseudonym keys is not private.
         SchemaError: the topic's schema is not registered, because `fluvial init` was not run.
     """
+    schemas: SchemaSource = CachedSchemas(registry)
+    if not ignores_unknown_fields(into.schema):
+        schemas = FurtherFieldReporter(schemas, into.schema, DroppedFieldLog(into.topic).add)
     validator = EventValidator(
         into.topic,
         into.schema,
@@ -522,7 +369,7 @@ def event_validator(
         event_time=into.event_time,
         not_empty=into.not_empty,
         encoder=Encoder(into.schema, into.schema_id(registry)),
-        decoder=Decoder(into.schema, CachedSchemas(registry)),
+        decoder=Decoder(into.schema, schemas),
         max_ahead_ms=int(settings.worker.max_ahead_seconds * 1000),
         privacy=topic_privacy_rules(settings.gateway, into.topic, into.schema, pseudonyms, key=key),
     )

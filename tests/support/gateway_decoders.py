@@ -9,16 +9,15 @@ from functools import partial
 import cbor2
 import pyarrow as pa
 
+from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.bodies import PARSERS, decompress_body, parse_body
 from fluvial.producers.gateway.grpc_service import _batch_check
 from fluvial.producers.gateway.ingest import BatchRejectedError
 from fluvial.producers.gateway.mqtt_delivery import MqttMessage
-from fluvial.producers.gateway.mqtt_routes import parse_events
 from fluvial.producers.gateway.sparkplug import SparkplugDecoder
-from fluvial.producers.gateway.validation import UnparsedEvent
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import sparkplug_pb2
-from support.gateway_ingest import NOW_MS, POSTS, READINGS, event_validator, reading
+from support.gateway_ingest import NOW_MS, POSTS, READINGS, event_validator, read_live_message, reading
 
 LIMIT = 1 << 20
 VALIDATORS = (event_validator(READINGS), event_validator(POSTS))
@@ -63,7 +62,7 @@ def decode_grpc(data: bytes) -> None:
 
 def decode_mqtt(data: bytes) -> None:
     """Decode a plain MQTT payload."""
-    events = parse_events({"sensor_id": "s", "metric": "t"}, data, NOW_MS)
+    events = read_live_message({"sensor_id": "s", "metric": "t"}, data, VALIDATORS[0])
     result = VALIDATORS[0].from_objects(events, NOW_MS)
     assert result.accepted + len(result.rejected) == len(events)
 

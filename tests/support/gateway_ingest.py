@@ -2,7 +2,7 @@
 
 import asyncio
 import io
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -14,11 +14,16 @@ from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.schema import SchemaSource, StaticSchemas, load_schema
 from fluvial.formats.columnar.records import Spans
+from fluvial.producers.convert.mapping import DeviceMessage, PayloadMapping
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
+from fluvial.producers.gateway.device_times import LiveMessages, Receipt
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.ingest import IngestService
+from fluvial.producers.gateway.mqtt_routes import MqttRoute, read_message
+from fluvial.producers.gateway.notices import HourlyWarnings
 from fluvial.producers.gateway.validation import EventValidator
 from fluvial.serving.web.keys import Grant
+from fluvial.transport.outgoing import Record
 
 NOW_MS = 1_800_000_000_000
 READINGS, POSTS = "iot.readings", "social.posts"
@@ -32,7 +37,10 @@ class HeldPublisher:
         self._held: list[asyncio.Future[None]] | None = None
 
     async def publish(self, topic: str, keys: Spans, values: Spans) -> "asyncio.Future[None]":
-        self.records += [(topic, keys.bytes_at(i), values.bytes_at(i)) for i in range(len(values))]
+        return self.publish_at_once(topic, list(zip(keys.tolist(), values.tolist(), strict=True)))
+
+    def publish_at_once(self, topic: str, records: Sequence[Record]) -> "asyncio.Future[None]":
+        self.records += [(topic, *record) for record in records]
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         if self._held is None:
             done.set_result(None)
@@ -111,6 +119,24 @@ async def http_client(
     transport = httpx.ASGITransport(app)
     async with httpx.AsyncClient(transport=transport, base_url="http://gateway", headers=headers) as client:
         yield client
+
+
+def read_live_message(
+    levels: Mapping[str, str],
+    payload: bytes,
+    validator: EventValidator | None = None,
+    mapping: PayloadMapping | None = None,
+    *,
+    topic: str = "",
+    received_ms: int = NOW_MS,
+    warn: Callable[[str], None] = lambda _: None,
+) -> list[Any]:
+    """Return the events of an MQTT message, by default for the topic of sensor readings."""
+    validator = validator or event_validator()
+    route = MqttRoute(topic, validator.topic, mapping)
+    events = read_message(route, DeviceMessage(topic, levels, payload, received_ms), validator, warn)
+    LiveMessages(HourlyWarnings()).complete(events, validator, Receipt(received_ms, topic))
+    return events
 
 
 def reading(**fields: Any) -> dict[str, Any]:

@@ -5,6 +5,8 @@ from dataclasses import replace
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.producers.convert.sql_columns import convert_field
+from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.event_topics import EventTopic
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
@@ -32,6 +34,10 @@ def validator_of(table):
         decoder=Decoder(schema, StaticSchemas({1: schema})),
         max_ahead_ms=0,
     )
+
+
+def convert_values(values, field, invalid):
+    return convert_field(values, field, TimeRules(), (), invalid, field.name)
 
 
 def converter_of(table, source, record_format=None):

@@ -1,6 +1,7 @@
 """``fluvial import``: publish events from files."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import tzinfo
 from functools import partial
 from pathlib import Path
@@ -186,8 +187,8 @@ def import_(
     from fluvial.producers.files.input_files import input_files
     from fluvial.producers.files.source_files import ImportFileError
     from fluvial.producers.files.text_files import check_encoding
+    from fluvial.run.importing import choose_point_rows, import_files, import_plan
     from fluvial.run.importing import dry_run as try_out
-    from fluvial.run.importing import import_files, import_plan
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.loading import load_catalog
 
@@ -255,6 +256,7 @@ def import_(
         return
     completing = completing_pipelines(catalog, into) if complete else ()
     inputs = input_files(paths, member)
+    options = replace(options, point_rows=choose_point_rows(into, request))
     sources = open_sources(inputs, options)
     print_findings(sources)
     try:

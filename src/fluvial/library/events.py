@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -14,20 +13,19 @@ from fluvial.formats.avro.sql_types import RECORD_TIME, SQL_TABLE
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.columns import values_of
 from fluvial.formats.columnar.records import I64, Column, Spans
+from fluvial.producers.convert.objects import ObjectReader
 from fluvial.producers.convert.sql_columns import convert_field, repeat_default
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.unknown_fields import (
     TABLE_ADVICE,
-    describe_unknown_fields,
-    describe_unknown_table_fields,
 )
-from fluvial.producers.event_topics import EventField, event_fields, ignores_unknown_fields
+from fluvial.producers.convert.written_values import UnparsedEvent
+from fluvial.producers.event_topics import EventField, event_fields, ignores_unknown_fields, map_former_names
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.validation import (
     EventValidator,
     RejectedEvent,
     check_table_rows,
-    column_from_json,
     rejected_events,
 )
 
@@ -78,7 +76,7 @@ def encode_events(events: EventData, validator: EventValidator, now_ms: int) -> 
         InvalidEventsError: one of them is invalid.
     """
     columns, invalid = _read_events(events, validator.topic, validator.event, validator.schema, validator.fields)
-    columns = columns if validator.table is None else validator.table.split_time(columns)
+    columns = dict(validator.complete_columns(columns, now_ms))
     batch = validator.from_columns(columns, now_ms, invalid)
     _refuse_invalid(batch.rejected, len(invalid.good), validator.topic)
     if validator.time_field == RECORD_TIME:
@@ -113,7 +111,11 @@ def _read_events(
             f"the events for {topic} are a {type(events).__name__}",
             hint="give a list of dicts, such as [event], or a table",
         )
-    return _read_objects(list(events), schema, fields)
+    objects = [
+        event if isinstance(event, Mapping) else UnparsedEvent(f"a {type(event).__name__}, not a dict")
+        for event in events
+    ]
+    return ObjectReader(fields).read(objects)
 
 
 def _refuse_invalid(rejected: Sequence[RejectedEvent], total: int, topic: str) -> None:
@@ -135,6 +137,9 @@ def read_table(
         InvalidEventsError: a column is no field of the event.
     """
     names = [field.name for field in fields]
+    for former_name, name in map_former_names(fields).items():
+        if former_name in table.column_names and name not in table.column_names:
+            table = table.rename_columns({former_name: name})
     # pandas adds its index as a column, unless that is a plain range.
     unknown = [name for name in table.column_names if name not in names and not name.startswith("__index_level_")]
     if unknown and not ignores_unknown_fields(schema):
@@ -150,30 +155,3 @@ def read_table(
         array = table[field.name].combine_chunks() if field.name in table.column_names else pa.nulls(len(table))
         columns[field.name] = convert_field(array, field, TimeRules(), (), invalid, field.name)
     return columns, invalid
-
-
-def _read_objects(
-    events: list[Any], schema: Mapping[str, Any], fields: Sequence[EventField]
-) -> tuple[dict[str, Column], InvalidRows]:
-    invalid, names = InvalidRows(len(events)), {field.name for field in fields}
-    describe_unknown = describe_unknown_table_fields if SQL_TABLE in schema else describe_unknown_fields
-    for index, event in enumerate(events):
-        if not isinstance(event, Mapping):
-            invalid.mark_row(index, f"a {type(event).__name__}, not a dict")
-            events[index] = {}
-        elif not event.keys() <= names and not ignores_unknown_fields(schema):
-            invalid.mark_row(index, describe_unknown(event.keys() - names))
-    columns = {
-        field.name: column_from_json(
-            _as_json([event.get(field.name, field.sql_default) for event in events], field), field, invalid
-        )
-        for field in fields
-    }
-    return columns, invalid
-
-
-def _as_json(cells: list[Any], field: EventField) -> list[Any]:
-    """Return the values of a field with those that JSON lacks in the form that the gateway takes."""
-    if field.kind == "time":
-        return [cell.isoformat() if isinstance(cell, datetime) else cell for cell in cells]
-    return cells

@@ -31,6 +31,7 @@ from fluvial.producers.gateway.validation import EventValidator, event_validator
 from fluvial.producers.ticks import event_clock
 from fluvial.run.following import following_declarations, require_registered, require_stored
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
+from fluvial.run.timed_garbage import collect_garbage_by_time
 from fluvial.serving.web.access_log import access_log, begin_request, observed_logins
 from fluvial.serving.web.http_server import HttpServer
 from fluvial.serving.web.loopback import is_loopback, loopback_only
@@ -44,6 +45,8 @@ log = logging.getLogger(__name__)
 READY_TIMEOUT_SECONDS = 5.0
 # Readiness requests need no key, so they share one request to Kafka within this time.
 READY_SECONDS = 1.0
+# Small requests have been collected already, before their check.
+LINGER_MS = 5
 ABANDON_SECONDS = 2.0
 BRIDGE_SECONDS = 5.0
 
@@ -73,7 +76,7 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
         clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)
         async with (
             traced(settings.traces, "gateway") as tracing,
-            BulkPublisher(settings.kafka) as publisher,
+            BulkPublisher(settings.kafka, linger_ms=LINGER_MS) as publisher,
         ):
             ingest = IngestService(
                 publisher,
@@ -148,6 +151,7 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
             async with (
                 following_declarations(settings, catalog, switch),
                 _run_bridge(ingest, topics, counts, gateway) as bridging,
+                collect_garbage_by_time(),
             ):
                 broken = asyncio.create_task(publisher.broken.wait())
                 await _serve(http, gateway, {broken, *([bridging] if bridging else [])}, close)

@@ -18,6 +18,7 @@ from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.tables import TableRules
 from fluvial.plan.graph import Catalog
+from fluvial.producers.convert.named_fields import METRIC, SENSOR_ID, VALUE, RowBuilder
 from fluvial.producers.convert.privacy import check_private_fields, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import EventTopic, event_fields
 from fluvial.producers.files.checks import DataCheck, check_beginnings, check_ordered_files
@@ -72,6 +73,15 @@ def import_plan(into: EventTopic, request: ImportRequest, sources: Sequence[Sour
     plan = plan_import(request, event_fields(into.schema), into.key, into.not_empty, sources)
     table = TableRules.of(into.schema)
     return plan.with_labels(into.labels) if table is None else replace(plan, table=table)
+
+
+def choose_point_rows(into: EventTopic, request: ImportRequest) -> RowBuilder | None:
+    """Return the rows that line protocol gives for a table, or None if the table or the options are for sensor readings."""
+    table, fields = TableRules.of(into.schema), event_fields(into.schema)
+    sources = {*request.columns.values(), *request.melt, *(field.name for field in fields)}
+    if table is None or {SENSOR_ID, VALUE} <= sources or METRIC in request.columns.values():
+        return None
+    return RowBuilder(fields, table, into.key, into.event_time)
 
 
 def rejected_path(file: InputFile, directory: Path | None) -> Path:

@@ -16,9 +16,12 @@ from fluvial.declare.topics import Topic
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.formats.avro.sql_types import parse_sql_type
 from fluvial.formats.columnar.columns import repeat_text
 from fluvial.formats.columnar.records import RecordColumns, Spans, StringLists
 from fluvial.plan.graph import Catalog
+from fluvial.producers.convert.usual_values import warm_up_usual_values
+from fluvial.producers.event_topics import sql_field
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.gateway.validation import EventValidator
@@ -111,6 +114,7 @@ def _run_gateway() -> None:
         max_ahead_ms=0,
     )
     validator.warm_up()
+    warm_up_usual_values([sql_field("", parse_sql_type(name)) for name in ("UUID", "DECIMAL(4,2)")])
     partition_for(repeat_text("a", 1), 2)
 
 

@@ -192,7 +192,7 @@ class GatewaySettings(Section):
         "11 minutes, and one API key gets at most three quarters",
     )
     max_connections: int = Field(
-        10_000, ge=1, description="maximum number of HTTP connections, and also of gRPC connections"
+        20_000, ge=1, description="maximum number of HTTP connections, and also of gRPC connections"
     )
     read_timeout_seconds: float = Field(30.0, gt=0, description="time limit for receiving an HTTP request")
     ack_timeout_seconds: float = Field(

@@ -135,6 +135,8 @@ class TableResolver:
     def _describe_unused_default(self, table: SqlTable, column: SqlColumn) -> Iterator[str]:
         draft = self._draft.find_column(column.name)
         assert draft is not None
+        if table.takes_time_of_receipt and column.name == table.time:
+            return
         consequence = "gets null" if column.is_nullable and column.name != table.time else "is rejected"
         outcome = f"a record without {table.name}.{column.name} {consequence}"
         if draft.on_update:
@@ -160,7 +162,9 @@ class TableResolver:
                 if column.name in table.version
                 else "a retry would get another value"
             )
+            can_take_receipt = column.name == table.time and not table.primary_key and table.source is None
+            alternative = ", or accept that with missing_time = 'received'" if can_take_receipt else ""
             yield (
                 f"{draft.default[0].location}: DEFAULT {expression} is not applied, because {reason}, so {outcome}; "
-                "remove the DEFAULT, and send the value"
+                f"remove the DEFAULT, and send the value{alternative}"
             )

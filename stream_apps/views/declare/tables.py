@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import fields, replace
 from typing import Any
 
-from fluvial.declare.external import External
+from fluvial.declare.external import TIMESTAMP, External
 from fluvial.errors import PipelineError
 from fluvial.formats.avro.sql_types import TIMESTAMPS
 from fluvial.stream_apps.views.declare import mysql
@@ -50,7 +50,8 @@ def read_table(cursor: Cursor, draft: TableDraft) -> None:
         cursor.take_parenthesized("remove PARTITION BY")  # how PostgreSQL stores the rows
     earlier_problems = len(cursor.problems)
     draft.options = read_options(
-        cursor, (*_COLUMN_OPTIONS, "retention", "unknown_fields", RENAMED_FROM, "external", *_SOURCE_OPTIONS)
+        cursor,
+        (*_COLUMN_OPTIONS, "retention", "unknown_fields", "missing_time", RENAMED_FROM, "external", *_SOURCE_OPTIONS),
     )
     draft.is_partial |= len(cursor.problems) > earlier_problems
     mysql.skip_table_options(cursor, draft)
@@ -68,7 +69,8 @@ def finish_table(cursor: Cursor, draft: TableDraft, named_types: NamedTypes) -> 
     table = replace(table, source=_read_source(table, draft, cursor.problems))
     if not draft.is_partial:
         find_conflicts = _find_conflicts_of_changing_table if table.primary_key else _find_conflicts_of_event_table
-        for location, problem, hint in find_conflicts(table, draft.options):
+        conflicts = (*find_conflicts(table, draft.options), *_find_conflicts_of_missing_time(table, draft.options))
+        for location, problem, hint in conflicts:
             with cursor.problems.collect():
                 location.refuse(problem, hint)
     if cursor.problems:
@@ -86,7 +88,9 @@ def _apply_option(table: SqlTable, option: Option, draft: TableDraft) -> SqlTabl
     if option.name == "retention":
         return replace(table, retention_ms=option.read_duration())
     if option.name == "unknown_fields":
-        return replace(table, ignores_unknown_fields=_ignores_unknown_fields(option))
+        return replace(table, ignores_unknown_fields=_is_chosen(option, "ignore"))
+    if option.name == "missing_time":
+        return replace(table, takes_time_of_receipt=_is_chosen(option, "received"))
     if option.name == RENAMED_FROM and not draft.unclear_names:
         return _add_former_names(table, option)
     if option.name not in _COLUMN_OPTIONS or not table.columns:
@@ -119,11 +123,27 @@ def _resolve_columns(table: SqlTable, option: Option) -> tuple[str, ...]:
     return names
 
 
-def _ignores_unknown_fields(option: Option) -> bool:
+def _is_chosen(option: Option, alternative: str) -> bool:
+    """Return whether an option has its one alternative to 'reject'."""
     choice = str(option.value).lower()
-    if choice not in ("ignore", "reject"):
-        option.location.refuse(f"unknown_fields is {option.value!r}", "use 'ignore', or the default 'reject'")
-    return choice == "ignore"
+    if choice not in (alternative, "reject"):
+        option.location.refuse(f"{option.name} is {option.value!r}", f"use '{alternative}', or the default 'reject'")
+    return choice == alternative
+
+
+def _find_conflicts_of_missing_time(table: SqlTable, options: Mapping[str, Option]) -> Iterator[_Conflict]:
+    if not table.takes_time_of_receipt:
+        return
+    location = options["missing_time"].location
+    time = next((column for column in table.columns if column.name == table.time), None)
+    if table.primary_key or time is None or time.type not in TIMESTAMPS:
+        hint = "remove it, or give a table without a primary key a timestamp as its time"
+        yield location, "missing_time needs a table of events with a time", hint
+    elif table.source is not None:
+        hint = f"remove it, and use the time of each record: fields = {{'{time.name}': '{TIMESTAMP}'}}"
+        yield location, "an external table does not receive its events from the gateway", hint
+    elif time.default is not None:
+        yield location, f"{time.name} has a DEFAULT, so it is never missing", "remove one of them"
 
 
 def _find_conflicts_of_event_table(table: SqlTable, options: Mapping[str, Option]) -> Iterator[_Conflict]:

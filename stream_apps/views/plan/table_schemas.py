@@ -17,6 +17,7 @@ from fluvial.formats.avro.sql_types import (
     SQL_DEFAULT,
     SQL_TABLE,
     SQL_TYPE,
+    TAKES_TIME_OF_RECEIPT,
     TIMESTAMPS,
     TIMESTAMPTZ,
     TOMBSTONE,
@@ -67,7 +68,8 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
     if digits := {column.name: column.time_digits for column in table.columns if column.time_digits is not None}:
         rules["time_digits"] = digits
     schema = {"type": "record", "name": table.name, "namespace": NAMESPACE, "fields": fields, SQL_TABLE: rules}
-    return {**schema, IGNORES_UNKNOWN_FIELDS: True} if table.ignores_unknown_fields else schema
+    options = {IGNORES_UNKNOWN_FIELDS: table.ignores_unknown_fields, TAKES_TIME_OF_RECEIPT: table.takes_time_of_receipt}
+    return schema | {name: True for name, is_set in options.items() if is_set}
 
 
 def origin_columns(table: SqlTable) -> tuple[SqlColumn, ...]:

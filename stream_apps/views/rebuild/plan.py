@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from fluvial.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE
+from fluvial.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE, TAKES_TIME_OF_RECEIPT
 from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.provision.retention import find_short_retentions
 from fluvial.operations.provision.table_subjects import is_latest, list_later_versions
@@ -528,6 +528,7 @@ def _describe_table(schema: Mapping[str, Any]) -> dict[str, str]:
     return {
         "record key": f"({', '.join(rules.get('record_key', ()))})",
         "unknown_fields": "'ignore'" if schema.get(IGNORES_UNKNOWN_FIELDS) else "'reject'",
+        "missing_time": "'received'" if schema.get(TAKES_TIME_OF_RECEIPT) else "'reject'",
     } | {
         f"column {field['name']}": field[SQL_TYPE] + (" NOT NULL" if field["name"] in not_null else "")
         for field in schema["fields"]

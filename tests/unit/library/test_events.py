@@ -66,7 +66,7 @@ def test_no_events_are_no_records():
     [
         ({**EVENTS[0], "event_time": NOON.replace(tzinfo=None)}, "a time without a zone"),
         ({**EVENTS[0], "event_time": NOON + timedelta(hours=1)}, "ahead"),
-        ({**EVENTS[0], "celsius": "warm"}, "celsius: not a number"),
+        ({**EVENTS[0], "celsius": "warm"}, "celsius: not a finite number"),
         ({**EVENTS[0], "room": ""}, "room: empty"),
         ({**EVENTS[0], "celcius": 1}, "unknown field celcius"),
         (("hall", NOON, 1.0), "a tuple, not a dict"),

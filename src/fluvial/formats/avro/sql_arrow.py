@@ -12,12 +12,12 @@ from fluvial.formats.avro.sql_values import (
     column_of,
     decimal_words,
     has_span_items,
-    lower_uuids,
     member_values,
     split_lists,
     stored_values,
 )
 from fluvial.formats.avro.tables import TableRules
+from fluvial.formats.avro.uuids import lower_uuids
 from fluvial.formats.columnar.arrow import spans_to_binary
 from fluvial.formats.columnar.columns import read_only, values_of
 from fluvial.formats.columnar.records import Column, DoubleLists, Longs, Mask, Spans, StringLists, is_null

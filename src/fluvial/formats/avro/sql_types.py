@@ -16,6 +16,8 @@ SQL_DEFAULT = "sqlDefault"
 SQL_TABLE = "sqlTable"
 # An attribute that only the schemas of tables with unknown_fields = 'ignore' have, so that all others keep their ids.
 IGNORES_UNKNOWN_FIELDS = "ignoresUnknownFields"
+# The same for missing_time = 'received'.
+TAKES_TIME_OF_RECEIPT = "takesTimeOfReceipt"
 # Pipelines need the time of an event in milliseconds, so this further field has the rest.
 MICROS = "__micros"
 # A further field of a changing table. It deletes a primary key, like a Kafka tombstone, but can have a version.

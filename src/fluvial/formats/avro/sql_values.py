@@ -18,13 +18,11 @@ from fluvial.formats.avro.decode_program import DecodeProgram
 from fluvial.formats.avro.intervals import parse_interval
 from fluvial.formats.avro.schema import AvroType, ColumnLayout, without_logical_types
 from fluvial.formats.avro.sql_types import DAY_US, SqlType
+from fluvial.formats.avro.uuids import find_uuids
 from fluvial.formats.columnar.columns import doubles, longs, read_only, spans_from_strings
-from fluvial.formats.columnar.records import I64, U8, Column, Doubles, Longs, Mask, Spans, StringLists
+from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, StringLists
 
 DECIMAL_BYTES = 16
-UUID_LENGTH = 36
-_UUID_DASHES = np.isin(np.arange(UUID_LENGTH), (8, 13, 18, 23))
-_IS_HEX_DIGIT = np.isin(np.arange(256), list(b"0123456789abcdefABCDEF"))
 _UNITS_NS = {"date": DAY_US * 1_000, "millis": 1_000_000, "micros": 1_000, "nanos": 1}
 # What Avro's resolution rules let each carrier read, besides itself.
 _PROMOTED = {
@@ -131,16 +129,6 @@ def decimal_words(decimals: Spans) -> I64:
     return words
 
 
-def lower_uuids(uuids: Spans) -> Spans:
-    """Return valid UUIDs in lower case, so that equal ones have equal bytes."""
-    is_given = uuids.length == UUID_LENGTH
-    # Digits and dashes have this bit already.
-    characters = _uuid_characters(uuids, is_given) | np.uint8(0x20)
-    return Spans(
-        characters.ravel(), (np.cumsum(is_given) - is_given) * UUID_LENGTH, np.where(is_given, UUID_LENGTH, -1)
-    )
-
-
 def find_misfits(column: Column, sql_type: SqlType) -> Mask:
     """Return which values their Avro type allows, but not their SQL type."""
     if isinstance(column, Longs) and sql_type.bounds is not None:
@@ -157,10 +145,7 @@ def find_misfits(column: Column, sql_type: SqlType) -> Mask:
         for row in np.flatnonzero(column.length > 8).tolist():
             is_misfit[row] = not least <= decode_integer(column.bytes_at(row) or b"") <= greatest
     elif sql_type.name == "UUID":
-        has_length = column.length == UUID_LENGTH
-        characters = _uuid_characters(column, has_length)
-        is_misfit = column.length >= 0
-        is_misfit[has_length] = ~np.where(_UUID_DASHES, characters == ord("-"), _IS_HEX_DIGIT[characters]).all(axis=1)
+        is_misfit = (column.length >= 0) & ~find_uuids(column)
     elif sql_type.name == "JSON":
         is_misfit[:] = [text is not None and not _is_json(text) for text in column.tolist()]
     elif sql_type.labels:
@@ -236,12 +221,6 @@ def _find_nested_misfits(values: Sequence[Any], sql_type: SqlType) -> Mask:
         items, offsets = member_values(values, sql_type, name)
         is_misfit[offsets.searchsorted(np.flatnonzero(_find_nested_misfits(items, member_type)), "right") - 1] = True
     return is_misfit
-
-
-def _uuid_characters(uuids: Spans, is_chosen: Mask) -> U8:
-    if not is_chosen.any():
-        return np.zeros((0, UUID_LENGTH), np.uint8)
-    return np.lib.stride_tricks.sliding_window_view(uuids.buffer, UUID_LENGTH)[uuids.start[is_chosen]]
 
 
 def _is_json(text: bytes) -> bool:

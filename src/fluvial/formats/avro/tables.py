@@ -20,7 +20,8 @@ from fluvial.formats.avro.sql_types import (
     TableCheck,
     parse_sql_type,
 )
-from fluvial.formats.avro.sql_values import decode_integer, encode_integer, find_misfits, lower_uuids, stored_values
+from fluvial.formats.avro.sql_values import decode_integer, encode_integer, find_misfits, stored_values
+from fluvial.formats.avro.uuids import lower_uuids
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings, values_of
 from fluvial.formats.columnar.records import I64, Column, Longs, Mask, Spans, is_null
 

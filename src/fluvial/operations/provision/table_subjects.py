@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Any
 
 from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE
+from fluvial.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, TAKES_TIME_OF_RECEIPT
 from fluvial.formats.avro.tables import TableRules
 from fluvial.stream_apps.views.tables.widening import keeps_all_values
 
@@ -28,8 +28,10 @@ def is_latest(registry: Registry, subject: str, schema: Mapping[str, Any]) -> bo
         return False
     registered = registry.by_id(schema_id)  # a registry may return a schema in another form
     latest = next(read_table_schemas(registry, subject), registered)
-    has_same_option = latest.get(IGNORES_UNKNOWN_FIELDS) == registered.get(IGNORES_UNKNOWN_FIELDS)
-    return has_same_option and TableRules.of(latest) == TableRules.of(registered)
+    has_same_options = all(
+        latest.get(name) == registered.get(name) for name in (IGNORES_UNKNOWN_FIELDS, TAKES_TIME_OF_RECEIPT)
+    )
+    return has_same_options and TableRules.of(latest) == TableRules.of(registered)
 
 
 def register_as_latest(registry: Registry, subject: str, schema: Mapping[str, Any]) -> None:

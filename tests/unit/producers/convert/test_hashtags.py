@@ -17,8 +17,9 @@ from fluvial.producers.event_topics import event_fields
 from fluvial.producers.feeds.messages import parse_mastodon
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.rejections import InvalidRows
-from fluvial.producers.gateway.validation import EventValidator, column_from_json
+from fluvial.producers.gateway.validation import EventValidator
 from support.importing import POST, built, events, values
+from support.table_producers import convert_values
 
 TAGS = ["#rain", "@friend@other.example", " Rain ", "＃cafe\u0301", "", "#a #b", "C#"]
 NORMAL = ["rain", "café", "a", "b", "C#"]
@@ -58,7 +59,7 @@ def test_gateway_publishes_normal_hashtags_from_json_and_avro() -> None:
     def encode(tags: list[str]):  # type: ignore[no-untyped-def]
         post = {**FIELDS, "hashtags": tags}
         return encoder.encode(
-            {f.name: column_from_json([post.get(f.name)], f, InvalidRows(1)) for f in event_fields(schema)}
+            {f.name: convert_values([post.get(f.name)], f, InvalidRows(1)) for f in event_fields(schema)}
         )
 
     expected = encode(NORMAL).bytes_at(0)

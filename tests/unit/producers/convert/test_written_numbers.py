@@ -6,16 +6,17 @@ from fluvial.cli.publish import _parse_event
 from fluvial.client.outbox import _json
 from fluvial.formats.avro.sql_types import parse_sql_type
 from fluvial.formats.avro.sql_values import stored_values
+from fluvial.producers.convert.json_values import parse_event_json
 from fluvial.producers.convert.mapping import PayloadMapping
 from fluvial.producers.event_topics import sql_field
 from fluvial.producers.external.inference import suggest
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.files.rejections import InvalidRows
-from fluvial.producers.gateway.bodies import _load_json
-from fluvial.producers.gateway.validation import column_from_json
 from fluvial.stream_apps.views.declare.definitions import SqlColumn
 from support.external_tables import as_records, declare_external, follow
+from support.gateway_ingest import read_live_message
 from support.table_imports import import_table, infer_and_import, write_lines
+from support.table_producers import convert_values
 from support.table_rows import table_of
 
 NUMBERS = ["1.10", "1.1", "2.0", "7", "12E4", "1e-07", "0.00001", "0.00", "0.12345678901234567891"]
@@ -54,18 +55,18 @@ def test_inferred_types_keep_versions_apart(tmp_path, first):
 
 
 def test_publish_and_gateway():
-    event = _load_json(_json(_parse_event(f'{{"v": {LIST}}}'.encode())).encode())
+    event = parse_event_json(_json(_parse_event(f'{{"v": {LIST}}}'.encode())).encode())
     list_type = parse_sql_type("VARCHAR[]")
     invalid = InvalidRows(1)
-    column = column_from_json([event["v"]], sql_field("v", list_type), invalid)
+    column = convert_values([event["v"]], sql_field("v", list_type), invalid)
     assert stored_values(column, list_type) == [NUMBERS]
-    column_from_json(event["v"][:1], sql_field("v", list_type.item), invalid)
-    assert invalid.reason(0) == "v: not a text (put the number in quotes)"
+    column = convert_values(event["v"], sql_field("v", list_type.item), InvalidRows(len(NUMBERS)))
+    assert stored_values(column, list_type.item) == NUMBERS
 
 
 def test_mqtt_mapping():
     mapping = PayloadMapping(fields={"sensor_id": "{room}", "event_time": "{time}"})
-    [reading] = mapping.readings("a", {}, b'{"room": 1.10, "time": 1.7E9, "power": 2.50}', 0)
+    [reading] = read_live_message({}, b'{"room": 1.10, "time": 1.7E9, "power": 2.50}', mapping=mapping)
     assert reading == {"sensor_id": "1.10", "event_time": "1700000000.0", "metric": "power", "value": 2.5}
 
 

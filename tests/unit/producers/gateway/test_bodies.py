@@ -14,10 +14,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from fluvial.formats.avro.schema import load_schema
-from fluvial.producers.gateway.bodies import PARSERS, _lines, decompress_body, parse_body
+from fluvial.producers.convert.json_values import parse_json_lines
+from fluvial.producers.convert.written_values import UnparsedEvent
+from fluvial.producers.gateway.bodies import PARSERS, decompress_body, parse_body
 from fluvial.producers.gateway.ingest import BatchRejectedError
 from fluvial.producers.gateway.senml import parse_senml
-from fluvial.producers.gateway.validation import UnparsedEvent, ValidatedBatch
+from fluvial.producers.gateway.validation import ValidatedBatch
 from support.gateway_ingest import NOW_MS, event_validator, reading
 
 READINGS = event_validator()
@@ -210,10 +212,10 @@ def test_senml_names_are_split_after_the_device(name: str, sensor: str, metric: 
 
 
 def test_senml_without_a_reading_is_rejected_with_reason() -> None:
-    pack = [{"n": "a", "vs": "text"}, {"v": 1}, {"n": "a", "v": "1"}, {"n": "a", "x_": 1, "v": 1}, 5, {"n": "a"}]
+    pack = [{"n": "a", "vd": "AA"}, {"v": 1}, {"n": "a", "v": "x"}, {"n": "a", "x_": 1, "v": 1}, 5, {"n": "a"}]
     reasons = [r.reason for r in parse_senml(pack, NOW_MS)]
     assert reasons == [
-        "SenML: not a number or a boolean", "SenML: no name", "SenML: a value, sum or time that is not a number",
+        "SenML: not a number, a boolean or a text", "SenML: no name", "SenML: a value, sum or time that is not a number",
         "SenML: unsupported mandatory field (its name ends in _)",
         "a SenML record must be an object", "a SenML record without a value",
     ]  # fmt: skip
@@ -320,5 +322,5 @@ def test_lines_are_parsed_independently(lines: list[str], damaged: bool) -> None
             return "unreadable"
 
     body = "\n".join(lines).encode() + b"\xff" * damaged
-    found = ["unreadable" if isinstance(value, UnparsedEvent) else value for value in _lines(body)]
+    found = ["unreadable" if isinstance(value, UnparsedEvent) else value for value in parse_json_lines(body)]
     assert found == [alone(line) for line in body.split(b"\n") if line.strip()]

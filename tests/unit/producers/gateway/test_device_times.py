@@ -7,6 +7,7 @@ import httpx
 import pytest
 
 from fluvial.producers.convert.mapping import PayloadMapping, load_mappings
+from fluvial.producers.convert.written_values import EpochMs
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.ingest import IngestService
 from fluvial.producers.gateway.metrics import BridgeCounts
@@ -14,7 +15,7 @@ from fluvial.producers.gateway.mqtt import MqttMessageParser
 from fluvial.producers.gateway.mqtt_delivery import MqttMessage
 from fluvial.producers.gateway.mqtt_routes import parse_routes
 from fluvial.producers.gateway.sparkplug import SparkplugDecoder
-from fluvial.producers.gateway.validation import UNSET_CLOCK_MS, EpochMs
+from fluvial.producers.gateway.validation import UNSET_CLOCK_MS
 from fluvial.schemas import sparkplug_pb2
 from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import (
@@ -70,7 +71,7 @@ def test_live_message_gets_the_time_of_receipt(topic: str, payload: Any, caplog:
     assert [event["event_time"] for event in events] == [NOW_MS, NOW_MS]
     assert events[0]["sequence"] != events[1]["sequence"]
     assert ingest.topics[READINGS].from_objects(events, NOW_MS).accepted == 2
-    assert ingest.times_replaced == 2
+    assert ingest.live_messages.times_replaced == 2
     assert caplog.text.count("the time of receipt is used") == 1
 
 

@@ -8,7 +8,7 @@ from fluvial import Declaration
 from fluvial.plan.graph import Catalog
 from fluvial.producers.gateway.bodies import parse_body
 from fluvial.producers.gateway.ingest import BatchRejectedError
-from fluvial.producers.gateway.mqtt_routes import parse_events
+from support.gateway_ingest import read_live_message
 from support.table_producers import NOW_MS, read_back, validator_of
 
 IGNORING = "WITH (unknown_fields = 'ignore')"
@@ -28,7 +28,7 @@ def describe(table, batch):
 
 def post(table, body, content_type="application/json"):
     validator = validator_of(table)
-    count, check = parse_body(json.dumps(body).encode(), content_type, validator.fields)
+    count, check = parse_body(json.dumps(body).encode(), content_type, validator)
     outcomes = describe(table, check(validator, NOW_MS, ""))
     assert count == len(outcomes)
     return outcomes
@@ -36,7 +36,7 @@ def post(table, body, content_type="application/json"):
 
 def publish(table, body, levels=None):
     validator = validator_of(table)
-    events = parse_events(levels or {}, json.dumps(body).encode(), NOW_MS, fields=validator.fields)
+    events = read_live_message(levels or {}, json.dumps(body).encode(), validator)
     return describe(table, validator.from_objects(events, NOW_MS))
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import httpx
 import pytest
 
-from fluvial.producers.gateway.influx import parse_points, to_readings
-from fluvial.producers.gateway.validation import UnparsedEvent
+from fluvial.producers.convert.written_values import UnparsedEvent
+from fluvial.producers.gateway.line_protocol import parse_points, to_readings
 from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import NOW_MS, READINGS, HeldPublisher, http_client, published_readings
 from support.importing import DATA
@@ -25,7 +25,7 @@ GRANTS = {
 
 
 def readings(text: str, unit_ns: int = 1) -> list[Any]:
-    found = to_readings(parse_points(text.encode()), unit_ns, NOW_MS).events
+    found = [event for _, event in to_readings(parse_points(text.encode()), unit_ns, NOW_MS, set().update)]
     return [e.reason if isinstance(e, UnparsedEvent) else e for e in found]
 
 
@@ -64,21 +64,20 @@ def test_series_of_a_point(line: str, expected: tuple[str, str, float]) -> None:
 
 def test_comments_empty_lines_and_line_breaks_in_texts() -> None:
     body = f'# a comment\n\nm,host=h1 v=1,text="a, b=2 \\"c\\"\nm v=3" {NOW_NS}\r\n  m,host=h2 v=2\r\n#end'
-    found = to_readings(parse_points(body.encode()), 1, NOW_MS)
-    assert [(e["sensor_id"], e["value"]) for e in found.events] == [("h1", 1), ("h2", 2)]
-    assert found.lines == [3, 5]
-    assert found.text_fields == {"m.text"}
+    dropped: set[str] = set()
+    found = to_readings(parse_points(body.encode()), 1, NOW_MS, dropped.update)
+    assert [(line, e["sensor_id"], e["value"]) for line, e in found] == [(3, "h1", 1), (5, "h2", 2)]
+    assert dropped == {"m.text"}
 
 
 @pytest.mark.parametrize(
     "line",
-    ["m", "m ", "m v", "m v=", "m v=1 x", "m, v=1", "m,a v=1", "m v=nan", "m v=1_0", "m v=abc", 'm v="open', "m v=1 1.5"],
+    ["m", "m ", "m v", "m v=", "m v=1 x", "m, v=1", "m,a v=1", "m v=1_0", "m v=abc", 'm v="open', "m v=1 1.5"],
 )  # fmt: skip
 def test_malformed_line_is_reported_and_the_next_one_read(line: str) -> None:
-    found = to_readings(parse_points(f"{line}\nm,host=h1 v=1".encode()), 1, NOW_MS)
-    assert [type(e) for e in found.events] == [UnparsedEvent, dict]
-    assert "unable to parse" in found.events[0].reason
-    assert found.lines == [1, 2]
+    found = to_readings(parse_points(f"{line}\nm,host=h1 v=1".encode()), 1, NOW_MS, set().update)
+    assert [(number, type(e)) for number, e in found] == [(1, UnparsedEvent), (2, dict)]
+    assert "unable to parse" in found[0][1].reason
 
 
 def test_time_in_another_unit_is_rejected() -> None:

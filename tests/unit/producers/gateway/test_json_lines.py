@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.schema import StaticSchemas, read_datum
+from fluvial.producers.convert.json_values import parse_json_lines
 from fluvial.producers.event_topics import EventField
-from fluvial.producers.gateway.bodies import _lines, parse_body
+from fluvial.producers.gateway.bodies import parse_body
 from fluvial.producers.gateway.ingest import SMALL_BATCH_EVENTS
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch
 from support.gateway_ingest import NOW_MS, POSTS, event_validator, reading
@@ -196,7 +197,7 @@ def check_shortcut(validator: EventValidator, body: bytes, prefix: str = "") -> 
     """Return the result of the shortcut, which must be None or that of Python's parser."""
     batch = validator.from_json_lines(body, NOW_MS, prefix=prefix)
     if batch is not None:
-        assert outcome(batch) == outcome(validator.from_objects(_lines(body), NOW_MS, prefix=prefix)), body
+        assert outcome(batch) == outcome(validator.from_objects(parse_json_lines(body), NOW_MS, prefix=prefix)), body
     return batch
 
 
@@ -209,7 +210,9 @@ def test_usual_bodies_take_the_shortcut_and_give_the_same_result(seed: int, pref
 
 @pytest.mark.parametrize("validator", VALIDATORS)
 def test_the_generated_bodies_have_valid_and_invalid_events(validator: EventValidator) -> None:
-    batches = [validator.from_objects(_lines(usual_body(random.Random(n), validator)), NOW_MS) for n in range(10)]
+    batches = [
+        validator.from_objects(parse_json_lines(usual_body(random.Random(n), validator)), NOW_MS) for n in range(10)
+    ]
     assert sum(batch.accepted for batch in batches) >= 5
     assert len({rejected.reason for batch in batches for rejected in batch.rejected}) >= 5
 
@@ -250,21 +253,22 @@ def test_odd_lines_give_the_same_result_in_a_request(odd: str) -> None:
     others = f"{line}\n" * SMALL_BATCH_EVENTS
     for text in (f"{odd}{others}", f"{others}{odd}", f"{line}{odd}\n{others}", f"{line}{odd}{others}"):
         _, check = parse_body(text.encode(), "application/x-ndjson")
-        assert outcome(check(READINGS, NOW_MS, "")) == outcome(READINGS.from_objects(_lines(text.encode()), NOW_MS))
+        assert outcome(check(READINGS, NOW_MS, "")) == outcome(
+            READINGS.from_objects(parse_json_lines(text.encode()), NOW_MS)
+        )
 
 
-@pytest.mark.parametrize(("lines", "accepted"), [(2, 1), (SMALL_BATCH_EVENTS, 11)])
-def test_a_usual_request_is_not_parsed_by_python(monkeypatch: pytest.MonkeyPatch, lines: int, accepted: int) -> None:
-    monkeypatch.delattr("fluvial.producers.gateway.bodies._lines")
-    body = "".join(json.dumps(reading(sensor_id=f"s{i}")) + "\n" for i in range(lines)).encode()
+def test_a_usual_batch_is_not_parsed_by_python(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("fluvial.producers.gateway.bodies.parse_json_lines")
+    body = "".join(json.dumps(reading(sensor_id=f"s{i}")) + "\n" for i in range(SMALL_BATCH_EVENTS)).encode()
     events, check = parse_body(body, "application/x-ndjson")
-    assert (events, check(READINGS, NOW_MS, "s1").accepted) == (lines, accepted)
+    assert (events, check(READINGS, NOW_MS, "s1").accepted) == (SMALL_BATCH_EVENTS, 11)
 
 
 SCRIPT = """
 import random
 from numba.core.dispatcher import Dispatcher
-from test_json_lines import NOW_MS, VALIDATORS, _lines, usual_body
+from test_json_lines import NOW_MS, VALIDATORS, parse_json_lines, usual_body
 
 def refuse(self, *arguments):
     raise SystemExit(f"{self.__name__} is compiled for {arguments}")
@@ -275,7 +279,7 @@ Dispatcher.compile = refuse
 for seed in range(20):
     for validator in VALIDATORS:
         body = usual_body(random.Random(seed), validator)
-        validator.from_objects(_lines(body), NOW_MS)
+        validator.from_objects(parse_json_lines(body), NOW_MS)
         validator.from_framed(validator.from_json_lines(body, NOW_MS).values, NOW_MS)
 """
 
@@ -288,8 +292,8 @@ def test_nothing_is_compiled_after_the_warm_up() -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_a_boolean_field_takes_true_and_false_but_an_integer_does_not():
+def test_a_boolean_field_takes_true_and_false():
     event = {"id": "a", "event_time": NOW_MS, "hashtags": [], "samples": []}
-    events = [event | {"is_open": value} for value in (True, False, 1, None)] + [event | {"count": True}]
+    events = [event | {"is_open": value} for value in (True, False, 1, None)] + [event | {"is_open": 2}]
     batch = EVERYTHING.from_objects(events, NOW_MS)
     assert [read_datum(value, SCHEMA)["is_open"] for value in batch.values.tolist()] == [True, False, True, None]

@@ -1,13 +1,13 @@
 """MQTT routes and plain payloads, without a broker."""
 
-from itertools import count
+import json
 
 import pytest
 
 from fluvial.errors import SettingsError
-from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_events, parse_routes
-from fluvial.producers.gateway.validation import UnparsedEvent
-from support.gateway_ingest import NOW_MS
+from fluvial.producers.convert.written_values import UnparsedEvent
+from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_routes
+from support.gateway_ingest import NOW_MS, read_live_message
 
 FIELDS = {"iot.readings": ["sensor_id", "site", "metric", "event_time", "value"], "social.posts": ["text"]}
 
@@ -38,21 +38,20 @@ LEVELS = {"sensor_id": "s1", "metric": "t"}
 
 
 def test_plain_payloads() -> None:
-    numbers = count(7)
-    assert parse_events(LEVELS, b"21.5", NOW_MS) == [{**LEVELS, "value": 21.5, "event_time": NOW_MS}]
-    assert parse_events(LEVELS, b'{"value": 1, "event_time": 5}', NOW_MS) == [{**LEVELS, "value": 1, "event_time": 5}]
-    assert parse_events(LEVELS, b'[{"value": 1}, {"value": 2}]', NOW_MS) == [
-        {**LEVELS, "value": 1},
-        {**LEVELS, "value": 2},
-    ]
-    assert [e["sequence"] for _ in range(2) for e in parse_events(LEVELS, b"21.5", NOW_MS, numbers)] == [7, 8]
-    (reading,) = parse_events({"sensor_id": "s1"}, b'[{"n": "x:temp", "v": 3, "t": -1}]', NOW_MS, numbers)
+    [number] = read_live_message(LEVELS, b"21.5")
+    assert number == {**LEVELS, "value": 21.5, "event_time": NOW_MS, "sequence": number["sequence"]}
+    event = {"value": 1, "event_time": NOW_MS - 5}
+    assert read_live_message(LEVELS, json.dumps(event).encode()) == [LEVELS | event]
+    first, second = read_live_message(LEVELS, b'[{"value": 1}, {"value": 2}]')
+    assert [(e["value"], e["event_time"]) for e in (first, second)] == [(1, NOW_MS), (2, NOW_MS)]
+    assert number["sequence"] < first["sequence"] < second["sequence"]
+    (reading,) = read_live_message({"sensor_id": "s1"}, b'[{"n": "x:temp", "v": 3, "t": -1}]')
     assert reading == {"sensor_id": "s1", "metric": "temp", "value": 3, "event_time": NOW_MS - 1000, "unit": None}
 
 
 def test_senml_names_are_metrics_if_the_topic_names_the_sensor() -> None:
     pack = b'[{"n": "temperature", "v": 1}, {"n": "humidity", "v": 2}, {"n": "urn:dev:ow:10e2073a01080063", "v": 3}]'
-    found = parse_events({"sensor_id": "s1"}, pack, NOW_MS)
+    found = read_live_message({"sensor_id": "s1"}, pack)
     assert [(e["sensor_id"], e["metric"]) for e in found] == [
         ("s1", "temperature"),
         ("s1", "humidity"),
@@ -64,5 +63,5 @@ def test_senml_names_are_metrics_if_the_topic_names_the_sensor() -> None:
     "payload", [b"", b"\xff", b'"text"', b"true", b"null", b"[5]", b'{"sensor_id": "other"}', b"[" * 10_000]
 )
 def test_invalid_payloads_are_rejected(payload: bytes) -> None:
-    (found,) = parse_events(LEVELS, payload, NOW_MS)
+    (found,) = read_live_message(LEVELS, payload)
     assert isinstance(found, UnparsedEvent)

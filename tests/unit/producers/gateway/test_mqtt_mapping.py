@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Callable
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +12,18 @@ from typer.testing import CliRunner
 from fluvial.cli import build_app
 from fluvial.errors import SettingsError
 from fluvial.producers.convert.mapping import PayloadMapping, load_mappings
+from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.http_app import http_app
-from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_events, parse_routes
-from fluvial.producers.gateway.validation import UnparsedEvent
+from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_routes
 from fluvial.serving.web.keys import Grant
-from support.gateway_ingest import NOW_MS, HeldPublisher, event_validator, ingest_service, published_readings
+from support.gateway_ingest import (
+    NOW_MS,
+    HeldPublisher,
+    event_validator,
+    ingest_service,
+    published_readings,
+    read_live_message,
+)
 
 FIELDS = {"iot.readings": ["sensor_id", "site", "metric", "event_time", "value", "unit", "sequence"]}
 PRESETS = load_mappings(None)
@@ -36,7 +42,7 @@ def readings(routes: tuple[MqttRoute, ...], topic: str, payload: Any) -> list[An
     body = payload.encode() if isinstance(payload, str) else json.dumps(payload).encode()
     route, levels = next((r, found) for r in routes if (found := r.match(topic)) is not None)
     assert route.mapping is not None
-    found = route.mapping.readings(topic, levels, body, NOW_MS)
+    found = read_live_message(levels, body, mapping=route.mapping, topic=topic)
     rejected = event_validator().from_objects(found, NOW_MS).rejected
     return [r.reason for r in rejected] or found
 
@@ -84,7 +90,9 @@ def test_zigbee2mqtt_warns_if_cached_states_cannot_be_recognised() -> None:
     warnings: list[str] = []
     for payload in ({"humidity": 5, "last_seen": SENT_MS}, {"humidity": 5}):
         body = json.dumps(payload).encode()
-        PRESETS["zigbee2mqtt"].readings("zigbee2mqtt/a", {"sensor_id": "a"}, body, NOW_MS, warn=warnings.append)
+        read_live_message(
+            {"sensor_id": "a"}, body, mapping=PRESETS["zigbee2mqtt"], topic="zigbee2mqtt/a", warn=warnings.append
+        )
     (warning,) = warnings
     assert "set advanced.last_seen to ISO_8601" in warning
 
@@ -175,13 +183,13 @@ def test_metric_of_a_whole_message_does_not_merge_its_measures() -> None:
     assert [e["metric"] for e in mapped({"kind": "air", "v": 1}, fields=fields)] == ["air"]
     assert [e["metric"] for e in mapped({"kind": "air", "t": 1, "rh": 2}, fields=fields)] == ["air.t", "air.rh"]
     levels = {"sensor_id": "s", "metric": "air"}
-    assert [e["metric"] for e in parse_events(levels, b'[{"n": "t", "v": 1}]', NOW_MS)] == ["air"]
+    assert [e["metric"] for e in read_live_message(levels, b'[{"n": "t", "v": 1}]')] == ["air"]
     pack = b'[{"n": "t", "v": 1}, {"n": "rh", "v": 2}]'
-    assert [e["metric"] for e in parse_events(levels, pack, NOW_MS)] == ["air.t", "air.rh"]
+    assert [e["metric"] for e in read_live_message(levels, pack)] == ["air.t", "air.rh"]
 
 
 def test_epoch_number_is_not_read_as_a_compact_date() -> None:
-    readings = mapped({"at": 1801011200123.0, "v": 1}, fields={"event_time": "{at}"}, time_zone="UTC")
+    readings = mapped({"at": 1801011200123.0, "v": 1}, 1801011200123, fields={"event_time": "{at}"}, time_zone="UTC")
     publisher = HeldPublisher()
     batch = event_validator().from_objects(readings, 1801011200123)
     publisher.records.append(("iot.readings", None, batch.values.bytes_at(0)))
@@ -208,7 +216,9 @@ def test_invalid_routes_are_rejected(setting: str) -> None:
 
 def mapped(payload: Any, received_ms: int = NOW_MS, **options: Any) -> list[Any]:
     mapping = PayloadMapping.model_validate(options)
-    found = mapping.readings("t", {"sensor_id": "s"}, json.dumps(payload).encode(), received_ms, count(7))
+    found = read_live_message(
+        {"sensor_id": "s"}, json.dumps(payload).encode(), mapping=mapping, received_ms=received_ms
+    )
     return [e.reason if isinstance(e, UnparsedEvent) else e for e in found]
 
 
@@ -226,7 +236,8 @@ def test_times_without_a_zone() -> None:
 
 
 def test_readings_without_a_time_are_numbered() -> None:
-    assert [(e["event_time"], e["sequence"]) for e in mapped({"a": 1, "b": 2})] == [(NOW_MS, 7), (NOW_MS, 8)]
+    first, second = mapped({"a": 1, "b": 2})
+    assert (first["event_time"], second["event_time"], second["sequence"]) == (NOW_MS, NOW_MS, first["sequence"] + 1)
     assert mapped(5)[0]["metric"] == "value"
 
 
@@ -236,7 +247,7 @@ def test_payloads_that_grow_are_rejected() -> None:
     for _ in range(100):
         nested = [nested]
     assert "nested" in mapped(nested)[0]
-    assert "finite" in mapped({"a": 10**400})[0]
+    assert "finite" in event_validator().from_objects(mapped({"a": 10**400}), NOW_MS).rejected[0].reason
 
 
 def test_file_with_mappings(tmp_path: Path) -> None:
@@ -309,5 +320,5 @@ def test_tested_message_shows_the_columns_of_a_table(monkeypatch: pytest.MonkeyP
 
 def test_keys_may_contain_dots_as_in_an_import() -> None:
     mapping = PayloadMapping(fields={"sensor_id": "{info.id}"})
-    (event,) = mapping.readings("", {}, b'{"info.id": "a", "t": 1}', 1_700_000_000_000)
+    (event,) = read_live_message({}, b'{"info.id": "a", "t": 1}', mapping=mapping)
     assert (event["sensor_id"], event["metric"], event["value"]) == ("a", "t", 1.0)

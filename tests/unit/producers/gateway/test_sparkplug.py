@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway import sparkplug
 from fluvial.producers.gateway.mqtt_delivery import MqttMessage
 from fluvial.producers.gateway.sparkplug import BirthFile, SparkplugDecoder, SparkplugEvents, rebirth_payload
-from fluvial.producers.gateway.validation import UnparsedEvent
 from fluvial.schemas import sparkplug_pb2 as pb
 from support.gateway_ingest import NOW_MS
 

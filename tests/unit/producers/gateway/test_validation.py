@@ -11,21 +11,16 @@ from hypothesis import strategies as st
 from fluvial.formats.avro.schema import load_schema
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import Doubles, Spans
+from fluvial.producers.convert.written_values import EpochMs
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.mqtt_delivery import MqttMessage
 from fluvial.producers.gateway.senml import parse_senml
 from fluvial.producers.gateway.sparkplug import SparkplugDecoder
-from fluvial.producers.gateway.validation import (
-    SAMPLE_MS,
-    SAMPLES,
-    EpochMs,
-    ValidatedBatch,
-    column_from_json,
-    frame_events,
-)
+from fluvial.producers.gateway.validation import SAMPLE_MS, SAMPLES, ValidatedBatch, frame_events
 from fluvial.schemas import sparkplug_pb2
 from support.gateway_ingest import NOW_MS, POSTS, event_validator, reading
+from support.table_producers import convert_values
 
 SCHEMA = fastavro.parse_schema(load_schema("fluvial.iot.SensorReading"))
 READINGS = event_validator()
@@ -75,19 +70,19 @@ def test_valid_reading_is_encoded_unchanged() -> None:
     [
         ({"sensor_id": None}, "sensor_id: missing"),
         ({"sensor_id": ""}, "sensor_id: empty"),
-        ({"sensor_id": 5}, "sensor_id: not a text"),
+        ({"sensor_id": [5]}, "sensor_id: not a text"),
         ({"metric": ""}, "metric: empty"),
         ({"sensor_id": "é" * 15_001}, "sensor_id: more than 30,000 bytes"),
         ({"value": None}, "value: missing"),
-        ({"value": "21.5"}, "value: not a number"),
-        ({"value": True}, "value: not a number"),
+        ({"value": "21,5 °C"}, 'value: not a finite number: "21,5 °C"'),
+        ({"value": {}}, "value: not a number"),
         ({"value": float("inf")}, "value: not a finite number"),
-        ({"value": 10**400}, "value: not a number"),
+        ({"value": 10**400}, 'value: not a finite number: "10000000000000000000…"'),
         ({"event_time": None}, "event_time: missing"),
         ({"event_time": "2026-03-01T12:00:00"}, "event_time: a time without a zone"),
         ({"event_time": "yesterday"}, "event_time: not an ISO 8601 time or an epoch number"),
         ({"event_time": NOW_MS + 300_001}, "event_time: more than 300 s ahead of the gateway's clock"),
-        ({"event_time": EpochMs(-(2**62))}, "event_time: before the year 1"),
+        ({"event_time": EpochMs(-(2**62))}, "event_time: not an ISO 8601 time or an epoch number"),
         ({"sequence": 1.5}, "sequence: not a 64-bit integer"),
         ({"sequence": 2**63}, "sequence: not a 64-bit integer"),
         ({"colour": "red"}, "unknown field colour"),
@@ -176,7 +171,7 @@ def test_event_larger_than_a_record_batch_is_rejected() -> None:
 def test_posts_have_lists_of_texts() -> None:
     post = {"post_id": "1", "author_id": "a", "network": "n", "event_time": NOW_MS, "text": "hi #x", "hashtags": ["x"]}
     checked = event_validator(POSTS).from_objects(
-        [post, {**post, "hashtags": ["x", 1]}, {**post, "hashtags": "x"}, {**post, "hashtags": None}], NOW_MS
+        [post, {**post, "hashtags": ["x", [1]]}, {**post, "hashtags": {}}, {**post, "hashtags": None}], NOW_MS
     )
     assert [(r.index, r.reason) for r in checked.rejected] == [
         (1, "hashtags: not a list of texts"), (2, "hashtags: not a list of texts"),
@@ -186,21 +181,25 @@ def test_posts_have_lists_of_texts() -> None:
 
 def test_integers_and_floats_can_be_mixed_in_a_column() -> None:
     faults = InvalidRows(3)
-    column = column_from_json([1, 2.5, 2**60 + 1], EventField("value", "number"), faults)
+    column = convert_values([1, 2.5, 2**60 + 1], EventField("value", "number"), faults)
     assert isinstance(column, Doubles)
     assert column.values.tolist() == [1.0, 2.5, float(2**60 + 1)]
     assert faults.good.all()
-    texts = column_from_json(["a", "\ud800", "b"], EventField("t", "text"), InvalidRows(3))
+    texts = convert_values(["a", "\ud800", "b"], EventField("t", "text"), InvalidRows(3))
     assert isinstance(texts, Spans)
 
 
-def test_true_among_numbers_is_rejected() -> None:
+def test_true_among_numbers_is_one() -> None:
     faults = InvalidRows(4)
-    column_from_json([1.5, True, 2, [True]], EventField("value", "number"), faults)
-    assert faults.bad_rows().tolist() == [1, 3]
-    faults = InvalidRows(2)
-    column_from_json([[1.5, True], [2.0]], EventField("numbers", "numbers"), faults)
-    assert faults.bad_rows().tolist() == [0]
+    assert convert_values([1.5, True, 2, [True]], EventField("value", "number"), faults).values[1] == 1
+    assert faults.bad_rows().tolist() == [3]
+    lists = convert_values([[1.5, True], [2.0]], EventField("numbers", "numbers"), InvalidRows(2))
+    assert lists.items.tolist() == [1.5, 1, 2]
+
+
+def test_time_before_the_year_1_is_rejected() -> None:
+    [rejected] = READINGS.from_objects([reading(event_time=EpochMs(-(2**62)))], NOW_MS).rejected
+    assert rejected.reason == "event_time: before the year 1"
 
 
 def test_warm_up_uses_a_valid_event_for_every_topic() -> None:

@@ -9,15 +9,10 @@ from typing import Any
 import pytest
 
 from fluvial.formats.avro.schema import RegistryUnavailableError, load_schema
-from fluvial.producers.gateway import validation
+from fluvial.producers.gateway import writer_schemas
 from fluvial.producers.gateway.ingest import BatchRejectedError, IngestService
-from fluvial.producers.gateway.validation import (
-    CachedSchemas,
-    EventValidator,
-    SchemaNotCachedError,
-    ValidatedBatch,
-    frame_events,
-)
+from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch, frame_events
+from fluvial.producers.gateway.writer_schemas import CachedSchemas, SchemaNotCachedError
 from fluvial.serving.web.keys import ANONYMOUS
 from support.gateway_ingest import READINGS, HeldPublisher, event_validator, ingest_service, reading
 from support.transport import eventually
@@ -72,7 +67,7 @@ async def test_other_requests_are_served_while_one_waits_for_the_registry(regist
 def test_registry_is_queried_once_at_a_time_and_not_soon_after_a_failure(
     registry: BlockingRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(validation, "REQUEST_SECONDS", 0.01)
+    monkeypatch.setattr(writer_schemas, "REQUEST_SECONDS", 0.01)
     now = 0.0
     source = CachedSchemas(registry, lambda: now)
 
@@ -91,7 +86,7 @@ def test_registry_is_queried_once_at_a_time_and_not_soon_after_a_failure(
     with pytest.raises(RegistryUnavailableError):
         source.by_id(1)
     assert registry.asked == 1
-    now = validation.RETRY_SECONDS
+    now = writer_schemas.RETRY_SECONDS
     assert source.by_id(1)["name"] == "SensorReading"
 
 

@@ -18,10 +18,10 @@ from fluvial.client.outbox import _json
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.formats.avro.sql_types import TOMBSTONE
 from fluvial.library.events import InvalidEventsError, encode_events, encode_table_rows
+from fluvial.producers.convert.json_values import parse_json_lines
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.inference import suggest
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.producers.gateway.bodies import _lines
 from fluvial.storage.archive.events import event_row_format
 from fluvial.stream_apps.views.declare.definitions import SqlColumn
 from fluvial.stream_apps.views.plan.table_schemas import table_schema
@@ -45,7 +45,7 @@ def test_all_producers_write_the_same_records(table, tmp_path):
     writer = table_schema(CHANGING)
     from_avro = converter_of(table, External("s", "avro"), AvroFormat(StaticSchemas({1: writer})))
     for batch in (
-        validator.from_objects(_lines(b"\n".join(LINES)), NOW_MS),
+        validator.from_objects(parse_json_lines(b"\n".join(LINES)), NOW_MS),
         validator.from_framed(expected.values, NOW_MS),
         import_file(table, tmp_path / "rows.ndjson", keep_accents=True),
         converter_of(table, External("s")).convert(records_of(LINES)).events,
@@ -73,7 +73,7 @@ def test_archived_rows_can_be_published_again(table, tmp_path):
         ("UTINYINT", -1),
         ("UBIGINT", 2**64),
         ("FLOAT", 1e39),
-        *[("DECIMAL(4,2)", value) for value in (100, "1.234", "1e999999999", "1e-999999999", "NaN", True, [1])],
+        *[("DECIMAL(4,2)", value) for value in (100, "1.234", "1e999999999", "1e-999999999", "Infinity", True, [1])],
         ("DECIMAL(38,2)", 1234567890123456.78),
         ("DATE", "2026-03-01T10:00:00"),
         ("TIME", "10:00+01:00"),
@@ -101,7 +101,7 @@ def test_json_keeps_all_digits_and_nan():
     )
     validator = validator_of(table)
     line = b'{"k": 1.00000000000000000001}'
-    for batch in (validator.from_json_lines(line, NOW_MS), validator.from_objects(_lines(line), NOW_MS)):
+    for batch in (validator.from_json_lines(line, NOW_MS), validator.from_objects(parse_json_lines(line), NOW_MS)):
         assert read_back(table, batch)[0]["k"] == Decimal("1.00000000000000000001")
     [row] = read_back(table, validator.from_objects([{"k": 1, "v": "NaN", "w": ["-Infinity"]}], NOW_MS))
     assert math.isnan(row["v"])

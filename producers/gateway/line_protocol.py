@@ -1,0 +1,216 @@
+"""InfluxDB's line protocol → readings, or the rows of a table. Pure.
+
+As readings, all tags of a point are kept, since they distinguish its series: the first tag of a list names the sensor, and the
+others are appended to its id. That includes ``site`` and ``unit``, which also have fields: tables are keyed by sensor and metric
+only. In a row, each tag and each field has a column.
+"""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from fluvial.producers.convert.named_fields import (
+    EVENT_TIME,
+    MAX_NAME_LENGTH,
+    METRIC,
+    SENSOR_ID,
+    SEQUENCE,
+    VALUE,
+    ReportDropped,
+    RowBuilder,
+    read_measure,
+)
+from fluvial.producers.convert.written_values import EpochMs, EpochUs, UnparsedEvent, WrittenNumber
+from fluvial.producers.gateway.notices import shorten
+
+SENSOR_TAGS = ("sensor_id", "sensor", "device_id", "device", "entity_id", "host")
+# Nanoseconds per unit. Version 1 of the API uses the short names, version 2 the long ones.
+PRECISIONS = {
+    "": 1, "ns": 1, "n": 1, "us": 1_000, "u": 1_000, "µ": 1_000, "µs": 1_000, "ms": 1_000_000, "s": 1_000_000_000,
+    "m": 60_000_000_000, "h": 3_600_000_000_000,
+}  # fmt: skip
+# The years that are accepted for epoch numbers elsewhere. A timestamp in another unit is always outside of them.
+PLAUSIBLE_MS = range(315_532_800_000, 4_102_444_800_000)
+
+# A string value may contain line breaks, so lines cannot be split first. Possessive quantifiers keep the time linear.
+# Repeated groups are atomic: otherwise, Python before 3.11.5 consumes the text of a repetition that fails halfway.
+_NAME = r"(?>[^,= \r\n\\]|\\.)++"
+_VALUE = r'(?:"(?>[^"\\]|\\[\s\S])*+"|[^, \r\n"]++)'
+_POINT = re.compile(
+    rf"(?P<series>(?>[^, \r\n\\]|\\.)++(?>,{_NAME}={_NAME})*+) ++"
+    rf"(?P<fields>{_NAME}={_VALUE}(?>,{_NAME}={_VALUE})*+)(?: ++(?P<time>-?[0-9]++))?[ \t]*+\r?+(?:\n|\Z)"
+)
+_TAG = re.compile(rf",({_NAME})=({_NAME})")
+_FIELD = re.compile(rf"({_NAME})=({_VALUE})")
+_IGNORED = re.compile(r"(?>[ \t\r\n]++|#[^\n]*+)*+")
+_ESCAPED = re.compile(r"\\([,= ])")
+_NUMBER = re.compile(r"[-+]?(?:[0-9]+(?:\.[0-9]*)?(?:[eE][-+]?[0-9]+)?|\.[0-9]+(?:[eE][-+]?[0-9]+)?)")
+_INTEGER = re.compile(r"[-+]?[0-9]+[iu]")
+_BOOLEANS = dict.fromkeys(("t", "T", "true", "True", "TRUE"), True) | dict.fromkeys(
+    ("f", "F", "false", "False", "FALSE"), False
+)
+_NOT_FINITE = re.compile(r"[-+]?(?:nan|inf(?:inity)?)", re.IGNORECASE)
+_ESCAPED_IN_TEXT = re.compile(r'\\(["\\])')
+# Python refuses to convert much longer integers.
+_MAX_INTEGER_LENGTH = 400
+
+
+@dataclass(frozen=True, slots=True)
+class Point:
+    """A point: its series (measurement and tags) and fields as they were sent, and its time in the unit of the request."""
+
+    line: int
+    series: str
+    fields: Sequence[tuple[str, str]]
+    time: int | None
+
+    @property
+    def measurement(self) -> str:
+        """The name before the tags."""
+        first_tag = _TAG.search(self.series)
+        return _unescaped(self.series[: first_tag.start()] if first_tag else self.series)
+
+    @property
+    def tags(self) -> dict[str, str]:
+        """The values of the tags, by name."""
+        return {_unescaped(name): _unescaped(value) for name, value in _TAG.findall(self.series)}
+
+
+# A malformed line is its number and the reason.
+ParsedLine = Point | tuple[int, UnparsedEvent]
+
+
+# An event or an `UnparsedEvent`, after its line.
+PlacedEvent = tuple[int, Any]
+
+
+def parse_points(body: bytes) -> list[ParsedLine]:
+    """Return the points of a body; a malformed line is returned as its number and the reason."""
+    text = body.decode(errors="surrogateescape")
+    found: list[ParsedLine] = []
+    at, line, counted = 0, 1, 0
+    while True:
+        skipped = _IGNORED.match(text, at)
+        at = skipped.end() if skipped else at
+        if at >= len(text):
+            return found
+        line, counted = line + text.count("\n", counted, at), at
+        point = _POINT.match(text, at)
+        if point is None:
+            end = text.find("\n", at)
+            end = len(text) if end < 0 else end
+            found.append((line, UnparsedEvent(f"unable to parse '{shorten(text[at:end])}'")))
+            at = end
+            continue
+        time = point["time"]
+        fields = _FIELD.findall(point["fields"])
+        found.append(Point(line, point["series"], fields, int(time) if time and len(time) < 20 else _no_time(time)))
+        at = point.end()
+
+
+def _no_time(time: str | None) -> int | None:
+    return None if time is None else 1 << 63  # too many digits: not plausible in any unit
+
+
+def takes_points_as_readings(rows: RowBuilder) -> bool:
+    """Return whether a table has a row for each field. Without ``sensor_id``, its metric and value are a tag and a field."""
+    return rows.takes_readings and rows.find_column(SENSOR_ID) is not None
+
+
+def to_readings(points: Sequence[ParsedLine], unit_ns: int, now_ms: int, drop: ReportDropped) -> list[PlacedEvent]:
+    """Return the readings of points. ``unit_ns`` is the unit of their times in nanoseconds.
+
+    InfluxDB identifies a point by its series and its time in nanoseconds. Readings have milliseconds, so the rest of the
+    time becomes the ``sequence``. Points without a time get the current one.
+    """
+    readings: list[PlacedEvent] = []
+    known_series: dict[str, tuple[str, dict[str, Any]]] = {}
+    for point in points:
+        if not isinstance(point, Point):
+            readings.append(point)
+            continue
+        if (problem := _find_problem(point, unit_ns)) is not None:
+            readings.append((point.line, problem))
+            continue
+        if point.series not in known_series:
+            known_series[point.series] = point.measurement, _describe_sensor(point)
+        measurement, sensor = known_series[point.series]
+        if point.time is None:
+            shared = {**sensor, EVENT_TIME: EpochMs(now_ms)}
+        else:
+            ms, rest_ns = divmod(point.time * unit_ns, 1_000_000)
+            shared = {**sensor, EVENT_TIME: EpochMs(ms), SEQUENCE: rest_ns}
+        for key, text in point.fields:
+            name = _unescaped(key)
+            metric = measurement if name == VALUE else f"{measurement}.{name}"
+            value = _read_field(key, text)
+            if isinstance(value, UnparsedEvent):
+                readings.append((point.line, value))
+            elif (number := read_measure(value)) is None:
+                drop([metric])
+            else:
+                readings.append((point.line, {**shared, METRIC: metric, VALUE: number}))
+    return readings
+
+
+def to_rows(
+    points: Sequence[ParsedLine], unit_ns: int, now_ms: int, rows: RowBuilder, drop: ReportDropped
+) -> list[PlacedEvent]:
+    """Like `to_readings`, but return one row for each point. Its time has microseconds."""
+    events = (
+        (point.line, _build_row(point, unit_ns, now_ms, rows, drop)) if isinstance(point, Point) else point
+        for point in points
+    )
+    return [(line, event) for line, event in events if event is not None]
+
+
+def _build_row(point: Point, unit_ns: int, now_ms: int, rows: RowBuilder, drop: ReportDropped) -> Any:
+    values = {_unescaped(key): _read_field(key, text) for key, text in point.fields}
+    unparsed_fields = (value for value in values.values() if isinstance(value, UnparsedEvent))
+    if (problem := _find_problem(point, unit_ns) or next(unparsed_fields, None)) is not None:
+        return problem
+    time_ns = now_ms * 1_000_000 if point.time is None else point.time * unit_ns
+    context: dict[str, Any] = {EVENT_TIME: EpochUs(time_ns // 1_000), SEQUENCE: time_ns % 1_000_000}
+    if rows.find_column("measurement") is not None:
+        context["measurement"] = point.measurement
+    return rows.build_row(context, point.tags, values, drop)
+
+
+def _find_problem(point: Point, unit_ns: int) -> UnparsedEvent | None:
+    if len(point.series) > MAX_NAME_LENGTH:
+        return UnparsedEvent(f"a measurement with tags of more than {MAX_NAME_LENGTH:,} characters")
+    if point.time is not None and point.time * unit_ns // 1_000_000 not in PLAUSIBLE_MS:
+        return UnparsedEvent(
+            "the time is not between 1980 and 2099: check the parameter precision and the device's clock"
+        )
+    return None
+
+
+def _describe_sensor(point: Point) -> dict[str, Any]:
+    tags = point.tags
+    more: dict[str, Any] = {name: tags[name] for name in ("site", "unit") if name in tags}
+    name = next((tags.pop(t) for t in SENSOR_TAGS if t in tags), None)
+    parts = [*([] if name is None else [name]), *(f"{k}={v}" for k, v in sorted(tags.items()))]
+    return {SENSOR_ID: "/".join(parts) or point.measurement, **more}
+
+
+def _read_field(key: str, text: str) -> Any:
+    """Return a text, number or boolean, or an `UnparsedEvent`."""
+    if len(key) > MAX_NAME_LENGTH:
+        return UnparsedEvent(f"a field name of more than {MAX_NAME_LENGTH:,} characters")
+    if text[0] == '"':
+        return _ESCAPED_IN_TEXT.sub(r"\1", text[1:-1])
+    if _NUMBER.fullmatch(text):
+        return WrittenNumber(text)
+    if _INTEGER.fullmatch(text) and len(text) <= _MAX_INTEGER_LENGTH:
+        return int(text[:-1])
+    if text in _BOOLEANS:
+        return _BOOLEANS[text]
+    if _NOT_FINITE.fullmatch(text):
+        return float(text)
+    return UnparsedEvent(f"unable to parse '{shorten(key)}={shorten(text)}'")
+
+
+def _unescaped(name: str) -> str:
+    return _ESCAPED.sub(r"\1", name) if "\\" in name else name
