@@ -299,7 +299,7 @@ class ApiSettings(Section):
     live_queue_rows: int = Field(
         5_000,
         ge=1,
-        description="maximum number of rows queued for a client of /v1/live; slower clients are disconnected",
+        description="maximum number of rows queued for a client of /v1/live; it gets further ones from Kafka",
     )
     heartbeat_seconds: float = Field(10.0, gt=0, description="interval of heartbeats on /v1/live")
     access_log: bool = Field(

@@ -21,15 +21,8 @@ from typing import Protocol
 
 from fluvial.errors import FluvialError
 from fluvial.serving.api.formats import dumps
-from fluvial.serving.api.live import (
-    LiveEvent,
-    LiveHub,
-    LiveRow,
-    Positions,
-    event_id,
-    parse_last_event_id,
-    ping_event,
-)
+from fluvial.serving.api.live import LiveEvent, LiveHub, event_id, parse_last_event_id, ping_event
+from fluvial.serving.api.live_rows import LiveRow, Positions
 from fluvial.serving.api.row_versions import RowVersions, SnapshotTooLargeError
 from fluvial.storage.log.versions import generation_of, last_version
 
@@ -131,7 +124,7 @@ class SnapshotStream:
             for json in page:
                 yield LiveEvent("row", json)
         yield LiveEvent("ready", dumps({"table": self._view, "rows": row_count}), event_id(positions))
-        # A client that falls behind the shared reader continues from the log. Dropping it would cost another snapshot.
+        # A client that has stopped reading for a while continues from the log. Dropping it would cost another snapshot.
         while True:
             self._check_running()
             async with self._hub.follow(self._view, self._keys, positions, self._prefix) as events:

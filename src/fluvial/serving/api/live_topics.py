@@ -17,7 +17,7 @@ from fluvial.formats.avro.schema import SchemaSource
 from fluvial.formats.columnar.records import I64, EventColumns, Longs, Mask, RecordColumns, take
 from fluvial.plan.graph import Catalog
 from fluvial.serving.api.formats import json_rows
-from fluvial.serving.api.live import LiveBatch, LiveReader, LiveRow
+from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
 from fluvial.serving.query import key_text
 from fluvial.serving.query.plan import limited
 from fluvial.settings import KafkaSettings
@@ -39,7 +39,7 @@ PARTITION_BYTES = 1 << 20
 
 
 class ResultTopics:
-    """The result topics of a deployment. Implements `fluvial.serving.api.live.LiveSource`."""
+    """The result topics of a deployment. Implements `fluvial.serving.api.live_rows.LiveSource`."""
 
     def __init__(self, kafka: KafkaSettings, catalog: Catalog, schemas: SchemaSource) -> None:
         self._kafka = kafka

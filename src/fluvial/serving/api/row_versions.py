@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from threading import Lock
 
 from fluvial.errors import FluvialError
-from fluvial.serving.api.live import LiveRow
+from fluvial.serving.api.live_rows import LiveRow
 
 CACHE_KIB = 1_024
 MAX_SNAPSHOT_BYTES = 1 << 30

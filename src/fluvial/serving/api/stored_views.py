@@ -9,7 +9,7 @@ from threading import Lock
 from typing import Any
 
 from fluvial.plan.graph import Catalog
-from fluvial.serving.api.live import LiveRow, Positions
+from fluvial.serving.api.live_rows import LiveRow, Positions
 from fluvial.serving.api.live_snapshots import StoredView, StreamEndedError, ViewGeneration
 from fluvial.serving.api.live_topics import encode_stored_rows
 from fluvial.serving.query.tables import stored_layouts

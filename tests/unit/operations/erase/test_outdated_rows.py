@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fluvial import Declaration
 from fluvial.operations.erase.topics import Subject
 from fluvial.plan.graph import Catalog
-from fluvial.serving.api.live import LiveBatch, LiveRow
+from fluvial.serving.api.live_rows import LiveBatch, LiveRow
 from fluvial.storage.archive.erased_values import redact_values
 from fluvial.stream_apps.views.erase.history import _COLUMNS, _KAFKA, open_history
 from fluvial.stream_apps.views.plan.id_columns import list_computed_keys

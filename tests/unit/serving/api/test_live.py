@@ -4,7 +4,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 from urllib.parse import urlencode
 
@@ -12,9 +12,11 @@ import pytest
 from starlette.types import ASGIApp, Message
 
 from fluvial.errors import TransportError
-from fluvial.serving.api import access
+from fluvial.serving.api import access, live_queues
 from fluvial.serving.api.app import api_app
-from fluvial.serving.api.live import LiveBatch, LiveEvent, LiveHub, LiveReader, LiveRow, Subscriber, parse_last_event_id
+from fluvial.serving.api.live import MAX_CATCHING_UP, LiveEvent, LiveHub, parse_last_event_id
+from fluvial.serving.api.live_queues import Subscriber
+from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import ChunkReader
 from fluvial.serving.web.keys import Grant
@@ -243,63 +245,70 @@ async def test_added_partition_is_read_from_its_start() -> None:
         assert rows(await next_events(events, 2)) == ["s/1", "s/2"]
 
 
-async def test_slow_client_is_disconnected_and_others_are_not() -> None:
+@pytest.mark.parametrize("turn_seconds", [0, 60])
+@pytest.mark.parametrize("queue_rows", [1, 2, 4, 50])
+async def test_burst_reaches_a_client_that_reads(
+    queue_rows: int, turn_seconds: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(live_queues, "TURN_SECONDS", turn_seconds)
+    log = FakeLog()
+    async with hub(log, queue_rows=queue_rows).subscribe("sensor_minute", ["a", "b"], None) as events:
+        for burst in range(2):
+            expected = {key: [f"{key}/{burst}/{i}" for i in range(100)] for key in "ab"}
+            for a, b in zip(*expected.values(), strict=True):
+                log.add(0, a, None)
+                log.add(1, "another/1", b)
+            found = rows(await next_events(events, 200))
+            assert {key: [row for row in found if row[0] == key] for key in "ab"} == expected
+            await eventually(lambda: log.open == 1)  # it is back at the shared reader
+
+
+async def test_client_that_does_not_read_is_dropped_and_can_resume(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live_queues, "STALL_SECONDS", 0)
     log = FakeLog()
     live = hub(log, queue_rows=4)
     async with live.subscribe("sensor_minute", (), None) as slow, live.subscribe("sensor_minute", (), None) as quick:
-        await anext(slow)
-        await anext(quick)
         for i in range(9):
             log.add(0, f"s/{i}")
             assert rows(await next_events(quick, 1)) == [f"s/{i}"]
-        found = await next_events(slow, 5)
-        assert rows(found[:4]) == [f"s/{i}" for i in range(4)]
-        assert found[4].kind == "dropped"
-        assert found[4].id == "0:4,1:0"
+        await eventually(lambda: any(one.ended for one in live._tables["sensor_minute"].subscribers))
+        *queued, last = await next_events(slow, 5)
+        assert rows(queued) == [f"s/{i}" for i in range(4)]
+        assert (last.kind, last.id, log.opened) == ("dropped", "0:4,1:0", 1)
         with pytest.raises(StopAsyncIteration):
             await anext(slow)
-    async with live.subscribe("sensor_minute", (), parse_last_event_id(found[4].id)) as again:
+    async with hub(log).subscribe("sensor_minute", (), parse_last_event_id(last.id)) as again:
         assert rows(await next_events(again, 5)) == [f"s/{i}" for i in range(4, 9)]
 
 
-async def test_no_rows_are_sent_after_a_skipped_batch() -> None:
+async def test_clients_that_stop_reading_leave_the_log_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live_queues, "TURN_SECONDS", 0.01)
+    monkeypatch.setattr(live_queues, "STALL_SECONDS", 600)
     log = FakeLog()
     live = hub(log, queue_rows=4)
-    async with (
-        live.subscribe("sensor_minute", (), None) as slow,
-        live.subscribe("sensor_minute", (), None) as quick,
-    ):
-        await anext(slow)
-        await anext(quick)
-        log.add(0, "s/0", "s/1", "s/2")
-        await next_events(quick, 3)
-        log.add(0, "s/3", "s/4", "s/5")  # these three do not fit into the queue
-        await next_events(quick, 3)
-        log.add(0, "s/6")  # this one would fit
-        await next_events(quick, 1)
-        found = await next_events(slow, 4)
-        assert (rows(found[:3]), found[3].kind, found[3].id) == (["s/0", "s/1", "s/2"], "dropped", "0:3,1:0")
+    values = [f"s/{i}" for i in range(30)]
+    log.add(0, *values)
+    async with AsyncExitStack() as stack:
+        for _ in range(MAX_CATCHING_UP + 1):
+            stalled = await stack.enter_async_context(live.subscribe("sensor_minute", (), {0: 0, 1: 0}))
+            await next_events(stalled, 1)
+        async with live.subscribe("sensor_minute", (), {0: 0, 1: 0}) as quick:
+            assert rows(await next_events(quick, 30)) == values
+        await eventually(lambda: log.open == 1)
+        assert max(one.rows for one in live._tables["sensor_minute"].subscribers) <= 4
+        assert rows(await next_events(stalled, 29)) == values[1:]
+    assert log.open == 0
 
 
-async def test_client_disconnected_while_catching_up_can_resume() -> None:
+@pytest.mark.parametrize(("fault", "kinds"), [("retention", ["gap", "row"]), ("outage", ["dropped"])])
+async def test_client_that_is_behind_learns_that_the_log_lacks_its_rows(fault: str, kinds: list[str]) -> None:
     log = FakeLog()
-    live = hub(log, queue_rows=4)
-    log.add(0, *(f"s/{i}" for i in range(9)))
-    async with (
-        live.subscribe("sensor_minute", (), {0: 0, 1: 0}) as slow,
-        live.subscribe("sensor_minute", (), None) as quick,
-    ):
-        await anext(quick)
-        found = await next_events(slow, 1)
-        for i in range(9, 16):
-            log.add(0, f"s/{i}")
-            await next_events(quick, 1)
-        async with asyncio.timeout(60):
-            found += [e async for e in slow if e.kind != "ping"]
-    *sent, last = found
-    assert last.kind == "dropped"
-    async with live.subscribe("sensor_minute", (), parse_last_event_id(last.id)) as again:
-        assert rows(sent) + rows(await next_events(again, 16 - len(sent))) == [f"s/{i}" for i in range(16)]
+    async with hub(log, queue_rows=2).subscribe("sensor_minute", (), None) as events:
+        log.add(0, *(f"s/{i}" for i in range(9)))
+        log.first[0] = 8
+        log.fails = fault == "outage"
+        assert rows(await next_events(events, 2)) == ["s/0", "s/1"]
+        assert [event.kind for event in await next_events(events, len(kinds))] == kinds
 
 
 def test_rows_of_other_keys_are_not_queued() -> None:

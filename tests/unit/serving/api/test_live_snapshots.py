@@ -10,7 +10,8 @@ import pytest
 
 from fluvial.errors import TransportError
 from fluvial.serving.api import live_snapshots, row_versions
-from fluvial.serving.api.live import LiveBatch, LiveEvent, LiveHub, LiveReader, LiveRow
+from fluvial.serving.api.live import LiveEvent, LiveHub
+from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
 from fluvial.serving.api.live_snapshots import SnapshotStream, ViewGeneration
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.row_versions import RowVersions

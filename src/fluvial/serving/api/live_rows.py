@@ -1,0 +1,103 @@
+"""The rows of live streams, and the interface of their source."""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Literal, Protocol
+
+Positions = Mapping[int, int]
+ERASED_GAP = '{"reason":"an erasure has removed deletions after your last event"}'
+
+
+@dataclass(frozen=True, slots=True)
+class LiveRow:
+    """A row: the key of its series as text (`key_text`), the offset after it, its JSON, and the kind of its event.
+
+    That of a view also has its ``identity`` (`ROW`) and ``version``.
+    """
+
+    key: str
+    next_offset: int
+    json: str
+    kind: Literal["row", "delete", "gap"] = "row"
+    identity: str = ""
+    version: int = 0
+
+
+@dataclass(frozen=True)
+class LiveBatch:
+    """Rows of one partition up to ``next_offset``; ``watermark_ms``: the latest end of a final window among them.
+
+    ``gap_offset`` is the offset of the first deletion that is left out because it is erased. Clients may still have its row.
+    """
+
+    partition: int
+    rows: tuple[LiveRow, ...]
+    next_offset: int
+    watermark_ms: int | None = None
+    gap_offset: int | None = None
+
+    def select(self, keys: frozenset[str], prefix: str) -> tuple[LiveRow, ...]:
+        """Return the rows of ``keys`` (empty: all) that begin with ``prefix``, in order. All subscribers share the index."""
+        rows = self._select_rows(keys, prefix)
+        if self.gap_offset is None:
+            return rows
+        # For every key, or the gap would show which one was erased.
+        before = bisect_right(rows, self.gap_offset, key=lambda row: row.next_offset)
+        return (*rows[:before], LiveRow("", self.gap_offset + 1, ERASED_GAP, "gap"), *rows[before:])
+
+    def _select_rows(self, keys: frozenset[str], prefix: str) -> tuple[LiveRow, ...]:
+        if keys:
+            found = [key for key in keys & self._keys if key.startswith(prefix)]
+        elif prefix:
+            ordered = self._sorted_keys
+            end = bisect_right(ordered, prefix, key=lambda key: key[: len(prefix)])
+            found = ordered[bisect_left(ordered, prefix) : end]
+        else:
+            return self.rows
+        return tuple(self.rows[i] for i in sorted(i for key in found for i in self._rows_by_key[key]))
+
+    @cached_property
+    def _rows_by_key(self) -> dict[str, list[int]]:
+        index: dict[str, list[int]] = {}
+        for i, row in enumerate(self.rows):
+            index.setdefault(row.key, []).append(i)
+        return index
+
+    @cached_property
+    def _keys(self) -> frozenset[str]:
+        return frozenset(self._rows_by_key)
+
+    @cached_property
+    def _sorted_keys(self) -> list[str]:
+        return sorted(self._rows_by_key)
+
+
+class LiveReader(Protocol):
+    """A reader of a table's result topic."""
+
+    async def bounds(self) -> Mapping[int, tuple[int, int]]:
+        """Return the first offset of each partition, and the offset after its last record."""
+        ...
+
+    def batches(self, start: Positions) -> AsyncIterator[LiveBatch]:
+        """Yield the records from these offsets on, and then new ones, indefinitely."""
+        ...
+
+
+class LiveSource(Protocol):
+    """The source of live rows."""
+
+    def reading(self, table: str) -> AbstractAsyncContextManager[LiveReader]:
+        """Open a reader; raises `fluvial.errors.FluvialError` if Kafka does not respond."""
+        ...
+
+    def tables(self) -> Mapping[str, tuple[str, ...]]:
+        """Return the tables with result topics, and the names of the parts of their keys."""
+        ...
+
+    def identify(self, table: str) -> object:
+        """Return a value that differs in another source if the table's rows have another meaning or form there."""
+        ...
