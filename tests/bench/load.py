@@ -16,7 +16,7 @@ from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_
 from fluvial.formats.columnar.records import Column, Spans
 from fluvial.operations.provision.topics import ensure_topics, topic_specs
 from fluvial.plan.graph import Catalog
-from fluvial.serving.api.formats import json_rows
+from fluvial.serving.output.json_values import json_rows
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.pipelines.replay.arrow_rows import result_table
 from fluvial.transport.connection import librdkafka_config

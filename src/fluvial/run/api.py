@@ -28,7 +28,6 @@ from fluvial.serving.api.access import AccessControl, series_by_id
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.context import Api, ApiMetrics
 from fluvial.serving.api.declaration import describe_declaration
-from fluvial.serving.api.formats import json_rows
 from fluvial.serving.api.freshness import FreshnessService
 from fluvial.serving.api.live import LiveHub
 from fluvial.serving.api.live_topics import ResultTopics
@@ -37,6 +36,7 @@ from fluvial.serving.api.reader import CassandraReader, SelectSession, reading_s
 from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.api.stored_views import StoredViews
 from fluvial.serving.freshness import FreshnessObserver, list_copies
+from fluvial.serving.output.json_values import json_rows
 from fluvial.serving.query.cells import load
 from fluvial.serving.sql import Database
 from fluvial.serving.web.access_log import access_log, observed_logins

@@ -13,9 +13,9 @@ from fluvial.serving.alerts.stored import TABLE, AlertRanges, clip_ranges
 from fluvial.serving.api import queries
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.context import Api
-from fluvial.serving.api.formats import json_rows
 from fluvial.serving.api.parameters import AlertsParameters, RowsRequest, parse_rfc3339, span
 from fluvial.serving.api.problems import ApiError
+from fluvial.serving.output.json_values import json_rows
 from fluvial.serving.query import QueryError, TimeRange, iso
 
 

@@ -7,16 +7,16 @@ import contextlib
 import io
 import itertools
 import json
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Literal
+from typing import Literal
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.ipc
 
 from fluvial.serving.api.problems import ApiError
-from fluvial.serving.output.tabular import escape_formulas, escape_names, print_unusual, time_texts
+from fluvial.serving.output.json_values import instants, is_number, json_cells, json_rows
+from fluvial.serving.output.tabular import escape_formulas, escape_names, print_unusual
 
 Format = Literal["json", "columns", "ndjson", "csv", "spreadsheet", "arrow"]
 MEDIA_TYPES: Mapping[Format, str] = {
@@ -108,40 +108,11 @@ def _parse_accept(header: str) -> Sequence[tuple[str, float]]:
     return found
 
 
-def json_cells(column: pa.Array) -> pa.Array:
-    """Return each value as JSON, as an Arrow string; NaN and infinities, which JSON lacks, are null."""
-    column = print_unusual(column)
-    kind = column.type
-    if pa.types.is_timestamp(kind) or pa.types.is_date(kind):
-        texts = pc.binary_join_element_wise('"', instants(column), '"', "")
-    elif _is_number(kind) or pa.types.is_decimal(kind):
-        texts = _finite(column).cast(pa.string())
-        if pa.types.is_floating(kind):
-            # Many parsers read -0 as an integer, and lose the sign.
-            texts = pc.if_else(pc.equal(texts, "-0"), "-0.0", texts)
-    elif pa.types.is_string(kind):
-        coded = column.dictionary_encode()
-        texts = pa.array([dumps(v) for v in coded.dictionary.to_pylist()], pa.string()).take(coded.indices)
-    elif pa.types.is_binary(kind):
-        texts = pa.array([None if v is None else f'"{v.hex()}"' for v in column.to_pylist()], pa.string())
-    else:
-        texts = pa.array([dumps(json_value(v)) for v in column.to_pylist()], pa.string())
-    return pc.fill_null(texts, "null")
-
-
-def json_rows(batch: pa.RecordBatch) -> pa.Array:
-    """Return each row as a JSON object, as an Arrow string."""
-    parts: list[Any] = []
-    for i, (name, column) in enumerate(zip(batch.schema.names, batch.columns, strict=True)):
-        parts += [f"{',' if i else '{'}{dumps(name)}:", json_cells(column)]
-    return pc.binary_join_element_wise(*parts, "}", "")
-
-
 def json_columns(column: pa.Array, edges: Sequence[int]) -> list[str]:
     """Return the values between consecutive edges as comma-separated JSON, for charts: times as epoch ms, dates as text."""
     if pa.types.is_timestamp(column.type):
         column = column.cast(pa.timestamp("ms", column.type.tz), safe=False).cast(pa.int64())
-    if len(column) <= SMALL_BATCH_ROWS and _is_number(column.type) and not pa.types.is_float32(column.type):
+    if len(column) <= SMALL_BATCH_ROWS and is_number(column.type) and not pa.types.is_float32(column.type):
         values = column.to_pylist()
         with contextlib.suppress(ValueError):  # a NaN or an infinity
             return [_encode_small(values[begin:end])[1:-1] for begin, end in itertools.pairwise(edges)]
@@ -154,20 +125,6 @@ def join_texts(texts: pa.Array, separator: str) -> str:
     """Join the texts of an Arrow array."""
     whole = pc.binary_join(pa.ListArray.from_arrays([0, len(texts)], texts), separator)
     return str(whole[0].as_py())
-
-
-def instants(column: pa.Array) -> pa.Array:
-    """Return times as RFC 3339 and dates as ISO 8601 text; without milliseconds if all are zero."""
-    if pa.types.is_date(column.type):
-        return time_texts(column)
-    if column.type.tz != "UTC" or column.type.unit == "us":
-        texts = time_texts(column)
-        is_whole = pc.all(pc.match_substring_regex(texts, r"\.000(\D|$)")).as_py()
-        return pc.replace_substring(texts, ".000", "") if is_whole else texts
-    whole = column.cast(pa.timestamp("s"), safe=False)
-    exact = pc.all(pc.equal(whole.cast(pa.timestamp("ms")), column.cast(pa.timestamp("ms"), safe=False)))
-    seconds = whole if exact.as_py() in (True, None) else column.cast(pa.timestamp("ms"), safe=False)
-    return pc.binary_join_element_wise(pc.replace_substring(seconds.cast(pa.string()), " ", "T"), "Z", "")
 
 
 def ndjson(batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
@@ -229,34 +186,8 @@ def encode_stream(batches: Iterator[pa.RecordBatch], schema: pa.Schema, form: Fo
             return ndjson(batches)
 
 
-def json_value(value: Any) -> Any:
-    """Convert a value to a type that JSON supports."""
-    if isinstance(value, float):
-        return value if math.isfinite(value) else None
-    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
-        return [json_value(v) for v in value]
-    return value if value is None or isinstance(value, bool | int | str) else str(value)
-
-
-def _is_number(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_floating(kind) or pa.types.is_integer(kind) or pa.types.is_boolean(kind))
-
-
-def _finite(column: pa.Array) -> pa.Array:
-    """Replace NaN and infinities, which JSON does not support, by null."""
-    if not pa.types.is_floating(column.type):
-        return column
-    finite = pc.is_finite(column)
-    return column if pc.all(finite).as_py() in (True, None) else pc.if_else(finite, column, None)
-
-
 def _drain(out: io.BytesIO) -> bytes:
     data = out.getvalue()
     out.seek(0)
     out.truncate()
     return data
-
-
-def dumps(value: Any) -> str:
-    """Return a value as JSON, in UTF-8 and without spaces."""
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))

@@ -16,8 +16,8 @@ from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import SchemaSource
 from fluvial.formats.columnar.records import I64, EventColumns, Longs, Mask, RecordColumns, take
 from fluvial.plan.graph import Catalog
-from fluvial.serving.api.formats import json_rows
 from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
+from fluvial.serving.output.json_values import json_rows
 from fluvial.serving.query import key_text
 from fluvial.serving.query.plan import limited
 from fluvial.settings import KafkaSettings

@@ -28,10 +28,11 @@ from fluvial.formats.columnar.arrow import KeyTextError
 from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.formats.quoting import part_text
 from fluvial.serving.api.access import ReadAccess
-from fluvial.serving.api.formats import MEDIA_TYPES, Format, dumps, join_texts, json_columns, json_rows
+from fluvial.serving.api.formats import MEDIA_TYPES, Format, join_texts, json_columns
 from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
+from fluvial.serving.output.json_values import dumps, json_rows
 from fluvial.serving.output.tabular import in_zone
 from fluvial.serving.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, plan
 from fluvial.serving.query.fill import (

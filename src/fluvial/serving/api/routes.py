@@ -25,16 +25,7 @@ from fluvial.serving.api import queries
 from fluvial.serving.api.access import KeyCheck, ReadAccess
 from fluvial.serving.api.alerts import AlertList
 from fluvial.serving.api.context import Api, Caller, CurrentApi, api_of, caller
-from fluvial.serving.api.formats import (
-    MEDIA_TYPES,
-    STREAMS,
-    Format,
-    accepts_gzip,
-    dumps,
-    encode_stream,
-    json_cells,
-    negotiate,
-)
+from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format, accepts_gzip, encode_stream, negotiate
 from fluvial.serving.api.live import LiveEvent, parse_last_event_id, revoked_event
 from fluvial.serving.api.live_snapshots import SnapshotStream
 from fluvial.serving.api.openapi import LIVE, PROBLEMS, ROWS, AlertsAnswer, RowsAnswer, SeriesAnswer, TablesAnswer
@@ -60,6 +51,7 @@ from fluvial.serving.api.queries import (
     plan_query,
     whole_body,
 )
+from fluvial.serving.output.json_values import dumps, json_cells
 from fluvial.serving.query import QueryError, QueryTable, iso, key_text
 
 tables_router = APIRouter(responses=PROBLEMS)

@@ -18,12 +18,13 @@ from starlette.responses import Response
 from fluvial.serving.api import formats
 from fluvial.serving.api.access import KeyCheck
 from fluvial.serving.api.context import Api, Caller, CurrentApi
-from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format, dumps
+from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format
 from fluvial.serving.api.openapi import PROBLEMS
 from fluvial.serving.api.parameters import WAIT, ZONE, NoParameters, Parameters
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import GZIP_LEVEL, MIN_GZIP_BYTES, ChunkReader, StreamedResponse, gzip_chunks
 from fluvial.serving.api.result_budget import PART_BYTES, SMALL_BYTES, split_result
+from fluvial.serving.output.json_values import dumps, json_cells
 from fluvial.serving.sql import Options
 from fluvial.serving.sql.statements import MAX_LENGTH
 
@@ -208,7 +209,7 @@ async def _while_connected(request: Request, work: Awaitable[T]) -> T:
 def _json(rows: pa.Table, is_truncated: bool, zone: str, warnings: list[str]) -> bytes:
     columns = [{"name": field.name, "type": _column_type(field.type)} for field in rows.schema]
     texts = (
-        formats.join_texts(pc.binary_join_element_wise(*map(formats.json_cells, batch.columns), ","), "],[")
+        formats.join_texts(pc.binary_join_element_wise(*map(json_cells, batch.columns), ","), "],[")
         for batch in rows.to_batches()
         if len(batch)
     )
