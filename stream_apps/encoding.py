@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fluvial.declare.alerts import ALERTS_TOPIC
+from fluvial.declare.alerts import ALERT_ROW, ALERTS_TOPIC, ROW_HEADER
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.schema import ColumnSpec, DatumWriter
 from fluvial.formats.columnar.columns import double_lists, doubles, longs, repeat_text, string_lists
@@ -48,12 +48,12 @@ def encode_output(
     """
     parts = [(p.result_topic, record_keys(columns, p.key), columns) for p, columns in output.rows]
     encoded: list[EncodedColumns | EncodedRecords] = [
-        EncodedColumns(topic, keys, writers.encoders[topic].encode(columns))
-        for topic, keys, columns in (
-            *parts,
-            *((writers.alerts, record_keys(alerts, ("rule", "key")), alerts) for alerts in output.alerts),
-            *((plan.late_topic, keys, columns) for keys, columns in output.late),
-        )
+        EncodedColumns(topic, keys, writers.encoders[topic].encode(columns)) for topic, keys, columns in parts
+    ]
+    encoded += [_encode_alerts(alerts, writers) for alerts in output.alerts]
+    encoded += [
+        EncodedColumns(plan.late_topic, keys, writers.encoders[plan.late_topic].encode(columns))
+        for keys, columns in output.late
     ]
     encoded += [encode_deletions(p, writers.encoders[p.result_topic], rows) for p, rows in output.deleted]
     encoded += [_encode_plain(records, writers.encoders[records.topic]) for records in output.plain]
@@ -67,6 +67,19 @@ def encode_output(
     for copies in output.rekeyed:
         encoded += _encode_copies(copies, writers, partitions[copies.rekey.topic])
     return encoded
+
+
+def _encode_alerts(alerts: Mapping[str, Column], writers: TopicEncoders) -> EncodedColumns | EncodedRecords:
+    keys = record_keys(alerts, ("rule", "key"))
+    values = writers.encoders[writers.alerts].encode({name: alerts[name] for name in alerts if name != ALERT_ROW})
+    rows = alerts.get(ALERT_ROW)
+    if not isinstance(rows, Spans):
+        return EncodedColumns(writers.alerts, keys, values)
+    records = [
+        ProducerRecord(key, value, ((ROW_HEADER, row),) if row else ())
+        for key, value, row in zip(keys.tolist(), values.tolist(), rows.tolist(), strict=True)
+    ]
+    return EncodedRecords(writers.alerts, records)
 
 
 def _encode_plain(records: TopicColumns | CollectedRecords, encoder: Encoder) -> EncodedColumns | EncodedRecords:

@@ -29,11 +29,13 @@ def list_alerts(views, rule):
 
 def test_receivers_learn_each_change_once(cluster_settings, tmp_path):
     posts = {}
+    rows = {}
 
     class Webhook(Handler):
         def do_POST(self):
             alert = json.loads(self.rfile.read(int(self.headers["content-length"])))
             posts[self.headers["idempotency-key"]] = (alert["key"], alert["state"])
+            rows[alert["key"], alert["state"]] = alert["row"]
             self.send_response(200)
             self.send_header("content-length", "0")
             self.end_headers()
@@ -61,6 +63,9 @@ def test_receivers_learn_each_change_once(cluster_settings, tmp_path):
             views.publish("tanks", [{"tank": "filled", "level": 9}])
             until(lambda: ("filled", "resolved") in posts.copy().values() and len(posts) >= len(expected), 120)
             assert sorted(posts.values()) == sorted(expected)
+            assert rows["dropped", "firing"] == {"name": "dropped", "level": 1}
+            assert rows["added", "firing"] == {"name": "added", "level": 3}
+            assert rows["filled", "resolved"] is None
             views.commands.run("erase", "--key", "tank=erased", "--yes")
 
         history = [("added", "firing"), ("dropped", "resolved"), ("filled", "resolved"), *steady]

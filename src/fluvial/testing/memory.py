@@ -11,7 +11,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-from fluvial.declare.alerts import ALERTS_TOPIC, WITHDRAWN
+from fluvial.declare.alerts import ALERT_ROW, ALERTS_TOPIC, WITHDRAWN
 from fluvial.declare.declaration import Declaration
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.formats.avro.decoder import Decoder
@@ -428,6 +428,7 @@ class MemoryWorker:
         topic = self._deployment.catalog.kafka.topic(ALERTS_TOPIC)
         for columns in output.alerts:
             for alert in _rows(columns, self._deployment.schemas[topic]):
+                alert.pop(ALERT_ROW, None)  # the table lacks it
                 key = alert["rule"], alert["key"], alert["window_start"]
                 if key not in self._alerts or self._alerts[key]["source_offset"] <= alert["source_offset"]:
                     self._alerts[key] = alert

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.alerts import SUPPRESSED
+from fluvial.declare.alerts import ALERT_ROW, FIRING, SUPPRESSED
 from fluvial.declare.durations import HOUR_MS
 from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import I64, Column
@@ -23,6 +23,7 @@ from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.messages.marks import AlertMark
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.runtime.alert_rows import AlertRows, Identity
 from fluvial.transport.deployment import Rebuild
 
 # An alert with an older time is suppressed if a newer one of its key fires together with it.
@@ -31,9 +32,6 @@ RECENT_MS = HOUR_MS
 _VALID_TIMES_MS = range(-62_135_596_800_000, 253_402_300_800_000)
 # About what an entry takes in a checkpoint.
 _ENTRY_BYTES = 100
-
-# The key as a text, and the time in epoch ms if the view has one.
-Identity = tuple[str, int | None]
 
 
 class Rows(NamedTuple):
@@ -73,6 +71,7 @@ class ViewAlerts:
         self._rows = ChunkedDict[Identity, Rows]()
         self._active = ChunkedDict[Identity, Alert]()
         self._deferred: dict[Identity, Rows] = {}
+        self._reported = AlertRows(view)
         # A rebuilt view repeats epochs whose alerts its predecessor has sent, so it defers rows only after a mark.
         self._has_predecessor = rebuild is not None and bool(rebuild.earlier_digests)
         self._has_replaced_predecessor = False
@@ -91,6 +90,7 @@ class ViewAlerts:
             if number := rows.number + sign:
                 self._rows[identity] = Rows(number, value, bound) if sign > 0 else rows._replace(number=number)
             changed.append(identity)
+        self._reported.observe(changes, changed)
         for identity in changed:
             self._update_pending(identity)
         self._observed_before = offset + 1
@@ -109,6 +109,7 @@ class ViewAlerts:
                 heir._active[identity] = self._active[identity]
             if identity in self._deferred:
                 heir._deferred[identity] = self._deferred[identity]
+            self._reported.hand_over(identity, heir._reported)
             heir._update_pending(identity)
         for heir in heirs:
             heir.has_begun |= self.has_begun
@@ -124,6 +125,7 @@ class ViewAlerts:
         """Keep only the rows, like a rebuilt view that waits for the alerts of its predecessor."""
         self._active = ChunkedDict()
         self._deferred = {}
+        self._reported.release_all()
         self._has_replaced_predecessor = False
         self.has_begun = False
         self.pending = {identity: 0 for identity, _ in self._rows.items()}
@@ -132,9 +134,11 @@ class ViewAlerts:
         """Let the present rows fire when the alerts begin, even if they are gone by then."""
         if not self.has_begun and (self._has_replaced_predecessor or not self._has_predecessor):
             self._deferred |= {identity: rows for identity, rows in self._rows.items() if identity not in self._active}
+            self._reported.defer(self._deferred)
 
     def drop_vanished_rows(self) -> None:
         """Forget the deferred rows that are gone. After an erasure, any of them may have an erased id."""
+        self._reported.release_all()
         for identity in [identity for identity in self._deferred if identity not in self._rows]:
             del self._deferred[identity]
             self._update_pending(identity)
@@ -163,8 +167,10 @@ class ViewAlerts:
         self._updated_at = offset
         due = [identity for identity, since in self.pending.items() if since <= through]
         due.sort(key=lambda identity: (identity[0], identity[1] or 0))
-        alerts = list(self._change_alerts(due, time_ms))
-        return self._as_columns(alerts, offset) if alerts else None
+        if not due:
+            return None
+        alerts, rows = zip(*self._change_alerts(due, time_ms), strict=True)
+        return self._as_columns(alerts, offset) | {ALERT_ROW: spans_from_strings(rows)}
 
     def _inherit(self, alert: Alert) -> None:
         identity: Identity = (alert.key, None)
@@ -172,10 +178,15 @@ class ViewAlerts:
         if self._view.time or self._active.get(identity, alert).window_start != alert.window_start:
             identity = (alert.key, alert.window_start)
         self._active[identity] = alert
+        self._end_deferral(identity)
+
+    def _end_deferral(self, identity: Identity) -> None:
         self._deferred.pop(identity, None)
+        self._reported.release(identity)
         self._update_pending(identity)
 
-    def _change_alerts(self, due: list[Identity], now_ms: int) -> Iterator[Alert]:
+    def _change_alerts(self, due: list[Identity], now_ms: int) -> Iterator[tuple[Alert, str | None]]:
+        """Yield each alert with its row. A resolution has none, because an erasure may be its cause."""
         newest = dict(identity for identity in due if identity not in self._active)
         # A row that is gone must not suppress one that still needs attention.
         newest_present = dict(identity for identity in due if identity in self._rows)
@@ -183,21 +194,21 @@ class ViewAlerts:
             del self.pending[identity]
             if alert := self._active.pop(identity, None):
                 state = SUPPRESSED if alert.state == SUPPRESSED else "resolved"
-                yield alert._replace(state=state, resolved_at=_as_valid_time(now_ms))
+                yield alert._replace(state=state, resolved_at=_as_valid_time(now_ms)), None
                 continue
             key, time_ms = identity
             start_ms = _as_valid_time(now_ms) if time_ms is None else time_ms
             is_present = identity in self._rows
             is_newest = time_ms == (newest_present if is_present else newest)[key]
-            state = "firing" if is_newest or start_ms >= now_ms - RECENT_MS else SUPPRESSED
+            state = FIRING if is_newest or start_ms >= now_ms - RECENT_MS else SUPPRESSED
             rows = self._rows[identity] if is_present else self._deferred[identity]
             value = rows.value if self._declared.value else rows.number
             self._active[identity] = Alert(key, start_ms, state, self._declared.value or "rows", value, rows.bound)
-            self._deferred.pop(identity, None)
-            self._update_pending(identity)
-            yield self._active[identity]
+            row = self._reported.find(identity) if state == FIRING else None
+            self._end_deferral(identity)
+            yield self._active[identity], row
 
-    def _as_columns(self, alerts: list[Alert], offset: int) -> dict[str, Column]:
+    def _as_columns(self, alerts: Sequence[Alert], offset: int) -> dict[str, Column]:
         count = len(alerts)
         texts = {"rule": self._view.name, "pipeline": self._view.name, "severity": self._declared.severity}
         numbers = self._origin | {"source_offset": self._view.division.version_base + offset}
@@ -222,7 +233,8 @@ class ViewAlerts:
 
     def state_bytes(self) -> int:
         """Return about the size of `state`."""
-        return _ENTRY_BYTES * (len(self._rows) + len(self._active) + len(self.pending) + len(self._deferred))
+        entries = len(self._rows) + len(self._active) + len(self.pending) + len(self._deferred)
+        return _ENTRY_BYTES * entries + self._reported.state_bytes()
 
     def state(self) -> State:
         """Return the state, for a checkpoint: one JSON array, in which unchanged rows and alerts keep their blocks."""
@@ -234,7 +246,8 @@ class ViewAlerts:
             )
         head = f"[{json.dumps(self.has_begun)}, {self._observed_before}, [".encode()
         tail = f"], {', '.join(map(json.dumps, last_parts))}]".encode()
-        return {"alerts": join_blocks([head, *self._rows.encode_items(), b"], [", *self._active.encode_items(), tail])}
+        texts = [head, *self._rows.encode_items(), b"], [", *self._active.encode_items(), tail]
+        return {"alerts": join_blocks(texts), **self._reported.state()}
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
@@ -247,6 +260,7 @@ class ViewAlerts:
         self._rows = ChunkedDict((tuple(identity), Rows(*fields)) for identity, fields in rows)
         self._active = ChunkedDict((tuple(identity), Alert(*fields)) for identity, fields in active)
         self.pending = {tuple(identity): offset for identity, offset in pending}
+        self._reported.restore(arrays)
 
 
 def _as_valid_time(time_ms: int) -> int:

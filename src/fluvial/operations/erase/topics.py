@@ -10,9 +10,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from fluvial.declare.alerts import ROW_HEADER
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
 from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import SchemaSource, load_schema
+from fluvial.formats.avro.schema import DatumReader, SchemaSource, load_schema
 from fluvial.formats.avro.sql_arrow import sql_array
 from fluvial.formats.avro.sql_types import SQL_TABLE, SQL_TYPE, parse_sql_type
 from fluvial.formats.columnar.records import (
@@ -27,7 +28,7 @@ from fluvial.formats.columnar.records import (
     take,
 )
 from fluvial.formats.division import remove_division_number
-from fluvial.plan.graph import Catalog
+from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.plan.results import ResultTable
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.serving.query import parse_key
@@ -39,6 +40,7 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
+from fluvial.transport.record_batches import header_values
 
 DELETION = "fluvial.social.PostDeletion"
 REPORT_FIELDS = ("payload", "topic", "partition", "offset", "stage")
@@ -62,15 +64,20 @@ class Subject:
         ids = "|".join(map(re.escape, self.ids))
         return re.search(rf"(?<![^\W_])({ids})(?![^\W_])", text, re.IGNORECASE) is not None
 
-    def owns_report(self, payload: bytes) -> bool:
-        """Return whether the values of a row that a view has left out name an id. Numbers count only in the id's field."""
+    def owns_row(self, payload: bytes, id_columns: Collection[str] = ()) -> bool:
+        """Return whether the JSON of a row, from a report or an alert, names an id.
+
+        Numbers count only in the id's field, and in ``id_columns``.
+        """
         try:
             values = json.loads(payload)
         except ValueError:
             return False
         is_number = all(text.removeprefix("-").isdecimal() for text in self.ids)
         return isinstance(values, dict) and any(
-            self.is_named_in(str(value)) for label, value in values.items() if not is_number or self.field in label
+            self.is_named_in(str(value))
+            for label, value in values.items()
+            if not is_number or self.field in label or label in id_columns
         )
 
     def owns_alert(self, pipelines: Iterable[ResultTable], pipeline_name: str, key: str) -> bool:
@@ -94,7 +101,7 @@ class SearchedTopic:
         name: its full name.
         schema: the Avro schema with which its values are read.
         is_keyed_by_id: whether a record key can be the id. That also finds ticks, and records that cannot be decoded.
-        is_alerts: whether its values are alerts, whose key contains the id.
+        is_alerts: whether its values are alerts, whose key or row contains the id.
         wraps: the topic whose records are the payloads of these late events or dead letters.
         lookup_field: if these are the versions of a lookup, the field that has the id there.
         view_fields: if these are the rows of a view, the fields that have the id there.
@@ -219,6 +226,7 @@ class RecordMatcher:
         self._columns = topic.view_fields or _id_columns(topic.schema, topic.lookup_field or subject.field)
         self._sql_types = {field["name"]: str(field.get(SQL_TYPE)) for field in topic.schema["fields"]}
         self._decoder = Decoder(dict(topic.schema), schemas)
+        self._schemas = schemas
         self._wrapped = RecordMatcher(topic.wraps, subject, pipelines, schemas) if topic.wraps else None
 
     def decode(self, records: RecordColumns) -> EventColumns:
@@ -235,8 +243,12 @@ class RecordMatcher:
         if self._wrapped is not None:
             payloads = replace(records, value=events.spans("payload"), header_start=np.full(len(records), -1))
             matches = self._wrapped.in_records(payloads)
+            if self._wrapped.topic.is_alerts:
+                matches = matches | self._in_alert_rows(self._list_rejected_rows(records, events.ok))
         elif self.topic.is_alerts:
             matches = self._in_alerts(_texts(events.spans("pipeline")), _texts(events.spans("key")))
+            if (rows := header_values(records, ROW_HEADER)) is not None:
+                matches |= self._in_alert_rows(rows.tolist())
         else:
             matches = np.any([self._in_column(events, name) for name in self._columns], axis=0)
         if self.topic.has_reports:
@@ -287,13 +299,24 @@ class RecordMatcher:
     def _in_reports(self, letters: EventColumns) -> Mask:
         matches = has_id(letters.spans("stage"), [b"aggregate"])
         payloads = letters.spans("payload").take(np.flatnonzero(matches)).tolist()
-        matches[np.flatnonzero(matches)] = [self._subject.owns_report(payload or b"") for payload in payloads]
+        matches[np.flatnonzero(matches)] = [self._subject.owns_row(payload or b"") for payload in payloads]
         for (topic, partition), offsets in self._event_offsets.items():
             if remove_division_number(topic) + DEAD_LETTER_SUFFIX == self.topic.name:
                 is_in_partition = letters.longs("partition").values == partition
                 is_in_partition &= has_id(letters.spans("topic"), [topic.encode()])
                 matches |= is_in_partition & np.isin(letters.longs("offset").values, offsets)
         return matches
+
+    def _list_rejected_rows(self, letters: RecordColumns, is_valid: Mask) -> Iterator[bytes | None]:
+        """Yield the row of the alert in each dead letter."""
+        reader = DatumReader(load_schema(DEAD_LETTER), self._schemas.by_id)
+        for value, is_letter in zip(letters.value.tolist(), is_valid.tolist(), strict=True):
+            headers = reader.read(value)["headers"] if value and is_letter else ()
+            yield next((header["value"] for header in headers if header["name"] == ROW_HEADER), None)
+
+    def _in_alert_rows(self, rows: Iterable[bytes | None]) -> Mask:
+        columns = {name for source in self._pipelines for name in source.list_id_columns(self._subject.field)}
+        return np.array([row is not None and self._subject.owns_row(row, columns) for row in rows], np.bool_)
 
     def _in_alerts(self, pipeline_names: list[str], keys: list[str]) -> Mask:
         alerts = zip(pipeline_names, keys, strict=True)

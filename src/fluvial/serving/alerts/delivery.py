@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 import httpx
 
-from fluvial.declare.alerts import ALERT, ALERTS_TOPIC, SUPPRESSED
+from fluvial.declare.alerts import ALERT, ALERT_ROW, ALERTS_TOPIC, ROW_HEADER, SUPPRESSED
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError, SettingsError
@@ -73,7 +73,21 @@ PostOutcome = Accepted | RetryLater | RetryForHours | Rejected
 
 def body_of(alert: Mapping[str, Any]) -> bytes:
     """Return an alert as JSON: times in RFC 3339, infinite and NaN values as null."""
-    return json.dumps({name: _plain(name, v) for name, v in alert.items()}, separators=(",", ":")).encode()
+    fields = {name: _plain(name, value) for name, value in alert.items() if name != ALERT_ROW}
+    body = json.dumps(fields, separators=(",", ":")).encode()
+    if ALERT_ROW not in alert:
+        return body
+    # It is JSON already. Parsing and printing it again would round its decimals.
+    return b'%s,"%s":%s}' % (body.removesuffix(b"}"), ALERT_ROW.encode(), alert[ALERT_ROW] or b"null")
+
+
+def _find_row(record: AlertRecord) -> bytes | None:
+    """Return the view's row, if the record has one. Only a JSON object may become a part of a signed body."""
+    row: bytes = dict(record.headers).get(ROW_HEADER) or b""
+    try:
+        return row if isinstance(json.loads(row.decode()), dict) else None
+    except (ValueError, RecursionError):
+        return None
 
 
 def idempotency_key(alert: Mapping[str, Any]) -> str:
@@ -299,7 +313,7 @@ class AlertDelivery:
         if waiting.record.offset not in waiting.prefix:
             return None
         try:
-            alert = self._reader.read(waiting.record.value or b"")
+            alert = self._reader.read(waiting.record.value or b"") | {ALERT_ROW: _find_row(waiting.record)}
         except FluvialError as e:
             await self._reject(waiting, "decode", str(e))
             return None
@@ -353,7 +367,8 @@ def alert_dead_letter(r: AlertRecord, stage: str, reason: str) -> dict[str, Any]
     """Return the dead letter of an alert that was rejected."""
     where = f"{r.topic}[{r.partition}]@{r.offset}"
     return {
-        "payload": r.value, "topic": r.topic, "partition": r.partition, "offset": r.offset, "key": r.key, "headers": [],
+        "payload": r.value, "topic": r.topic, "partition": r.partition, "offset": r.offset, "key": r.key,
+        "headers": [{"name": name, "value": value} for name, value in r.headers],
         "timestamp": r.timestamp, "stage": stage, "error_type": "WebhookRefused" if stage == "write" else "SchemaError",
         "error_message": f"cannot {stage} {where}: {reason}; kept in {r.topic}.dead-letter", "payload_left_out": 0,
     }  # fmt: skip

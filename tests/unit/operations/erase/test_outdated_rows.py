@@ -89,8 +89,8 @@ def test_computed_texts_name_an_id_only_as_a_word():
     subject = Subject("who", frozenset({"a.da"}))
     assert list(filter(subject.is_named_in, ["A.DA", "user_a.da", "a.dam", "aida"])) == ["A.DA", "user_a.da"]
     number = Subject("who", frozenset({"17"}))
-    assert number.owns_report(b'{"who": "17"}')
-    assert not number.owns_report(b'{"who": "170", "cents": "17"}')
+    assert number.owns_row(b'{"who": "17"}')
+    assert not number.owns_row(b'{"who": "170", "cents": "17"}')
 
 
 def test_values_are_redacted_in_lists_and_numbers_of_earlier_windows():

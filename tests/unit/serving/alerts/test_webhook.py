@@ -19,7 +19,7 @@ from aiokafka import TopicPartition
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.declare.alerts import ALERT
+from fluvial.declare.alerts import ALERT, ROW_HEADER
 from fluvial.errors import PublishError, TransportError
 from fluvial.formats.avro.schema import DatumWriter, load_schema
 from fluvial.serving.alerts.delivery import (
@@ -58,7 +58,9 @@ def alert(key: str = "s1,temperature", state: str = "firing", start: int = 1_767
 
 def record(n: int, key: str) -> Any:
     value = WRITER.write(alert(key, start=n))
-    return SimpleNamespace(topic="fluvial.alerts", partition=0, offset=n, key=key.encode(), value=value, timestamp=5)
+    return SimpleNamespace(
+        topic="fluvial.alerts", partition=0, offset=n, key=key.encode(), value=value, timestamp=5, headers=()
+    )
 
 
 def test_alert_is_posted_as_signed_json_with_stable_idempotency_key() -> None:
@@ -117,6 +119,36 @@ def test_alert_is_posted_as_signed_json_with_stable_idempotency_key() -> None:
 )
 def test_response_is_accepted_retried_or_rejected(status: int, headers: dict[str, str], expected: PostOutcome) -> None:
     assert outcome(status, headers, "why", NOW) == expected
+
+
+@pytest.mark.parametrize(
+    ("header", "row"),
+    [
+        (b'{"sum":12345678901234567890.10}', b'{"sum":12345678901234567890.10}'),
+        (None, b"null"),
+        (b'1,"state":"resolved"', b"null"),
+        (b"\xff", b"null"),
+    ],
+)
+async def test_body_ends_with_the_row_of_the_record(header: bytes | None, row: bytes) -> None:
+    bodies: list[bytes] = []
+
+    def answer(request: httpx.Request) -> httpx.Response:
+        bodies.append(request.content)
+        return httpx.Response(204)
+
+    settings = AlertSettings(webhook_url="http://here")
+    hook = Webhook(settings, httpx.MockTransport(answer))
+    deliverer = AlertDelivery(hook, settings, never)
+    waiting = PendingAlert(record(0, "a"), FinishedPrefix(0))
+    waiting.record.headers = [(ROW_HEADER, header)] if header else []
+    await deliverer.put(waiting)
+    running = asyncio.create_task(deliverer.run())
+    await eventually(lambda: deliverer.delivered == 1)
+    running.cancel()
+    await hook.close()
+    assert bodies[0].endswith(b',"row":%s}' % row)
+    assert list(json.loads(bodies[0])) == [*alert(), "row"]
 
 
 def test_connection_error_is_retried() -> None:

@@ -17,7 +17,7 @@ from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints import chunked_dict
 from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.views.messages.marks import AlertMark, ErasureMark
-from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.testing import run
@@ -199,16 +199,16 @@ def test_checkpoint_encodes_and_writes_only_the_chunks_of_changed_alerts(count, 
     store = Owner(kafka).store
 
     def change(keys, sign, offset):
-        names = [SIGN, *view.alert_columns]
-        rows = [dict(zip(names, (sign, str(key), None, 1.0, 1.0), strict=True)) for key in keys]
+        names = [SIGN, ID, *view.outputs, *view.alert_columns]
+        rows = [dict(zip(names, (sign, key, key, str(key), None, 1.0, 1.0), strict=True)) for key in keys]
         alerts.observe(pa.Table.from_pylist(rows), offset)
         alerts.update(MAX_OFFSET, offset, 0)
         return asyncio.run(store.write(kafka, HERE, offset, {"components": {"low": {"arrays": alerts.state()}}}))
 
     change(range(count), 1, 1)
     monkeypatch.setattr(chunked_dict, "json", Mock(wraps=json))
-    assert change([7], -1, 2).changed == 3  # the offset, a chunk of rows, and one of alerts
-    assert chunked_dict.json.dumps.call_count == 2
+    assert change([7], -1, 2).changed == 4  # the offset, and a chunk each of rows, their JSON and alerts
+    assert chunked_dict.json.dumps.call_count == 3
 
     alerts = ViewAlerts(view, 0, 0, None)
     alerts.restore(store.load([HERE])[HERE]["components"]["low"]["arrays"])
