@@ -50,7 +50,8 @@ def _rule(parameter: dict[str, Any]) -> str:
     if "enum" in kinds[0]:
         rules.append(" ".join(f"`{v}`" for v in kinds[0]["enum"]))
     if kinds[0].get("type") == "integer":
-        rules.append(f"{kinds[0].get('minimum', 0)} to {kinds[0]['maximum']:,}")
+        # FastAPI makes floats of the limits in a request's body.
+        rules.append(f"{int(kinds[0].get('minimum', 0)):,} to {int(kinds[0]['maximum']):,}")
     if schema.get("default") not in (None, "", []):
         rules.append(f"default `{schema['default']}`")
     return "; ".join(rules)

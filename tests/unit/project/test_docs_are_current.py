@@ -47,6 +47,10 @@ def test_generated_pages_match_the_code(path: Path) -> None:
     assert path.read_text(encoding="utf-8") == GENERATED[path], f"run python docs/generate.py, then commit {path.name}"
 
 
+def test_limits_of_whole_numbers_have_no_fraction() -> None:
+    assert re.findall(r"\d\.0 to .*", GENERATED[DOCS / "reference" / "api.md"]) == []
+
+
 @pytest.mark.parametrize("name", COMMANDS)
 def test_all_commands_have_an_example(name: str) -> None:
     page = (DOCS / "reference" / "cli.md").read_text(encoding="utf-8")
