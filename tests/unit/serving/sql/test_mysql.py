@@ -151,6 +151,40 @@ def test_the_session_has_a_zone_and_a_limit(client):
         fetch(client, "SELECT count(*) FROM sensor_minute")
 
 
+# The variables that drivers and tools read when they connect.
+VARIABLES_BY_CLIENT = {
+    "Rust": "socket max_allowed_packet wait_timeout",
+    "Connector/J": "auto_increment_increment character_set_client character_set_connection character_set_results "
+    "character_set_server collation_server collation_connection init_connect interactive_timeout language license "
+    "lower_case_table_names net_buffer_length net_write_timeout performance_schema have_query_cache query_cache_size "
+    "query_cache_type sql_mode system_time_zone time_zone transaction_isolation tx_isolation transaction_read_only tx_read_only",
+    "Django": "sql_mode default_storage_engine sql_auto_is_null lower_case_table_names",
+    "shells and proxies": "version version_comment character_set_database hostname server_id read_only",
+}
+
+
+@pytest.mark.parametrize("names", VARIABLES_BY_CLIENT.values(), ids=VARIABLES_BY_CLIENT)
+def test_variables_that_clients_read_have_values(client, names):
+    [values] = fetch(client, "SELECT " + ", ".join(f"@@{name}" for name in names.split()))
+    assert [name for name, value in zip(names.split(), values, strict=True) if value is None] == []
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SET sql_mode=(SELECT CONCAT(@@sql_mode, ',PIPES_AS_CONCAT')),time_zone='+00:00',NAMES utf8mb4 COLLATE utf8mb4_bin",
+        "SET NAMES utf8mb4, @@SESSION.sql_mode = CONCAT(@@sql_mode, ',STRICT_ALL_TABLES'), @@SESSION.wait_timeout = 2147483",
+        "SET sql_safe_updates=1, sql_select_limit=1000",
+        "SET SESSION net_read_timeout=600, SESSION net_write_timeout=600",
+        "SET SESSION tx_read_only=1",
+        "SET character_set_results = NULL",
+        "SET SQL_AUTO_IS_NULL = 0",
+    ],
+)
+def test_variables_that_clients_set_are_accepted(client, statement):
+    assert fetch(client, statement) == []
+
+
 @pytest.mark.parametrize(
     ("statement", "message"),
     [

@@ -77,6 +77,11 @@ class ClientDialect(MySQL):
             has_unit_in_text = isinstance(interval, exp.Interval) and self._prev.token_type == TokenType.STRING
             return _mark_native(interval) if has_unit_in_text else interval
 
+        def _parse_join(self, *arguments: Any, **named: Any) -> Any:
+            # In SET a = (SELECT 1), b = 2, as Rust's SQLx sends it, the comma would be read as a join.
+            is_set = self._tokens[0].token_type == TokenType.SET
+            return None if is_set else super()._parse_join(*arguments, **named)
+
         def _parse_bitwise(self) -> Any:
             # MySQL's parser would leave || to be read as OR.
             expression = super()._parse_bitwise()

@@ -14,17 +14,16 @@ from mysql_mimic.errors import ErrorCode, MysqlError
 from mysql_mimic.schema import show_statement_to_info_schema_query
 from mysql_mimic.session import Session, mysql_function_mapping
 from mysql_mimic.variable_processor import VariableProcessor
-from mysql_mimic.variables import SYSTEM_VARIABLES, GlobalVariables, SessionVariables
+from mysql_mimic.variables import GlobalVariables, SessionVariables
 from sqlglot import exp
 from sqlglot.errors import SqlglotError
 
-from fluvial import __version__
 from fluvial.errors import FluvialError
 from fluvial.serving.api.access import KeyCheck, ReadAccess
 from fluvial.serving.api.context import Api
 from fluvial.serving.api.mysql import dialect, translation
 from fluvial.serving.api.mysql.catalogue import DATABASE, create_table, system_tables
-from fluvial.serving.api.mysql.stream import MAX_REQUEST_BYTES
+from fluvial.serving.api.mysql.variables import VARIABLES
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.result_budget import Reservation
 from fluvial.serving.api.statements import StatementRunner
@@ -40,16 +39,6 @@ WATCH_SECONDS = 0.2
 # Translating a longer text takes a slot, as running it does. Short ones, such as KILL, must not wait for one.
 SHORT_STATEMENT_LENGTH = 2_000
 
-# Name: type, default, whether a client can set it.
-_VARIABLES = SYSTEM_VARIABLES | {
-    "max_read": (int, None, True),
-    "sql_dialect": (str.lower, "mysql", True),
-    "time_zone": (str, "SYSTEM", True),
-    "max_allowed_packet": (int, MAX_REQUEST_BYTES, False),
-    "sql_mode": (str, "NO_BACKSLASH_ESCAPES", False),
-    "license": (str, "Apache-2.0", False),
-    "version_comment": (str, f"fluvial {__version__}", False),
-}
 _ERROR_CODES = {
     "bad-sql": ErrorCode.PARSE_ERROR,
     "unauthenticated": ErrorCode.ACCESS_DENIED_ERROR,
@@ -89,7 +78,7 @@ class ClientSession(Session):  # type: ignore[misc]
     """Returns results as Arrow tables. ``sessions`` has all open ones by the ids of their connections."""
 
     def __init__(self, api: Api, statements: StatementRunner, sessions: Mapping[int, "ClientSession"]) -> None:
-        super().__init__(SessionVariables(GlobalVariables(_VARIABLES)))
+        super().__init__(SessionVariables(GlobalVariables(VARIABLES)))
         self._api = api
         self._statements = statements
         self._sessions = sessions
