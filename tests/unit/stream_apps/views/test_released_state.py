@@ -5,6 +5,7 @@ from typing import get_args
 
 import pytest
 
+from fluvial.declare.alerts import ROW_HEADER
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.first_offsets import TableLogs
 from fluvial.stream_apps.views.deployment.table_starter import TableStarter
@@ -95,9 +96,10 @@ def append_recorded(worker, records):
 
 
 def group_by_topic(records, plan):
-    """Dead letters are only counted, so that their messages can be improved."""
+    """Dead letters are only counted, so that their messages can be improved. Alerts had no rows until 0.5."""
     by_topic = {}
-    for topic, *fields in records:
+    for topic, *fields, headers in records:
+        fields.append({name: value for name, value in headers.items() if name != ROW_HEADER})
         by_topic.setdefault(topic, []).append(None if topic == plan.dead_letter_topic else fields)
     return by_topic
 
