@@ -192,6 +192,11 @@ async def test_live_rows_of_a_result_topic(kafka: KafkaSettings, monkeypatch: py
             async with asyncio.timeout(120):
                 means = [json.loads((await anext(events)).data)["mean"] for _ in range(2)]
         assert means == [2.5, 1.5]
+        async with hub.subscribe("sensor_minute", (), None) as events:
+            await asyncio.to_thread(publish, kafka, topic, [values[0]] * 1_000, 0)  # ten times its queue
+            async with asyncio.timeout(120):
+                ids = [event.id for _ in range(1_001) if (event := await anext(events)).kind == "row"]
+        assert ids == [f"0:{offset},1:4" for offset in range(1, 1_001)]
 
 
 class ApiProcess:
