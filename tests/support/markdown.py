@@ -21,6 +21,7 @@ _FENCE_OR_HEADING = re.compile(r"^```.*?^```$|^(?P<level>#+) (?P<heading>[^\n]+)
 _WILDCARD = "…"
 _SHELL = frozenset("|&;<>$`*?~")
 _VARYING = (
+    (re.compile(r"^WARNING: cqlsh was built against .*\n", re.M), ""),
     (re.compile(r"^\[ *[\d.]+ s\] .*\n", re.M), ""),
     (re.compile(r"[\d.,]+ s, [\d,]+ events/s"), "(time and rate)"),
     (re.compile(r"127\.0\.0\.1(:| port )\d+"), "(address)"),

@@ -21,7 +21,8 @@ def describe_partition_risks(view: PlannedView) -> Iterator[str]:
     if partitions.is_unbounded():
         rows = f"all rows with the same {key}" if key else "all rows"
         yield (
-            f"keeps {rows} in one Cassandra partition, without a bound; unless these stay below about 100,000, "
+            f"keeps {rows} in one Cassandra partition, without a bound; unless these stay below about 100,000 cells "
+            "(rows times columns), "
             f"{_suggest_bucket(view)}, or keep the first rows with {top_n}"
         )
     if view.declared.order and partitions.has_single_rows():
