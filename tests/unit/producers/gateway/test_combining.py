@@ -17,7 +17,9 @@ CHANGES = [{}] * 8 + [{"value": "warm"}, {"value": "2.5"}, {"colour": 1}, {"sens
 
 
 def submit(ingest, events, grant=ANYONE, validate=validate_objects, **options):
-    return asyncio.ensure_future(ingest.submit(READINGS, grant, len(events), EventList(events, validate), size=1, **options))
+    return asyncio.ensure_future(
+        ingest.submit(READINGS, grant, len(events), EventList(events, validate), size=1, **options)
+    )
 
 
 @pytest.mark.parametrize("seed", range(5))
