@@ -3,7 +3,7 @@
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
 from support.chromium import OpenedPage
 from support.fake_rows import MARKUP, alert_rows, pipeline_view, report_view
@@ -36,15 +36,18 @@ def open_view(opened: OpenedPage, name: str, key: list[str], order: dict[str, bo
     opened.api.views = DECLARATIONS
     opened.page.route("**/v1/tables", lambda route: route.fulfill(json={"tables": [table]}))
     opened.page.route("**/v1/series*", lambda route: route.fulfill(json={"series": [], "next": None}))
-    opened.page.route("**/v1/query*", lambda route: route.fulfill(json={"rows": objects, "next": None}))
-    with opened.page.expect_request("**/v1/query*") as request:
-        opened.go(f"/?view=views&table={name}")
-    opened.api.asked.append(request.value.url)
+
+    def answer_query(route: Route) -> None:
+        opened.api.asked.append(route.request.url)
+        route.fulfill(json={"rows": objects, "next": None})
+
+    opened.page.route("**/v1/query*", answer_query)
+    opened.go(f"/?view=views&table={name}").locator(".result").wait_for()
     return opened.page
 
 
 def find_requested_order(opened: OpenedPage) -> list[str]:
-    [url] = [url for url in opened.api.asked if "/v1/query" in url]
+    *_, url = [url for url in opened.api.asked if "/v1/query" in url]
     return parse_qs(urlsplit(url).query).get("order", [])
 
 
@@ -79,7 +82,7 @@ def test_ranking_keeps_its_order_and_names_its_inputs_and_its_cql(opened: Opened
     assert find_requested_order(opened) == []
     expect(page.locator(".lineage")).to_have_text("Reads hours, bans")
     expect(page.locator(".lineage a")).to_have_attribute("href", "/?view=views&table=hours")
-    page.get_by_text("Read it with CQL").click()
+    page.get_by_text("Read it from Cassandra (CQL)").click()
     expect(page.get_by_label("CQL that reads the view")).to_contain_text("SELECT shop, hour, total FROM fluvial.best")
     assert low_contrast_texts(page) == []
     page.set_viewport_size({"width": 390, "height": 844})
@@ -95,6 +98,18 @@ def test_keys_and_rows_of_one_time_are_in_natural_order(opened: OpenedPage) -> N
     page.reload()
     expect(page.locator(".picker .name")).to_have_text(shops)
     expect(page.locator(".side .field")).to_have_text("Viewhours")
+
+
+def test_chart_with_too_many_rows_has_the_largest_and_says_so(opened: OpenedPage) -> None:
+    page = open_view(opened, "hours", ["shop"], {}, [(f"s{i}", 12, i) for i in range(50)])
+    expect(page.locator(".bars .name").first).to_contain_text("s49")
+    expect(page.locator("figcaption")).to_contain_text("the 40 largest of 50 rows")
+
+
+def test_chart_with_too_many_series_has_the_largest_and_says_so(opened: OpenedPage) -> None:
+    page = open_view(opened, "hours", ["shop"], {}, [(f"s{i}", hour, i) for i in range(10) for hour in (12, 13)])
+    expect(page.locator(".readout tbody th")).to_contain_text([f"s{i}" for i in range(2, 10)])
+    expect(page.locator(".viewbody > .facts")).to_contain_text("8 of 10 series, those with the largest values")
 
 
 def test_an_alert_of_a_view_leads_to_the_rows_of_its_key(opened: OpenedPage) -> None:

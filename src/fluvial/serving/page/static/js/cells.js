@@ -34,6 +34,14 @@ export const cell = (value, type) => h("td", { class: isNumeric(type) ? "n" : ty
 
 export const columnHead = (name, type) => h("th", { scope: "col", class: isNumeric(type) ? "n" : null }, name);
 
+/** The head of a column that links to `addressOf("name")`, or to `addressOf("-name")` for the descending order. */
+export function sortingHead({ name, type, text = name }, { column, isDescending }, addressOf) {
+  const isSorted = name === column;
+  const descends = isSorted ? !isDescending : isNumeric(type);
+  const direction = isSorted ? (isDescending ? "descending" : "ascending") : null;
+  return h("th", { scope: "col", class: isNumeric(type) ? "n" : null, "aria-sort": direction }, h("a", { href: addressOf(descends ? `-${name}` : name) }, text));
+}
+
 export const stateTag = (isFinal) => h("span", { class: `tag ${isFinal ? "final" : "early"}` }, isFinal ? "final" : "early");
 
 /** A table that scrolls sideways, also by keyboard. */

@@ -1,9 +1,10 @@
 // Selection of series: searched by prefix on the server and loaded page by page, so that there can be any number.
+// Where a search can read all keys, typing only filters the loaded ones, and the user starts the search.
 
 import { getJson } from "./api.js";
 import { h, replace, say } from "./dom.js";
 import { integer } from "./format.js";
-import { compareKeys, joinKey, keyLabel } from "./keys.js";
+import { compareKeys, joinKey, keyLabel, splitKey } from "./keys.js";
 import { failed } from "./states.js";
 import { VirtualList } from "./virtual-list.js";
 
@@ -12,17 +13,18 @@ const PAGE = 1000;
 const MOST = 50_000;
 const TYPING_MS = 150;
 
-/** Calls `onPick(keys)` with the selected joined keys, at most `most`. */
+/** Calls `onPick(keys)` with the selected joined keys, at most `most`. `mayScan`: the keys may not be in the catalogue. */
 export class Picker {
-  constructor({ table, label, noun, singular = noun, most, onPick }) {
-    Object.assign(this, { table, noun, singular, most, onPick });
+  constructor({ table, label, noun, singular = noun, most, mayScan = false, onPick }) {
+    Object.assign(this, { table, noun, singular, most, mayScan, onPick });
     this.chosen = [];
     this.colours = new Map();
     this.items = [];
+    this.matches = [];
     this.list = new VirtualList({
       label,
       drawRow: (item) => this.row(item),
-      onNearEnd: () => this.more(),
+      onNearEnd: () => this.text === this.prefix && this.more(),
       onKey: (event, index) => this.key(event, index),
     });
     this.count = h("p", { class: "count", role: "status" });
@@ -32,10 +34,7 @@ export class Picker {
       "aria-label": `${label}: find by prefix`,
       spellcheck: "false",
       autocomplete: "off",
-      oninput: () => {
-        clearTimeout(this.typing);
-        this.typing = setTimeout(() => this.load(), TYPING_MS);
-      },
+      oninput: () => this.type(),
       onkeydown: (event) => {
         if (event.key === "ArrowDown") {
           event.preventDefault();
@@ -47,11 +46,25 @@ export class Picker {
     this.load();
   }
 
-  load() {
+  get text() {
+    return this.search.value.trim();
+  }
+
+  type() {
+    clearTimeout(this.typing);
+    if (!this.mayScan) this.typing = setTimeout(() => this.load(), TYPING_MS);
+    else if (!this.text.startsWith(this.prefix)) this.load("");
+    else if (!this.problem) {
+      this.list.top();
+      this.show();
+    }
+  }
+
+  load(prefix = this.text) {
     clearTimeout(this.typing);
     this.loading?.abort();
     this.loading = new AbortController();
-    this.prefix = this.search.value.trim();
+    this.prefix = prefix;
     this.loaded = this.begin();
   }
 
@@ -61,7 +74,9 @@ export class Picker {
     this.busy = false;
     this.list.top();
     this.list.element.replaceChildren(this.list.rows);
-    await this.more();
+    const page = this.more();
+    if (this.mayScan) this.show();
+    await page;
   }
 
   /** The first listed series, or null. Throws the error if loading failed. */
@@ -71,12 +86,32 @@ export class Picker {
     return this.items[0] ?? null;
   }
 
-  /** Select the first match of the current text, also if its results are still loading. */
+  /** Select the key that was entered, or else its first match, also if the results are still loading. */
   async enter() {
-    if (this.search.value.trim() !== this.prefix) this.load();
-    const { prefix } = this;
+    const { text } = this;
+    const exact = this.mayScan && text ? await this.lookUp(text) : null;
+    if (text !== this.text) return;
+    if (exact) {
+      this.only(exact);
+      return;
+    }
+    if (text !== this.prefix && !(this.isComplete() && this.matches.length)) this.load();
     await this.loaded;
-    if (prefix === this.prefix && this.items.length) this.only(this.items[this.list.active]);
+    if (text === this.text && this.matches.length) this.only(this.matches[this.list.active]);
+  }
+
+  /** The item of a whole key that has rows, or null. Unlike a search, this reads one partition. */
+  async lookUp(joined) {
+    const { signal } = this.loading;
+    // The API refuses a text that is no key, such as the first of two parts.
+    const answer = await getJson("/v1/query", { table: this.table, key: joined, limit: 1 }, signal).catch(() => null);
+    signal.throwIfAborted();
+    return answer?.rows.length ? { key: splitKey(joined), joined } : null;
+  }
+
+  /** Whether all matches of the text are loaded. */
+  isComplete() {
+    return this.mayScan && this.next === null && !this.problem;
   }
 
   async more() {
@@ -93,6 +128,11 @@ export class Picker {
       this.items = this.items.concat(series.map((one) => ({ ...one, joined: joinKey(one.key) })));
       this.next = next;
       this.busy = false;
+      if (this.mayScan && series.some((one) => one.last_seen)) {
+        // Only the catalogue has hours, and it finds a prefix at once.
+        this.mayScan = false;
+        if (this.text !== this.prefix) this.type();
+      }
       this.show();
     } catch (problem) {
       if (signal.aborted) return;
@@ -105,11 +145,20 @@ export class Picker {
   }
 
   show() {
-    const more = this.next ? "+" : "";
-    const found = `${integer(this.items.length)}${more} ${this.items.length === 1 ? this.singular : this.noun}`;
-    replace(this.count, this.items.length ? found : `No ${this.noun} ${this.prefix ? "with this prefix" : "yet"}`);
-    if (this.items.length >= MOST && this.next) replace(this.count, `${found}; enter a longer prefix to see others`);
-    this.list.set(this.items);
+    this.matches = this.mayScan ? this.items.filter(({ joined }) => joined.startsWith(this.text)) : this.items;
+    replace(this.count, this.describeMatches());
+    this.list.set(this.matches);
+  }
+
+  describeMatches() {
+    const { length } = this.matches;
+    if (this.busy && !this.items.length) return this.prefix ? `Searching all ${this.noun}…` : "Loading…";
+    if (this.mayScan && this.next && this.text !== this.prefix) {
+      return [`${integer(length)} of ${integer(this.items.length)} loaded ${this.noun}`, h("button", { type: "button", onclick: () => this.load() }, "Search all")];
+    }
+    if (!length) return `No ${this.noun} ${this.text ? "with this prefix" : "yet"}`;
+    const found = `${integer(length)}${this.next ? "+" : ""} ${length === 1 ? this.singular : this.noun}`;
+    return length >= MOST && this.next ? `${found}; enter a longer prefix to see others` : found;
   }
 
   row(item) {
@@ -123,7 +172,7 @@ export class Picker {
         role: "option",
         "aria-selected": String(chosen),
         onclick: (event) => {
-          this.list.active = this.items.indexOf(item);
+          this.list.active = this.matches.indexOf(item);
           const add = event.target === mark || event.ctrlKey || event.metaKey || event.shiftKey;
           if (add) this.toggle(item);
           else this.only(item);
@@ -136,7 +185,7 @@ export class Picker {
   }
 
   key(event, index) {
-    const item = this.items[index];
+    const item = this.matches[index];
     if (!item) return;
     if (event.key === "Enter") this.only(item);
     else if (event.key === " ") {

@@ -1,6 +1,6 @@
 // Fleet: the latest values of all devices, to sort and search, and which devices are silent.
 
-import { cell, columnHead, dataTable, isNumeric } from "../cells.js";
+import { cell, columnHead, dataTable, sortingHead } from "../cells.js";
 import { entitle, h, refresh, renew, replace } from "../dom.js";
 import { save, spreadsheetCsv } from "../export.js";
 import { integer, plural } from "../format.js";
@@ -63,7 +63,7 @@ class FleetView {
       if (signal.aborted) return;
       this.choices = fleetTables([...this.known.values()].filter(({ isDeclared }) => isDeclared));
       if (name === null && this.choices.length) settle(changed({ table: this.choices[0].name }));
-      else if (name === null) this.showState(empty("No fleet", "No table has a series for each device. A pipeline with window=Latest() has one."));
+      else if (name === null) this.showState(empty("No fleet", "No pipeline has a series for each device. Declare one with window=Latest()."));
       else await this.readTable(await tableNamed(name), prefix, signal);
     } catch (problem) {
       if (!signal.aborted) this.showState(failed(problem, () => this.read()));
@@ -138,7 +138,7 @@ class FleetView {
     this.controlState = controlState;
     renew(
       this.controls,
-      select("Table", "table", table.name, names.map((name) => [name, name]), (name) => go(link("fleet", { table: name }))),
+      select("Pipeline", "table", table.name, names.map((name) => [name, name]), (name) => go(link("fleet", { table: name }))),
       select("Silent after", "silent", silence.text, silence.options.map((text) => [text, spanLabel(text)])),
       h("label", { class: "choice" }, h("input", { type: "checkbox", name: "only", checked: this.params.has("only"), onchange: (event) => go(changed({ only: event.target.checked ? "silent" : null, page: null })) }), this.isStale ? "Only stopped earlier" : "Only silent"),
     );
@@ -157,12 +157,7 @@ class FleetView {
 
   table(shown) {
     const { table, history, trends, newest } = this.fleet;
-    const head = (name, text, type) => {
-      const isSorted = name === this.sort;
-      const descends = isSorted ? !this.isDescending : isNumeric(type);
-      const order = isSorted ? (this.isDescending ? "descending" : "ascending") : null;
-      return h("th", { scope: "col", class: isNumeric(type) ? "n" : null, "aria-sort": order }, h("a", { href: changed({ sort: descends ? `-${name}` : name, page: null }) }, text));
-    };
+    const head = (name, text, type) => sortingHead({ name, text, type }, { column: this.sort, isDescending: this.isDescending }, (sort) => changed({ sort, page: null }));
     const heads = [this.fields.map((name) => head(name, name)), this.columns.map(({ name, type }) => head(name, name, type)), head(SEEN, `${hasHistory(table) ? "Newest window until" : "Latest event"} (${zone()})`), trends ? columnHead(trends.title()) : null];
     const rows = shown.map((device) => {
       const { key, joined, row, seen } = device;
@@ -188,7 +183,7 @@ class FleetView {
 
   nothing() {
     const { table, devices, prefix } = this.fleet;
-    if (!devices.length && !prefix) return empty("No devices yet", `The table ${table.name} has no rows. Publish events, and start the services:`, h("code", {}, "fluvial run"));
+    if (!devices.length && !prefix) return empty("No devices yet", `${table.name} has no rows. Publish events, and start the services:`, h("code", {}, "fluvial run"));
     const noneSilent = this.isStale ? "No device stopped earlier" : "No silent devices";
     return empty(this.params.has("only") ? noneSilent : "No such device", "No series matches.", h("a", { class: "button", href: changed({ find: null, only: null }) }, "Show all"));
   }

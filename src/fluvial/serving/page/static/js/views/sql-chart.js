@@ -2,10 +2,12 @@
 
 import { cellText, isNumeric } from "../cells.js";
 import { h } from "../dom.js";
+import { plural } from "../format.js";
 import { joinKey, keyLabel } from "../keys.js";
 import { fromWall, millis, parseInstant } from "../time.js";
 
-const [MOST_SERIES, MOST_COLUMNS, MOST_BARS] = [8, 4, 40];
+const MOST_COLUMNS = 4;
+export const [MOST_SERIES, MOST_BARS] = [8, 40];
 
 const positionsOf = (columns, test) => [...columns.keys()].filter((i) => test(columns[i].type));
 
@@ -36,8 +38,11 @@ export function timeSeriesOf({ columns, rows }) {
   return from < to ? { table: { time: "time", window: "event" }, series, columns: drawn, from, to, omitted: groups.length - series.length } : null;
 }
 
-/** Bars of the first number, labelled by the columns before it; null unless there are such columns and several rows. */
-export function barsOf({ columns, rows }) {
+/**
+ * Bars of the first number, labelled by the columns before it; null unless there are such columns and several rows.
+ * If only the first rows fit, `describePart(count)` says which these are.
+ */
+export function barsOf({ columns, rows }, describePart = (count) => `the first ${count} of ${plural(rows.length, "row")}`) {
   const value = positionsOf(columns, isNumeric).find((i) => i > 0);
   if (value === undefined || rows.length < 2) return null;
   const shown = rows.slice(0, MOST_BARS);
@@ -50,6 +55,6 @@ export function barsOf({ columns, rows }) {
     const label = keyLabel(columns.slice(0, value).map(({ type }, position) => cellText(row[position], type)));
     return [h("span", { class: "name", title: label }, label), h("span", { class: "track" }, bar), h("span", { class: "n" }, cellText(row[value], columns[value].type))];
   });
-  const note = rows.length > MOST_BARS ? h("span", { class: "unit" }, `first ${MOST_BARS} rows`) : null;
+  const note = rows.length > MOST_BARS ? h("span", { class: "unit" }, describePart(MOST_BARS)) : null;
   return h("figure", { class: "panel" }, h("figcaption", {}, h("span", { class: "title" }, columns[value].name, note)), h("div", { class: "bars" }, bars));
 }

@@ -1,10 +1,15 @@
 // How the rows of a view are read, ordered and drawn. It follows from the view's key, time and order.
 
-import { isNumeric } from "../cells.js";
+import { getJson } from "../api.js";
+import { cell, isNumeric } from "../cells.js";
+import { plural } from "../format.js";
 import { compareKeys } from "../keys.js";
-import { barsOf, timeSeriesOf } from "./sql-chart.js";
+import { rfc3339, zone } from "../time.js";
+import { MOST_BARS, MOST_SERIES, barsOf, timeSeriesOf } from "./sql-chart.js";
 
 const SHARED_SCALE_FACTOR = 4;
+// Numbers that name or place something, rather than measure it.
+const LABEL_NAME = /(^|_)(id|code|zip|year|month|lat|latitude|lon|lng|longitude)$/i;
 
 /** The columns as /v1/sql describes them. Keys are labels, and a time without a zone is local, like a date. */
 export function columnsOf(table) {
@@ -16,11 +21,30 @@ export function columnsOf(table) {
   return [...table.types].map(([name, type]) => ({ name, type: typeOf(name, type) }));
 }
 
+export const rowCell = (row, { name, type }) => cell(type === "text" ? row[name]?.toString() : row[name], type);
+
 /** The first column of the view's order that differs within a series. */
 const leadingOrder = (table) => table.order.find(({ column }) => column === table.time || !table.key.includes(column));
 
 /** Whether the page reads the newest rows. Otherwise it reads the first ones in the view's order, as of a top ten. */
 export const isReadByTime = (table) => Boolean(table.time) && (leadingOrder(table)?.column ?? table.time) === table.time;
+
+/** What a view is ranked by, as {column, isDescending}: its own order, or else its first measure, its time or its first column. */
+export function mainOrder(table) {
+  const own = leadingOrder(table);
+  if (own && own.column !== table.time && table.types.has(own.column)) return { column: own.column, isDescending: own.is_descending };
+  const measure = columnsOf(table).find(({ name, type }) => isNumeric(type) && !LABEL_NAME.test(name))?.name ?? table.time;
+  return { column: measure ?? [...table.types.keys()][0], isDescending: Boolean(measure) };
+}
+
+/** The parameters of /v1/query for some keys, or all, and a range. Without an end, the limit selects the newest rows. */
+export function queryOf(table, keys, { from, to }) {
+  return { table: table.name, key: keys, ...(to === undefined ? {} : { from: rfc3339(from), to: rfc3339(to), zone: zone() }) };
+}
+
+export function readRows(table, { keys, range, limit }, signal) {
+  return getJson("/v1/query", { ...queryOf(table, keys, range), order: isReadByTime(table) ? "newest" : null, limit }, signal);
+}
 
 /** The rows of some responses, in the order in which they are listed. */
 export function listRows(table, answers) {
@@ -43,6 +67,17 @@ function sortBy(names, rows) {
   return rows.toSorted((a, b) => compareKeys(keyOf(a), keyOf(b)));
 }
 
+function sortDescending({ name }, rows) {
+  const valueOf = (row) => row[name] ?? -Number.MAX_VALUE;
+  return rows.toSorted((a, b) => valueOf(b) - valueOf(a));
+}
+
+/** Begin with as many series as a chart has: those with the largest values. They are sorted by name, so that they keep their colours. */
+function putLargestFirst(labels, measure, rows) {
+  const series = [...Map.groupBy(sortDescending(measure, rows), (row) => JSON.stringify(labels.map((name) => row[name]))).values()];
+  return [...sortBy(labels, series.slice(0, MOST_SERIES).flat()), ...series.slice(MOST_SERIES).flat()];
+}
+
 /** Rows as arrays of some columns. */
 const resultOf = (columns, rows) => ({ columns, rows: rows.map((row) => columns.map(({ name }) => row[name])) });
 
@@ -58,23 +93,29 @@ function drawColumns(time, numbers, rows) {
   return timeSeriesOf({ columns, rows: numbers.flatMap(({ name }) => rows.map((row) => [row[time.name], name, row[name]])) });
 }
 
-/** `lines` for a ChartStack, or else an element with `bars`, or neither. */
-export function chartOf(table, rows, { isOfAllKeys }) {
+/** `lines` for a ChartStack, or else an element with `bars`, or neither. If `column` is a number, it is the only one. */
+export function chartOf(table, rows, { isOfAllKeys, column: only }) {
   const columns = columnsOf(table);
   const named = (names) => names.map((name) => columns.find((column) => column.name === name));
-  const numbers = columns.filter(({ type }) => isNumeric(type));
+  const allNumbers = columns.filter(({ type }) => isNumeric(type));
+  const numbers = allNumbers.some(({ name }) => name === only) ? named([only]) : allNumbers;
+  const measure = numbers.find(({ name }) => name === mainOrder(table).column) ?? numbers[0];
+  if (!measure) return {};
   const key = named(table.key.filter((name) => name !== table.time));
   const texts = columns.filter(({ type }) => type === "text");
   if (isReadByTime(table)) {
     const [time] = named([table.time]);
     if (!texts.length && numbers.length > 1 && haveOneScale(numbers, rows)) return { lines: drawColumns(time, numbers, rows) };
-    // Sorted, so that a series keeps its colour when another one gets the newest row.
-    const drawBy = (labels) => timeSeriesOf(resultOf([time, ...labels, ...numbers], isOfAllKeys ? sortBy(labels.map(({ name }) => name), rows) : rows));
+    const drawBy = (labels) => timeSeriesOf(resultOf([time, ...labels, ...numbers], isOfAllKeys ? putLargestFirst(labels.map(({ name }) => name), measure, rows) : rows));
     // Without a suitable key, the texts may tell the series apart.
-    return { lines: drawBy(key) ?? drawBy(texts) };
+    const lines = drawBy(key) ?? drawBy(texts);
+    // With one row for each key, as of its latest reading, bars compare the keys.
+    if (lines || !key.length || new Set(rows.map((row) => JSON.stringify(table.key.map((name) => row[name])))).size < rows.length) return { lines };
   }
-  const ranking = numbers.filter(({ name }) => name === leadingOrder(table)?.column);
   const isKeyRepeated = key.length > 0 && splitRuns(table.key, rows).length < rows.length;
   const labels = table.order.length || isKeyRepeated ? [...texts, ...named(table.time ? [table.time] : [])] : key;
-  return { bars: labels.length ? barsOf(resultOf([...labels, ...ranking, ...numbers], rows)) : null };
+  if (!labels.length) return {};
+  const drawn = [...labels, measure];
+  if (table.order.length || rows.length <= MOST_BARS) return { bars: barsOf(resultOf(drawn, rows)) };
+  return { bars: barsOf(resultOf(drawn, sortDescending(measure, rows)), (count) => `the ${count} largest of ${plural(rows.length, "row")}`) };
 }
