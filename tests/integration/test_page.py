@@ -106,7 +106,7 @@ def test_chart_of_a_sensor_with_markup_in_its_name(api: tuple[str, str], chromiu
     expect(page.locator(".facts")).to_contain_text("120 rows of sensor_minute")
     page.locator("nav a", has_text="Fleet").click()
     expect(page.locator(".state.empty")).to_contain_text("No devices yet")
-    page.locator("nav a", has_text="Pipeline").click()
+    page.locator("nav a", has_text="Status").click()
     expect(page.locator(".servers")).to_contain_text("cassandra")
     assert page.locator("img").count() == 0
     context.close()

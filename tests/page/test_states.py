@@ -106,7 +106,7 @@ def test_failed_list_of_series_is_not_shown_as_empty(opened: OpenedPage, view: s
 
 def test_unknown_table_offers_the_others(opened: OpenedPage) -> None:
     opened.go("/?view=tables&table=<b>gone</b>")
-    expect(opened.page.locator(".state.failed")).to_contain_text("There is no table “<b>gone</b>”")
+    expect(opened.page.locator(".state.failed")).to_contain_text("There is no view or pipeline “<b>gone</b>”")
     opened.page.locator("select[name=table]").select_option("sensor_hour")
     opened.page.locator(".readout tbody tr").wait_for()
 
@@ -114,7 +114,7 @@ def test_unknown_table_offers_the_others(opened: OpenedPage) -> None:
 def test_pipeline_is_shown_while_cassandra_is_down(opened: OpenedPage) -> None:
     opened.expected.append("503")
     opened.api.failing = {"/v1/tables": (503, PROBLEM)}
-    opened.go("/").locator("nav a", has_text="Pipeline").click()
+    opened.go("/").locator("nav a", has_text="Status").click()
     expect(opened.page.locator(".node").first).to_be_visible()
 
 

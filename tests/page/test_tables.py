@@ -244,7 +244,7 @@ def test_early_rows_and_duplicates_are_marked(opened: OpenedPage) -> None:
     page.locator(".plot").first.focus()
     page.keyboard.press("Home")
     expect(page.locator(".readout .tag")).to_have_text("final")
-    expect(page.locator(".latenote")).to_contain_text("5,605 late, 3 dead-lettered")
+    expect(page.locator(".latenote")).to_contain_text("5,605 late, 3 dead letters")
 
 
 def test_live_rows_are_drawn(opened: OpenedPage) -> None:

@@ -53,10 +53,10 @@ def test_navigation_and_history(opened: OpenedPage) -> None:
 
 
 def test_only_what_runs_is_offered(opened: OpenedPage) -> None:
-    expect(opened.go("/").locator("nav a")).to_have_text(["Tables", "Fleet", "SQL", "Pipeline", "Alerts"])
+    expect(opened.go("/").locator("nav a")).to_have_text(["Pipelines", "Fleet", "SQL", "Status", "Alerts"])
     opened.api.pipelines = "trending_hour"
     page = opened.go("/")
-    expect(page.locator("nav a")).to_have_text(["Tables", "SQL", "Pipeline"])
+    expect(page.locator("nav a")).to_have_text(["Pipelines", "SQL", "Status"])
     expect(page.locator("select[name=table] option")).to_have_text(["hashtag_minute", "trending_hour"])
 
 
@@ -106,9 +106,9 @@ def test_hashtag_with_markup_is_escaped(opened: OpenedPage) -> None:
 
 def test_unknown_view_is_reported(opened: OpenedPage) -> None:
     opened.go("/?view=<script>alert(1)</script>")
-    expect(opened.page.locator(".state")).to_contain_text("Unknown view")
+    expect(opened.page.locator(".state")).to_contain_text("Unknown page")
     opened.go("/?view=constructor")
-    expect(opened.page.locator(".state")).to_contain_text("Unknown view")
+    expect(opened.page.locator(".state")).to_contain_text("Unknown page")
 
 
 def test_alert_links_to_the_chart_of_its_time(opened: OpenedPage) -> None:
@@ -182,12 +182,13 @@ def test_a_view_in_the_graph_shows_its_sql_strategy_and_lag(opened: OpenedPage) 
     page = opened.page
     page.route("**/v1/pipeline", lambda route: route.fulfill(json=status))
     show(opened, "pipeline")
-    expect(page.locator(".node.view .details")).to_have_text(["by shop", "recomputed"])
-    page.get_by_label("SQL and plan of prices").press("Enter")
+    expect(page.locator(".node.view .details")).to_have_text(["by shop"])
+    page.get_by_label("Show the SQL of prices").press("Enter")
 
     expect(page.locator(".definition span").first).to_have_text("SELECT")
     expect(page.locator(".definition")).to_have_text(select)
     expect(page.locator(".plan")).to_contain_text("a change reads all rows with the same shop")
+    expect(page.locator(".plan .strategy")).to_have_text("computes affected rows again")
     expect(page.locator(".sheet .tags")).to_have_text("paused")
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)
@@ -195,7 +196,7 @@ def test_a_view_in_the_graph_shows_its_sql_strategy_and_lag(opened: OpenedPage) 
     report_view(status, "prices", "ok")
     expect(page.locator(".sheet .tags")).to_have_text("up to date")
     page.keyboard.press("Escape")
-    expect(page.get_by_label("SQL and plan of prices")).to_be_focused()
+    expect(page.get_by_label("Show the SQL of prices")).to_be_focused()
 
 
 def test_unknown_lag_is_shown_as_unknown(opened: OpenedPage) -> None:
@@ -205,7 +206,7 @@ def test_unknown_lag_is_shown_as_unknown(opened: OpenedPage) -> None:
         group |= {"lag": 9, "lag_seconds": None}
     opened.page.route("**/v1/pipeline", lambda route: route.fulfill(json=view))
     opened.go("/?view=pipeline")
-    expect(opened.page.locator(".servers")).to_contain_text("worker2 members, 27 records behind")
+    expect(opened.page.locator(".servers")).to_contain_text("worker2 processes, 27 records behind")
     expect(opened.page.locator(".facts", has_text="Unknown while Kafka is unavailable")).to_be_visible()
 
 

@@ -81,9 +81,9 @@ def _visit_views(page: Page, url: str, tables: list[str], expiring: list[str]) -
         unexpected = ".state.failed" if table in expiring else ".state.failed, .state.empty"
         assert page.locator(unexpected).all_text_contents() == [], table
         assert overflow_px(page) == 0, table
-        page.get_by_role("navigation").get_by_role("link", name="Pipeline").click()
+        page.get_by_role("navigation").get_by_role("link", name="Status").click()
     page.get_by_role("navigation").get_by_role("link", name="SQL").click()
-    page.get_by_text("Tables and history").click()
+    page.get_by_text("Tables, views and history").click()
     entries = page.locator(".schema summary")
     entries.first.wait_for()
     names = entries.all_text_contents()

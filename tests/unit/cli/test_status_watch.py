@@ -81,7 +81,7 @@ def test_problems_are_listed_first_with_the_next_step() -> None:
     assert [problem.text for problem in VIEW.problems] == [
         "cassandra is not healthy (no answer): run fluvial doctor",
         "kafka lacks replicas of 1 partition: check its brokers",
-        "the ledger of m does not add up: run fluvial audit",
+        "not all records of m are accounted for: run fluvial audit",
         "no sink is running: start fluvial run or fluvial sink",
         "the worker is 1 d 1 h behind in iot.readings: start more workers if that grows",
     ]

@@ -135,7 +135,7 @@ def _check_lag(status: PipelineView, role: str) -> Iterator[Problem]:
 
 def _check_records(status: PipelineView) -> Iterator[Problem]:
     if wrong := [line.pipeline for line in status.ledger if not line.adds_up]:
-        what = f"the ledger of {join_names(wrong)} does not add up"
+        what = f"not all records of {join_names(wrong)} are accounted for"
         yield Problem(what, "run fluvial audit", "records may be lost or counted twice", "ledger", "error")
     for table in status.stored_tables:
         yield from (Problem(warning, area="tables") for warning in table.warnings)

@@ -74,7 +74,7 @@ def describe_graph(
             id=f"rule:{view.name}",
             kind="rule",
             name=view.name,
-            details="each row",
+            details="an alert for each row",
             inputs=[GraphInput(node=view.result_topic)],
         )
         for view in views

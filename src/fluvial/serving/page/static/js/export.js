@@ -18,12 +18,12 @@ export function takeAlong(params) {
   const curl = `curl ${key}${quoted(location.origin + urls("csv"))}`;
   const files = FORMATS.map(([format, name, ending]) => download(urls(format), name, `${params.table}.${ending}`, problem));
   const query = queryLine(params);
-  const copies = [["Copy curl", curl], ["Copy fluvial query", query], ["Copy for Parquet", `${query} --format parquet --output ${quoted(`${params.table}.parquet`)}`]];
+  const copies = [["curl", curl], ["fluvial query", query], ["Parquet export", `${query} --format parquet --output ${quoted(`${params.table}.parquet`)}`]];
   return h(
     "footer",
     { class: "taken" },
-    h("span", { class: "group" }, h("span", { class: "label" }, "Download"), files),
-    h("span", { class: "group" }, copies.map(([name, line]) => copyButton(name, line))),
+    h("span", { class: "group" }, h("span", { class: "label" }, "Download all rows"), files),
+    h("span", { class: "group" }, h("span", { class: "label" }, "Copy a command"), copies.map(([name, line]) => copyButton(name, line))),
     problem,
   );
 }

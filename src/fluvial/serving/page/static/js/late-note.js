@@ -2,7 +2,7 @@
 
 import { getJson, onNewKey } from "./api.js";
 import { h, replace } from "./dom.js";
-import { integer } from "./format.js";
+import { integer, plural } from "./format.js";
 import { link } from "./router.js";
 
 const FRESH_MS = 30_000;
@@ -24,7 +24,7 @@ export function lateNote(table) {
       if (!lines.length) return;
       const total = (name) => lines.reduce((n, line) => n + (line[name] ?? 0), 0);
       const [late, dead] = [total("late"), total("dead_lettered")];
-      replace(note, h("a", { href: link("pipeline") }, `All series: ${integer(late)} late, ${integer(dead)} dead-lettered, ${integer(total("duplicates"))} duplicates`));
+      replace(note, h("a", { href: link("pipeline") }, `All series: ${integer(late)} late, ${plural(dead, "dead letter")}, ${integer(total("duplicates"))} duplicates`));
     },
     () => {},
   );

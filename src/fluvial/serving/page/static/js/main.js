@@ -37,7 +37,7 @@ function show({ view, params }) {
   followZone();
   const module = Object.hasOwn(VIEWS, view) ? VIEWS[view] : null;
   root.className = `view-${module ? view : "unknown"}`;
-  entitle(module?.title ?? "Unknown view");
+  entitle(module?.title ?? "Unknown page");
   const mounted = module ? module.mount(root) : unknown(view);
   current = { name: view, mounted };
   showTabs();
@@ -45,7 +45,7 @@ function show({ view, params }) {
 }
 
 function unknown(view) {
-  replace(root, empty("Unknown view", `There is no view “${view}”.`, h("a", { href: link(FIRST_VIEW) }, "Show the tables")));
+  replace(root, empty("Unknown page", `There is no page “${view}”.`, h("a", { href: link(FIRST_VIEW) }, "Go to the start")));
   return { update() {}, unmount() {} };
 }
 

@@ -35,7 +35,7 @@ export const tables = once(async () => {
 
 export async function tableNamed(name) {
   const table = (await tables()).get(name);
-  if (!table) throw new Problem(0, "Unknown table", `There is no table “${name}” that you may read.`, "Choose another one. `fluvial init` creates declared tables.");
+  if (!table) throw new Problem(0, "Not found", `There is no view or pipeline “${name}” that you may read.`, "Choose another one. `fluvial init` creates the declared ones.");
   return table;
 }
 

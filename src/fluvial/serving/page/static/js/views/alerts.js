@@ -8,7 +8,7 @@ import { changed } from "../router.js";
 import { rangeBar, rangeOf } from "../range.js";
 import { empty, failed, waiting } from "../states.js";
 import { hasHistory, tables } from "../tables.js";
-import { HOUR, MINUTE, YEAR, duration, instant, rfc3339, zone } from "../time.js";
+import { HOUR, MINUTE, SECOND, YEAR, duration, instant, rfc3339, zone } from "../time.js";
 import { select, tableLink } from "./table-choices.js";
 
 export const title = "Alerts";
@@ -88,10 +88,12 @@ function table(rows, known) {
   return h(
     "table",
     { class: "alerts" },
-    h("thead", {}, h("tr", {}, ["State", "Rule", "Key", `Time (${zone()})`].map((t) => h("th", { scope: "col" }, t)), ["Measure", "Bound", "Peak"].map((t) => h("th", { scope: "col", class: "n" }, t)), h("th", { scope: "col" }, "Resolved at"))),
+    h("thead", {}, h("tr", {}, ["State", "Rule", "Key", `Time (${zone()})`].map((t) => h("th", { scope: "col" }, t)), ["Value", "Bound", "Peak"].map((t) => h("th", { scope: "col", class: "n" }, t)), h("th", { scope: "col" }, "Resolved at"))),
     h("tbody", {}, rows.map((alert) => row(alert, known))),
   );
 }
+
+const toSecond = (ms) => instant(Math.floor(ms / SECOND) * SECOND);
 
 function row(alert, known) {
   const length = alert.end - alert.at;
@@ -106,11 +108,11 @@ function row(alert, known) {
     h("td", {}, h("span", { class: `tag ${alert.state}` }, alert.state), alert.severity ? h("small", { class: "unit" }, ` ${alert.severity}`) : null),
     h("td", {}, alert.rule),
     h("td", {}, h("a", { href: chartOf(alert, known) }, keyLabel(alert.key ? splitKey(alert.key) : [])), keyNames),
-    h("td", {}, instant(alert.at), length ? h("small", { class: "unit" }, ` ${duration(length)}`) : null),
+    h("td", {}, toSecond(alert.at), length ? h("small", { class: "unit" }, ` ${duration(length)}`) : null),
     h("td", { class: "n main" }, `${alert.measure || "silence"} ${figure(alert.value)}`),
     h("td", { class: "n" }, figure(alert.bound)),
     h("td", { class: "n" }, figure(alert.peak)),
-    h("td", {}, Number.isNaN(over) ? "–" : [instant(over), h("small", { class: "unit" }, ` after ${duration(over - alert.at)}`)]),
+    h("td", {}, Number.isNaN(over) ? "–" : [toSecond(over), h("small", { class: "unit" }, ` after ${duration(over - alert.at)}`)]),
   );
 }
 

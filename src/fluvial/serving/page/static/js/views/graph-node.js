@@ -6,9 +6,8 @@ import { link } from "../router.js";
 import { sparkline } from "../spark.js";
 import { quoteName } from "../sql/words.js";
 import { duration } from "../time.js";
-import { summarizeStrategy } from "./view-plan.js";
 
-const KINDS = { rule: "alert rule" };
+const KINDS = { rule: "alert rule", external: "external topic" };
 const LATE_SECONDS = 60;
 
 const hasTable = ({ kind }) => kind === "pipeline" || kind === "view";
@@ -39,9 +38,8 @@ export function describeNode(node, { status, rates, inputs }) {
   return [
     h("p", { class: "heading" }, h(address ? "a" : "span", { class: "name", href: address }, breakable(node.table ?? node.name)), h("small", {}, node.table ? "table" : (KINDS[node.kind] ?? node.kind))),
     h("p", { class: "details" }, node.details),
-    isView ? h("p", { class: "details", title: "Strategy" }, summarizeStrategy(node.steps)) : null,
     h("p", { class: "figures" }, h("span", {}, figures.filter(Boolean).join(" · ")), trace),
-    h("p", { class: "notes" }, h("span", { class: "tags" }, statusTags(node, status)), isView ? h("button", { type: "button", "aria-haspopup": "dialog", "aria-label": `SQL and plan of ${node.name}` }, "SQL and plan") : null),
+    h("p", { class: "notes" }, h("span", { class: "tags" }, statusTags(node, status)), isView ? h("button", { type: "button", "aria-haspopup": "dialog", "aria-label": `Show the SQL of ${node.name}` }, "Show SQL") : null),
     inputs.length ? h("p", { class: "inputs visually-hidden" }, `reads ${inputs.join(" and ")}`) : null,
   ];
 }
@@ -59,7 +57,7 @@ export function statusTags(node, status) {
   const isPaused = node.kind !== "view" && status.paused_inputs.some(({ topic, readers }) => ownTopics.includes(topic) || readers.includes(node.name));
   return [
     isPaused ? tag("bad", "paused") : null,
-    total("unrepairable") ? tag("bad", `${short(total("unrepairable"))} unrepairable`) : null,
+    total("unrepairable") ? tag("bad", `${short(total("unrepairable"))} late, not repairable`) : null,
     pending ? tag("warning", `${short(pending)} ${pending === 1 ? "repair" : "repairs"} pending`) : null,
     status.topics.find(({ name }) => name === node.topic)?.under_replicated ? tag("warning", "under-replicated") : null,
     deadLetters ? tag("warning", plural(deadLetters, "dead letter")) : null,
@@ -89,7 +87,7 @@ function lagTags(node, status) {
     if (!records) return [];
     return seconds > LATE_SECONDS ? tag("warning", `${role} ${duration(1000 * seconds)} behind`) : tag("", `${role} ${short(records)} behind`);
   });
-  return tags.length ? tags : tag("ok", "no lag");
+  return tags.length ? tags : tag("ok", "up to date");
 }
 
 /** The lag of a service in several topics. `seconds` is 0 if the age of the oldest unprocessed record could not be read in time. */

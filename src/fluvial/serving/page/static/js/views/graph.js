@@ -20,7 +20,7 @@ export class Graph {
     this.panel = h("dialog", { class: "sheet", closedby: "any", "aria-labelledby": "sheet-title" });
     this.panelStatus = h("span", { class: "tags" });
     const graph = h("div", { class: "graph" }, this.drawing, h("ul", {}, [...this.cards.values()]));
-    this.element = h("div", { class: "scroll", tabindex: "0", role: "group", "aria-label": "Declared graph" }, graph, this.panel);
+    this.element = h("div", { class: "scroll", tabindex: "0", role: "group", "aria-label": "Data flow" }, graph, this.panel);
     // Arranging changes the observed height, which is an error within the observer's own call.
     this.resizing = new ResizeObserver(() => requestAnimationFrame(() => this.arrange()));
     this.resizing.observe(this.element);
@@ -82,7 +82,7 @@ export class Graph {
     const close = h("button", { type: "button", onclick: () => this.panel.close() }, "Close");
     replace(this.panelStatus, statusTags(node, this.status));
     const header = h("header", {}, h("h2", { id: "sheet-title" }, node.name), this.panelStatus, close);
-    replace(this.panel, header, h("h3", {}, "SQL"), definitionOf(node.sql), h("h3", {}, "Plan"), stepList(node.steps));
+    replace(this.panel, header, h("h3", {}, "SQL"), definitionOf(node.sql), h("h3", {}, "How it is computed"), stepList(node.steps));
     this.panel.showModal();
   }
 

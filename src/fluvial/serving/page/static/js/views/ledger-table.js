@@ -3,16 +3,16 @@
 import { h } from "../dom.js";
 import { integer } from "../format.js";
 
-const OUTCOMES = [["aggregated", "Aggregated"], ["duplicates", "Duplicates"], ["late", "Late"], ["dead_lettered", "Dead-lettered"], ["ticks", "Ticks"]];
-const FILTERED = ["filtered", "Filtered"];
+const OUTCOMES = [["aggregated", "Used"], ["duplicates", "Duplicates"], ["late", "Late"], ["dead_lettered", "Dead letters"], ["ticks", "Ticks"]];
+const FILTERED = ["filtered", "Filtered out"];
 
 export function ledgerTable(view) {
   if (!view.ledger.length) {
     const away = view.servers.some((s) => s.name === "kafka" && !s.ok);
-    return h("p", { class: "facts" }, away ? "Unknown while Kafka is unavailable." : "No checkpoint yet: the ledger starts with the worker's first one.");
+    return h("p", { class: "facts" }, away ? "Unknown while Kafka is unavailable." : "Nothing is counted yet. The counts appear soon after a worker has started.");
   }
   const outcomes = view.ledger.some((line) => line.filtered) ? [...OUTCOMES, FILTERED] : OUTCOMES;
-  const head = h("tr", {}, h("th", { scope: "col" }, "Read by"), h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Records"), h("th", { scope: "col", class: "shares" }, h("span", { class: "visually-hidden" }, "Shares")), outcomes.map(([, name]) => h("th", { scope: "col", class: "n" }, name)), ["Repaired", "To repair", "Behind"].map((name) => h("th", { scope: "col", class: "n" }, name)), h("th", { scope: "col" }, "Adds up"));
+  const head = h("tr", {}, h("th", { scope: "col" }, "Read by"), h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Records"), h("th", { scope: "col", class: "shares" }, h("span", { class: "visually-hidden" }, "Shares")), outcomes.map(([, name]) => h("th", { scope: "col", class: "n" }, name)), ["Repaired", "To repair", "Not yet read"].map((name) => h("th", { scope: "col", class: "n" }, name)), h("th", { scope: "col" }, "All accounted for"));
   return h("div", { class: "scroll" }, h("table", { class: "data ledger" }, h("thead", {}, head), h("tbody", {}, view.ledger.map((line) => row(line, outcomes)))));
 }
 

@@ -1,4 +1,4 @@
-// Pipeline: servers and services, the declared graph with its lag and repairs, and the ledger.
+// Status: servers and services, the declared graph with its lag and repairs, and the ledger. Its address is ?view=pipeline.
 
 import { getJson } from "../api.js";
 import { columnHead, dataTable } from "../cells.js";
@@ -12,10 +12,18 @@ import { healthTag, rowsLink, tag, totalLag } from "./graph-node.js";
 import { Graph } from "./graph.js";
 import { ledgerTable } from "./ledger-table.js";
 
-export const title = "Pipeline";
+export const title = "Status";
 export const isOffered = ({ graph }) => graph !== null;
 const EVERY_MS = 3000;
-const COST_TITLES = ["% of a core", "CPU seconds", "Changed rows", "State, MiB"];
+const COST_TITLES = ["CPU now, %", "CPU seconds", "Changed rows", "Worker's data, MiB"];
+const PURPOSES = {
+  kafka: "Holds the events",
+  registry: "Holds the schemas of events",
+  cassandra: "Serves the results",
+  worker: "Computes the results",
+  sink: "Writes the results to Cassandra",
+  copier: "Reads external topics",
+};
 
 export function mount(root) {
   const head = h("header", { class: "viewhead" });
@@ -32,7 +40,7 @@ export function mount(root) {
   async function look() {
     clearTimeout(timer);
     try {
-      if (!body.hasChildNodes()) replace(body, loading("Loading the pipeline"));
+      if (!body.hasChildNodes()) replace(body, loading("Loading the status"));
       const [view, declared] = await Promise.all([getJson("/v1/pipeline", {}, asking.signal), declaration()]);
       if (asking.signal.aborted) return;
       if (!last) createSections(declared.graph ?? []);
@@ -61,25 +69,25 @@ export function mount(root) {
   }
 
   function mark(good, text) {
-    refresh(head, h("div", { class: "titleline" }, h("h1", {}, "Pipeline"), h("span", { class: good ? "live on" : "live off", role: "status" }, text)));
+    refresh(head, h("div", { class: "titleline" }, h("h1", {}, title), h("span", { class: good ? "live on" : "live off", role: "status" }, text)));
   }
 
   function createSections(nodes) {
     graph?.close();
     graph = new Graph(nodes);
-    const legend = h("p", { class: "facts" }, "Dashed edges are repartitions. Rows, and the late events to repair, are counted as of the latest checkpoints.");
-    replace(body, summary, h("section", {}, h("h2", {}, "Graph"), legend, graph.element), accounts);
+    const legend = h("p", { class: "facts" }, "Along a dashed arrow, rows are regrouped by another key. Counts are those of the worker's last checkpoint, so they can be a little behind.");
+    replace(body, summary, h("section", {}, h("h2", {}, "Data flow"), legend, graph.element), accounts);
   }
 
   function show(view) {
     const seconds = view.seconds_since_last;
     mark(true, `${clockTime(millis(view.at))} ${zone()}${seconds ? `, rates of the last ${duration(seconds * 1000)}` : ""}`);
     refresh(summary, verdict(view), servers(view), viewStates(view));
-    const legend = h("p", { class: "facts" }, "What happened to each record, as of the latest checkpoints: records = ticks + aggregated + duplicates + late + dead-lettered + filtered");
+    const legend = h("p", { class: "facts" }, "Each record that was read from Kafka is counted once. Dead letters could not be processed, and are kept with the reason. Ticks only advance the time.");
     // Views have no watermarks, and each repeats the ledger of its tables.
     const hasPipelines = graph.nodes.some(({ kind }) => kind === "pipeline");
-    const ledger = hasPipelines ? ledgerTable(view) : h("details", {}, h("summary", {}, "For each view and topic"), ledgerTable(view));
-    refresh(accounts, storedTables(view, graph.nodes), h("section", {}, h("h2", {}, "Ledger"), legend, ledger), hasPipelines ? watermarks(view) : null);
+    const ledger = hasPipelines ? ledgerTable(view) : h("details", {}, h("summary", {}, "Counts for each view"), ledgerTable(view));
+    refresh(accounts, storedTables(view, graph.nodes), h("section", {}, h("h2", {}, "What happened to the records"), legend, ledger), hasPipelines ? watermarks(view) : null);
     graph.show(view);
   }
 
@@ -114,14 +122,14 @@ function serverTag({ ok, is_slow: isSlow }) {
 
 function servers(view) {
   const services = [...Map.groupBy(view.groups, ({ role }) => role)].map(([role, groups]) => ({ name: role, ok: groups[0].members > 0, told: describeService(groups) }));
-  return h("p", { class: "servers" }, [...view.servers, ...services].map((s) => h("span", {}, serverTag(s), h("strong", {}, s.name), h("span", { class: "unit" }, s.told))));
+  return h("p", { class: "servers" }, [...view.servers, ...services].map((s) => h("span", { title: PURPOSES[s.name] }, serverTag(s), h("strong", {}, s.name), h("span", { class: "unit" }, s.told))));
 }
 
 function describeService(groups) {
   const { records, seconds } = totalLag(groups);
   const lag = `${short(records)} records${seconds ? ` (${duration(1000 * seconds)})` : ""}`;
   if (groups[0].members === 0) return records ? `not running, ${lag} waiting` : "not running";
-  return `${plural(groups[0].members, "member")}, ${records ? `${lag} behind` : "caught up"}`;
+  return `${plural(groups[0].members, "process", "processes")}, ${records ? `${lag} behind` : "up to date"}`;
 }
 
 function storedTables(view, nodes) {
@@ -133,7 +141,7 @@ function storedTables(view, nodes) {
   };
   const titles = [columnHead("Table"), columnHead("Rows", "integer"), columnHead("Kind"), columnHead("Read by")];
   const tables = view.stored_tables.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-  return h("section", {}, h("h2", {}, "Tables"), h("p", { class: "facts" }, "The rows that views see, as of the latest checkpoints"), dataTable("stored", "Tables", titles, tables.map(row)));
+  return h("section", {}, h("h2", {}, "Tables"), h("p", { class: "facts" }, "The inputs that views read"), dataTable("stored", "Tables", titles, tables.map(row)));
 }
 
 function viewStates(view) {
@@ -152,8 +160,8 @@ function viewStates(view) {
       figures.map((text) => h("td", { class: "n" }, text)),
     );
   };
-  const titles = [...["View", "State", `Complete through (${zone()})`, "Waiting for"].map((text) => columnHead(text)), ...COST_TITLES.map((text) => columnHead(text, "integer"))];
-  const legend = h("p", { class: "facts" }, "Those with a problem first, then by their load in the last minute. Totals count since a view was built. For its steps, run fluvial explain --analyze");
+  const titles = [...["View", "State", `Has all events until (${zone()})`, "Waiting for"].map((text) => columnHead(text)), ...COST_TITLES.map((text) => columnHead(text, "integer"))];
+  const legend = h("p", { class: "facts" }, h("span", {}, "Views with a problem come first, then the busiest. Totals count since a view was built. For the cost of each step, run ", h("code", {}, "fluvial explain --analyze")));
   return h("section", {}, h("h2", {}, "Views"), legend, dataTable("costs", "States and costs of views", titles, view.views.map(row)));
 }
 
@@ -166,7 +174,7 @@ function watermarks(view) {
     "section",
     {},
     h("h2", {}, "Event time"),
-    h("p", { class: "facts" }, `Watermarks of the source partitions; the slowest is ${duration(worst * 1000)} behind the clock`),
+    h("p", { class: "facts" }, `How far the events of each partition have advanced in time (its watermark). The slowest is ${duration(worst * 1000)} behind the clock`),
     h("details", {}, h("summary", {}, `${integer(view.watermarks.length)} partitions`), h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Partition"), h("th", { scope: "col" }, `Watermark (${zone()})`), h("th", { scope: "col", class: "n" }, "Behind the clock"))), h("tbody", {}, view.watermarks.map(row))))),
   );
 }

@@ -15,7 +15,7 @@ function describeTable(table) {
   const names = [...table.key, ...table.parts, table.time, ...table.columns.slice(0, 4).map(({ name }) => name)];
   return {
     name: table.name,
-    isView: table.isView,
+    group: table.isView ? "Views" : "Pipelines",
     columns: [...table.types].map(([name, type]) => ({ name, type: shortType(table.sql_types?.[name] ?? type) })),
     example: `SELECT ${names.filter(Boolean).map(quoteName).join(", ")}\nFROM ${quoteName(table.name)}\nLIMIT 100`,
   };
@@ -24,6 +24,7 @@ function describeTable(table) {
 function describeStoredTable(table) {
   return {
     name: table.name,
+    group: "Tables",
     columns: Object.entries(table.sql_types).map(([name, type]) => ({ name, type: shortType(type) })),
     example: `SELECT *\nFROM ${quoteName(table.name)}\nLIMIT 100`,
   };
@@ -41,7 +42,7 @@ export class SqlSidebar {
     this.onRecall = onRecall;
     this.schema = h("div", { class: "schema" });
     this.history = h("div", { class: "history" });
-    this.element = drawer("Tables and history", h("div", { class: "side" }, this.schema, this.history));
+    this.element = drawer("Tables, views and history", h("div", { class: "side" }, this.schema, this.history));
     this.showTables();
     this.showHistory();
   }
@@ -51,9 +52,9 @@ export class SqlSidebar {
       const declared = [...(await tables()).values()].filter(({ isDeclared }) => isDeclared).map(describeTable);
       declared.push(...(await declaration()).stored_tables.map(describeStoredTable));
       declared.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-      const groups = Map.groupBy(declared, ({ isView }) => (isView ? "Views" : "Tables"));
-      const lists = ["Tables", "Views"].filter((title) => groups.has(title)).map((title) => h("section", {}, h("h2", {}, title), groups.get(title).map(tableEntry)));
-      replace(this.schema, lists, h("a", { href: link("sql", { sql: "SHOW TABLES" }) }, "List all, with lookups and archives"));
+      const groups = Map.groupBy(declared, ({ group }) => group);
+      const lists = ["Tables", "Views", "Pipelines"].filter((title) => groups.has(title)).map((title) => h("section", {}, h("h2", {}, title), groups.get(title).map(tableEntry)));
+      replace(this.schema, lists, h("a", { href: link("sql", { sql: "SHOW TABLES" }) }, "List all that SQL can read"));
       this.onTables(declared);
     } catch (problem) {
       replace(this.schema, failed(problem, () => this.showTables()));

@@ -61,7 +61,7 @@ class SqlView {
     if (editor.text.trim()) this.run(editor.text);
     else {
       this.cancel();
-      replace(this.body, empty("Ask a question", "A statement can read all keys of a table, and combine tables. Choose a table for its columns and an example."));
+      replace(this.body, empty("Ask a question", "Write a SELECT over tables and views. Open one in the list to see its columns and an example."));
     }
   }
 
@@ -119,7 +119,7 @@ class SqlView {
     const files = FORMATS.map(([format, name, ending]) => download("/v1/sql", name, `result.${ending}`, problem, { ...request, format }));
     const facts = [
       `${truncated ? "The first " : ""}${plural(rows.length, "row")} in ${duration(milliseconds)}`,
-      rows.length > SHOWN_ROWS ? `the table shows ${integer(SHOWN_ROWS)}` : null,
+      rows.length > SHOWN_ROWS ? `${integer(SHOWN_ROWS)} are listed` : null,
       lines?.omitted ? `the chart omits ${plural(lines.omitted, "series", "series")}` : null,
       truncated ? "downloads have all rows" : null,
       `times in ${zone()}`,

@@ -16,7 +16,7 @@ export const tableLink = (table, values = {}) => link(table.isView ? "views" : h
 
 export function tableChoice(known, table) {
   const listed = [...known.values()].filter((one) => one.isDeclared || one === table);
-  return select(table?.isView ? "View" : "Table", "table", table?.name ?? "", [...(table ? [] : [["", "–"]]), ...listed.map(({ name }) => [name, name])], (name) => go(tableLink(known.get(name))));
+  return select(table?.isView ? "View" : "Pipeline", "table", table?.name ?? "", [...(table ? [] : [["", "–"]]), ...listed.map(({ name }) => [name, name])], (name) => go(tableLink(known.get(name))));
 }
 
 export function chosenColumns(table, params) {

@@ -1,4 +1,4 @@
-// Any table with windows: series over time, with the columns, rollups and rankings that its declaration has.
+// The results of a pipeline with windows, at ?view=tables: series over time, with the columns, rollups and rankings that its declaration has.
 
 import { getJson } from "../api.js";
 import { ChartStack } from "../chart/stack.js";
@@ -23,7 +23,7 @@ import { chosenColumns, columnChoices, resolutionChoice, splitChoice, splitPosit
 import { followRows } from "./table-live.js";
 import { partsSection, rowsTable, sectionsOf } from "./table-sections.js";
 
-export const title = "Tables";
+export const title = "Pipelines";
 export const isOffered = (declared) => declared.tables.length > 0 || !declared.views.length;
 export const mount = (root) => new TableView(root);
 
@@ -47,7 +47,7 @@ class TableView {
     this.rowList = h("div");
     this.rows = h("details", { class: "rowsbox", ontoggle: () => this.showRows() }, h("summary", {}, "Rows"), this.rowList);
     this.foot = h("div");
-    replace(root, h("div", { class: "split" }, drawer("Choose table and series", this.side), h("div", { class: "pane" }, this.head, this.body)));
+    replace(root, h("div", { class: "split" }, drawer("Choose pipeline and series", this.side), h("div", { class: "pane" }, this.head, this.body)));
   }
 
   async update(params) {
@@ -78,7 +78,7 @@ class TableView {
   async chooseTable(signal) {
     const table = await firstTable(this.known, signal);
     if (table) settle(hasHistory(table) ? changed({ table: table.name }) : tableLink(table));
-    else replace(this.body, empty("No tables", "No declared table exists that you may read.", h("code", {}, "fluvial init")));
+    else replace(this.body, empty("No results", "There is no view or pipeline that you may read. To create the declared ones, run:", h("code", {}, "fluvial init")));
   }
 
   async showTable(signal) {
@@ -100,7 +100,7 @@ class TableView {
     if (first) settle(changed({ key: first.joined }));
     else {
       renew(this.head, h("h1", {}, table.name));
-      replace(this.body, empty("No series yet", `The table ${table.name} has no rows. Publish events, and start the services:`, h("code", {}, "fluvial run")));
+      replace(this.body, empty("No series yet", `${table.name} has no rows. Publish events, and start the services:`, h("code", {}, "fluvial run")));
     }
   }
 
@@ -110,7 +110,7 @@ class TableView {
     this.data = null;
     this.picker?.close();
     this.picker = table.key.length ? new Picker({ table: table.name, label: keyLabel(table.key), noun: "series", most: MOST, onPick: (keys) => go(changed({ key: keys, part: null })) }) : null;
-    renew(this.side, tableChoice(this.known, table), this.picker?.element ?? h("p", { class: "hint" }, "This table has one series: the total."));
+    renew(this.side, tableChoice(this.known, table), this.picker?.element ?? h("p", { class: "hint" }, "This pipeline has one series: the total."));
   }
 
   async read(signal) {

@@ -4,12 +4,8 @@ import { h, replace } from "../dom.js";
 
 // The strategy of the steps that store nothing. Every view has some.
 const STATELESS = "per batch";
-
-export function summarizeStrategy(steps) {
-  const strategies = new Set(steps.map(({ strategy }) => strategy));
-  strategies.delete(STATELESS);
-  return [...strategies].join(", ") || STATELESS;
-}
+// By the words of `fluvial explain`.
+const STRATEGIES = { [STATELESS]: "row by row", compiled: "updates totals, fastest", incremental: "updates only what changed", recomputed: "computes affected rows again" };
 
 export function definitionOf(sql, label = "SQL of the view") {
   const text = sql.trim();
@@ -22,8 +18,8 @@ export function definitionOf(sql, label = "SQL of the view") {
 export function stepList(steps) {
   const items = steps.map(({ description, inputs, strategy, costs }, i) => {
     // Steps are numbered from 1, so `i` is the number of the previous one.
-    const origin = inputs.some((number) => number !== i) ? `, from ${inputs.join(" and ")}` : "";
-    const heading = h("p", {}, h("span", {}, description, origin), h("span", { class: strategy === STATELESS ? "tag" : "tag strategy" }, strategy));
+    const origin = inputs.some((number) => number !== i) ? `, from step ${inputs.join(" and ")}` : "";
+    const heading = h("p", {}, h("span", {}, description, origin), h("span", { class: strategy === STATELESS ? "tag" : "tag strategy", title: `fluvial explain: ${strategy}` }, STRATEGIES[strategy] ?? strategy));
     return h("li", {}, heading, costs.map((cost) => h("p", { class: "hint" }, cost)));
   });
   return h("ol", { class: "plan" }, items);
