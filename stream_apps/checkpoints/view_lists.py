@@ -12,11 +12,19 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage
 VERSIONED_NAME = re.compile(r"(?P<folder>.*)/(?P<version>\d{20})(?P<suffix>\.json|-\w+\.parquet)")
 # Those of a damaged list.
 LIST_ERRORS = (ValueError, KeyError, TypeError)
+# Beside the fields, where 0.5 ignores it. That release then takes care of these rows as of all others.
+_OPTIONAL = "is_optional"
 
 
-def pack_view_list(fields: dict[str, Any] | None) -> bytes:
+def pack_view_list(fields: dict[str, Any] | None, *, is_optional: bool = False) -> bytes:
     """Return the content of a list. That of a dropped view has no fields."""
-    return json.dumps({FORMAT_FIELD: 1, "checksum": _compute_checksum(fields), "saved": fields}).encode()
+    document = {FORMAT_FIELD: 1, "checksum": _compute_checksum(fields), "saved": fields}
+    return json.dumps(document | ({_OPTIONAL: True} if is_optional else {})).encode()
+
+
+def has_optional_rows(content: bytes) -> bool:
+    """Return whether only scans need the rows of an intact list."""
+    return _OPTIONAL in json.loads(content)
 
 
 def unpack_view_list(content: bytes, location: str) -> dict[str, Any] | None:

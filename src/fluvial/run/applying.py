@@ -52,6 +52,7 @@ from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.live_changes import can_reload, list_live_former_views
+from fluvial.stream_apps.views.rebuild.optional_rows import discard_optional_rows, repair_optional_rows
 from fluvial.stream_apps.views.rebuild.own_shuffles import delete_own_shuffles
 from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import RebuildInput, Status, deployment_topic, read_deployment, store_deployment
@@ -194,6 +195,7 @@ class Application:
         tables = self._tables_with_status("log")
         if not steps and not views and not tables:
             self._save_tables()
+            repair_optional_rows(self._settings, self._list_optional_views(), self._report)
             return
         pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, PlannedPipeline)]
         progress = RebuildProgress(self._settings, self._deployment, [*steps, *tables, *views])
@@ -222,8 +224,10 @@ class Application:
             self._hand_over_alerts(alert_views)
         self._wait_for_sinks()
         self._save_tables()
+        discard_optional_rows(self._settings, [view.name for view in views])
         self._advance("log", "done")
         self._record()
+        repair_optional_rows(self._settings, self._list_optional_views(), self._report)
 
     # --- rows that cannot be computed again
 
@@ -259,6 +263,10 @@ class Application:
             from fluvial.stream_apps.views.rebuild.saved_rows import save_tables  # loads DuckDB
 
             save_tables(self._settings, views, self._names_with_status("log"), self._report)
+
+    def _list_optional_views(self) -> list[PlannedView]:
+        views = self._catalog.select_views(self._settings.worker.pipelines)
+        return [view for view in views if view.name not in self._plan.saved_views]
 
     def _drop_saved_rows(self) -> None:
         if self._plan.dropped_topics and self._settings.storage.url:

@@ -56,7 +56,7 @@ from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_m
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
-from fluvial.stream_apps.views.saved.folder import list_saved_views
+from fluvial.stream_apps.views.saved.folder import ViewFolder, list_saved_views
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import MarkedViews
@@ -100,6 +100,7 @@ class ViewErasure:
         self._affected: list[PlannedView] = []
         self._unreached: list[Remaining] = []
         self._unreached_saved_rows: list[Remaining] = []
+        self._has_replaced_saved_rows = False
         self.awaited: list[PlannedView] = []
         self.awaited_tables: list[TableStep] = []
         self.event_numbers: dict[PartitionId, I64] = {}
@@ -272,7 +273,7 @@ class ViewErasure:
     def remove_former_files(self) -> list[Remaining]:
         """Remove the files that the awaited tables and views have replaced. Return what has to stay for now."""
         steps: list[TableStep | PlannedView] = [*self.awaited_tables, *self.awaited]
-        has_rewritten_files = steps or self._unreached_saved_rows
+        has_rewritten_files = steps or self._unreached_saved_rows or self._has_replaced_saved_rows
         former_files = remove_former_files(self._settings, steps, self._mark_offsets) if has_rewritten_files else []
         return [*former_files, *self._unreached_saved_rows]
 
@@ -312,15 +313,20 @@ class ViewErasure:
         assert storage is not None
         views = {view.name: view for view in self._catalog.views}
         field = self._subject.field
-        # A worker may be saving the first rows of a view just now.
-        expiring_names = [view.name for view in self.awaited if any(one.retention_ms for one in view.tables.values())]
-        for name in sorted({*list_saved_views(storage), *expiring_names}):
+        # A worker or a scan may be saving the first rows of a view just now.
+        for name in sorted({*list_saved_views(storage), *(view.name for view in self.awaited)}):
             view = views.get(name)
             columns = id_columns_of_view(view, field) if view else [field]
             erasure = SavedRowErasure(self._settings, storage, name, self._subject, columns)
-            if view in self.awaited:
+            folder = ViewFolder(storage, name)
+            is_expiring = view is not None and any(table.retention_ms for table in view.tables.values())
+            may_be_optional = folder.is_optional or not folder.version
+            if view in self.awaited and may_be_optional and not is_expiring and folder.saved is None:
+                erasure.discard_optional_rows()
+            elif view in self.awaited:
                 yield from erasure.follow_view()
             elif view is None or any(table.name in view.tables for table in self._marked):
+                self._has_replaced_saved_rows |= folder.saved is not None
                 yield from erasure.delete_rows()
 
     def find_computed_alerts(self) -> frozenset[tuple[str, str]]:

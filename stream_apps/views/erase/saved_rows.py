@@ -2,6 +2,7 @@
 
 Once a view has published an erasure, its current rows are free of the id. So a merge of all files removes it from every column.
 If the saved rows cannot follow the view, only the rows that have the id itself can be found.
+Optional ones are discarded then.
 """
 
 import time
@@ -37,17 +38,30 @@ class SavedRowErasure:
 
     def follow_view(self) -> Iterator[Remaining]:
         """Keep only the current rows of a view that has published the erasure."""
-        if not retry_if_replaced(partial(self._rewrite, ())):
+        try:
+            is_up_to_date = retry_if_replaced(partial(self._rewrite, ()))
+        except LostFileError:
+            if not ViewFolder(self._storage, self._view).is_optional:
+                raise
+            is_up_to_date = False
+        if not is_up_to_date:
             yield from self.delete_rows()
 
     def delete_rows(self) -> Iterator[Remaining]:
         """Delete the rows with the id, of a view that has not published it."""
+        if ViewFolder(self._storage, self._view).is_optional:
+            self.discard_optional_rows()
+            return
         retry_if_replaced(partial(self._rewrite, self._columns))
         if ViewFolder(self._storage, self._view).saved is not None:
             yield Remaining(
                 f"computed values in the saved rows of {self._view}",
                 "you drop the view, or run `fluvial apply` with its declaration and repeat this command",
             )
+
+    def discard_optional_rows(self) -> None:
+        """Release all files of a view whose events do not expire."""
+        retry_if_replaced(lambda: ViewFolder(self._storage, self._view).discard())
 
     def _rewrite(self, columns: Sequence[str]) -> bool:
         """Merge all files, without the rows that have the id in some columns. Return whether they are up to date."""

@@ -16,7 +16,7 @@ from fluvial.stream_apps.views.read.versions import scan_versions
 from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.stream_apps.views.saved.entries import convert_scanned_rows
 from fluvial.stream_apps.views.saved.folder import SavedRows, ViewFolder, retry_if_replaced
-from fluvial.stream_apps.views.saved.history import read_declared_history
+from fluvial.stream_apps.views.saved.history import RowHistory, read_declared_history
 from fluvial.stream_apps.views.saved.saving import replace_rows
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT
@@ -36,6 +36,8 @@ def save_tables(
         return
     for view in views:
         history = read_declared_history(settings, storage, view.layout)
+        assert history.folder is not None
+        history.folder.require_rows()
         needs_table = bool(history.gap) or not history.saved.origin
         if view.name not in rebuilt_names and not (needs_table and history.is_settled):
             continue
@@ -48,6 +50,21 @@ def save_tables(
         report(ProgressStep(view.name, "ready: its rows are saved"))
 
 
+def save_optional_table(settings: Settings, storage: FileStorage, layout: ViewLayout, report: ReportProgress) -> None:
+    """Save the table of a view for scans, unless its result topic has all that its files lack."""
+
+    def save() -> None:
+        history = read_declared_history(settings, storage, layout)
+        assert history.folder is not None
+        if history.gap and history.is_settled:
+            report(ProgressStep(layout.name, "saving its rows in storage.url"))
+            history.folder.is_optional = True
+            _replace_by_table(settings, history, layout)
+            report(ProgressStep(layout.name, "ready: its rows are saved"))
+
+    retry_if_replaced(save)
+
+
 def drop_saved_rows(settings: Settings, names: Iterable[str]) -> None:
     """Delete those of dropped views."""
     if (storage := open_storage(settings, KafkaAdmin.connect(settings.kafka))) is not None:
@@ -56,8 +73,12 @@ def drop_saved_rows(settings: Settings, names: Iterable[str]) -> None:
 
 
 def _save_table(settings: Settings, storage: FileStorage, layout: ViewLayout) -> None:
-    history = read_declared_history(settings, storage, layout)
+    _replace_by_table(settings, read_declared_history(settings, storage, layout), layout)
+
+
+def _replace_by_table(settings: Settings, history: RowHistory, layout: ViewLayout) -> None:
     assert history.folder is not None
+    storage = history.folder.storage
     # The table has all records before these offsets. Later ones that it has too are merely read again.
     positions = GroupProgress(settings.kafka).positions(settings.sink.group, [history.topic])
     offsets = tuple(max(position.committed, position.begin) for position in positions)

@@ -14,12 +14,15 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Self, TypeVar
 
+from fluvial.declare.durations import DAY_MS
 from fluvial.errors import LostFileError, StorageError
+from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage, escape_name
 from fluvial.stream_apps.checkpoints.view_lists import (
     LIST_ERRORS,
     VERSIONED_NAME,
+    has_optional_rows,
     list_versions,
     locate_view_list,
     pack_view_list,
@@ -30,6 +33,8 @@ from fluvial.stream_apps.views.results.layout import ViewLayout
 # Commands that replace all files take the next multiple of this. So they conflict with each other, but no worker overtakes them.
 REWRITE_STEP = 10**9
 ATTEMPTS = 5
+# Rows that are past a view's own retention leave the files after this share of it, or after a day if that is more.
+EXPIRY_SHARE = 0.25
 DAMAGE_HINT = "run `fluvial storage restore BACKUP`; or `fluvial apply --rebuild VIEW` if Cassandra has the rows"
 _T = TypeVar("_T")
 
@@ -82,6 +87,17 @@ class SavedRows:
         """Those of all runs."""
         return [file for run in self.runs for file in run]
 
+    def is_continued_by(self, log: Log) -> bool:
+        """Return whether a result topic is the one that they are from, and was not set back."""
+        if self.topic_id != log.topic_id or len(self.next_offsets) > len(log.end_offsets):
+            return False
+        return all(offset <= end for offset, end in zip(self.next_offsets, log.end_offsets, strict=False))
+
+    def is_expiry_due(self, now_ms: int) -> bool:
+        """Return whether all files must be written anew, without their expired rows."""
+        retention_ms = self.layout.retention_ms
+        return bool(retention_ms) and now_ms - self.merged_ms > max(EXPIRY_SHARE * retention_ms, DAY_MS)
+
     def to_json(self) -> dict[str, Any]:
         """Return the stored form, for lists and snapshots."""
         return asdict(self) | {"layout": self.layout.comment}
@@ -117,6 +133,7 @@ class ViewFolder:
         version: that of the list; 0 if there is none.
         saved: None without a list, if the list is damaged, or if the view was dropped.
         damage: what is wrong with the list.
+        is_optional: whether only scans need the rows. The next list says the same, unless the caller changes this.
     """
 
     def __init__(self, storage: FileStorage, view: str) -> None:
@@ -125,6 +142,7 @@ class ViewFolder:
         self.version = 0
         self.saved: SavedRows | None = None
         self.damage = ""
+        self.is_optional = False
         self._read_list()
 
     @property
@@ -159,7 +177,8 @@ class ViewFolder:
 
     def commit(self, version: int, saved: SavedRows | None) -> None:
         """Write a list, and delete the earlier ones. Raises `ListReplacedError` if another one counts instead."""
-        self.storage.put(locate_view_list(self.path, version), pack_view_list(saved.to_json() if saved else None))
+        content = pack_view_list(saved.to_json() if saved else None, is_optional=self.is_optional)
+        self.storage.put(locate_view_list(self.path, version), content)
         self._read_list()
         for other_version in list_versions(self.storage, self.path):
             if other_version < self.version and not self.damage:
@@ -167,8 +186,15 @@ class ViewFolder:
         if (self.version, self.saved) != (version, saved):
             raise self._build_conflict()
 
+    def require_rows(self) -> None:
+        """Record that the rows are no longer optional."""
+        if self.is_optional:
+            self.is_optional = False
+            self.commit(self.version + 1, self.saved)
+
     def copy_from(self, source: SavedView) -> None:
         """Replace all rows, at once. The files get new names, because their former ones may be due for removal."""
+        self.is_optional = False
         version = self.rewrite_version
         copies = {
             file: self.add_file(version, stored.fetch(), file.rows)
@@ -182,6 +208,12 @@ class ViewFolder:
         if self.version:
             self.commit(self.rewrite_version, None)
             self.delete_unfinished()
+
+    def discard(self) -> None:
+        """Like `drop`, for optional rows. It also stops a process that is saving the first ones just now."""
+        self.is_optional = True
+        self.commit(self.rewrite_version, None)
+        self.delete_unfinished()
 
     def delete_unfinished(self) -> None:
         """Delete what interrupted uploads have left in a directory."""
@@ -198,9 +230,11 @@ class ViewFolder:
             try:
                 fields = unpack_view_list(content, f"{self.storage.url}/{path}")
                 self.saved = SavedRows.from_json(fields) if fields else None
+                self.is_optional = has_optional_rows(content)
                 self.damage = ""
             except LIST_ERRORS:
                 self.saved = None
+                self.is_optional = False
                 self.damage = f"the list {self.storage.url}/{path} is damaged"
             return
 
@@ -215,6 +249,11 @@ def list_saved_views(storage: FileStorage | None) -> list[str]:
     """Return the views that have a folder, including dropped ones. Blocking."""
     folders = storage.list_folders(storage.views_folder) if storage else []
     return [folder.rpartition("/")[2] for folder in folders]
+
+
+def list_required_views(storage: FileStorage | None) -> list[str]:
+    """Return the same without those whose rows are optional. Blocking."""
+    return [view for view in list_saved_views(storage) if storage and not ViewFolder(storage, view).is_optional]
 
 
 def retry_if_replaced(attempt: Callable[[], _T]) -> _T:

@@ -163,12 +163,12 @@ def read_history(
     rebuild = deployment.rebuilds.get(view)
     generation = deployment.recorded_generation + deployment.raised_by(view)
     saved = folder.saved if folder else None
-    is_same_log = saved is None or (_is_continued_by(saved, log) and saved.generation <= generation)
+    is_same_log = saved is None or (saved.is_continued_by(log) and saved.generation <= generation)
     next_offsets = saved.next_offsets if saved else ()
     gap = ""
     if not is_same_log:
         gap = f"{topic} was lost or set back after its rows were saved"
-    elif any(offset < first for offset, first in zip_longest(next_offsets, log.first_offsets, fillvalue=0)):
+    elif log.has_deleted(next_offsets):
         cause = "that were not saved" if storage else "and storage.url is not set"
         gap = (folder.damage if folder else "") or f"Kafka has deleted records of {topic} {cause}"
     is_rebuilt = rebuild is not None and rebuild.status == "done"
@@ -228,12 +228,6 @@ def _read_newest_layout(settings: Settings, view: str, log: Log, generation: int
         if versions.max() >= last_version(generation - 1):
             return version_reader.find_layout(int(schema_ids[versions.argmax()]))
     return None
-
-
-def _is_continued_by(saved: SavedRows, log: Log) -> bool:
-    if saved.topic_id != log.topic_id or len(saved.next_offsets) > len(log.end_offsets):
-        return False
-    return all(offset <= end for offset, end in zip(saved.next_offsets, log.end_offsets, strict=False))
 
 
 def _name_topic(settings: Settings, view: str) -> str:

@@ -13,10 +13,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fluvial.declare.durations import DAY_MS
+from fluvial.errors import LostFileError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.views.read.versions import VERSION
+from fluvial.stream_apps.views.results.layout import ROW_ID
 from fluvial.stream_apps.views.results.rows import find_expired
-from fluvial.stream_apps.views.saved.entries import DELETED_MS
+from fluvial.stream_apps.views.saved.entries import DELETED_MS, KEY_DIGEST, RESULT_OFFSET
 from fluvial.stream_apps.views.saved.folder import Run, SavedRows, ViewFolder, retry_if_replaced
 from fluvial.stream_apps.views.saved.history import RowHistory, read_history
 from fluvial.stream_apps.views.saved.merging import open_merge
@@ -27,8 +30,8 @@ FILE_BYTES = 16 << 20
 MAX_STEP_RECORDS = 2_000_000
 # A delayed worker may publish a row again after its deletion.
 TOMBSTONE_MS = DAY_MS
-# Rows that are past a view's own retention leave the files after this share of it, or after a day if that is more.
-EXPIRY_SHARE = 0.25
+# A dictionary only costs time and space for these columns.
+_ENCODINGS = {KEY_DIGEST: "PLAIN", ROW_ID: "PLAIN"} | dict.fromkeys((VERSION, RESULT_OFFSET), "DELTA_BINARY_PACKED")
 
 
 def save_rows(settings: Settings, storage: FileStorage, view: str, stop: threading.Event | None = None) -> str:
@@ -39,6 +42,8 @@ def save_rows(settings: Settings, storage: FileStorage, view: str, stop: threadi
 
     def save() -> str:
         while (history := read_history(settings, storage, view)) is not None and history.is_settled:
+            assert history.folder is not None
+            history.folder.require_rows()
             if history.gap:
                 return history.gap
             step = _limit_step(history)
@@ -49,6 +54,36 @@ def save_rows(settings: Settings, storage: FileStorage, view: str, stop: threadi
 
     storage.require_marker()
     return retry_if_replaced(save)
+
+
+def save_optional_rows(
+    settings: Settings, storage: FileStorage, view: str, stop: threading.Event | None = None
+) -> None:
+    """Like `save_rows`, for scans. Optional rows that cannot be continued are discarded, and new ones are optional."""
+
+    def save() -> None:
+        while (history := read_history(settings, storage, view)) is not None and history.is_settled:
+            folder = history.folder
+            assert folder is not None
+            folder.is_optional |= not folder.version
+            may_discard = folder.is_optional and folder.saved is not None
+            if history.gap:
+                if may_discard:
+                    folder.discard()
+                return
+            step = _limit_step(history)
+            try:
+                _extend(step, stop)
+            except LostFileError:
+                if not may_discard:
+                    raise
+                folder.discard()
+                continue
+            if step.log == history.log:
+                return
+
+    storage.require_marker()
+    retry_if_replaced(save)
 
 
 def compact_rows(settings: Settings, storage: FileStorage, view: str) -> None:
@@ -88,16 +123,15 @@ def _extend(history: RowHistory, stop: threading.Event | None) -> None:
     folder = history.folder
     assert folder is not None
     saved = advance_to_end(history)
-    retention_ms = saved.layout.retention_ms
-    is_expiry_due = retention_ms and saved.saved_ms - saved.merged_ms > max(EXPIRY_SHARE * retention_ms, DAY_MS)
+    is_expiry_due = saved.is_expiry_due(saved.saved_ms)
     if history.saved == folder.saved and history.saved.next_offsets == saved.next_offsets and not is_expiry_due:
         return
     if sum(end - begin for begin, end in history.unsaved_ranges.values()) >= MAX_STEP_RECORDS:
         saved = replace(saved, saved_ms=history.saved.saved_ms)  # it has not reached the present
     with open_merge(history.settings, stop) as merge:
         history.read_topic(merge.add)
-        row_count = merge.count_newest()
         runs = list(saved.runs)
+        row_count = merge.count_newest() if runs else 0
         while runs and (is_expiry_due or _count_rows(runs[0]) <= 2 * row_count):
             row_count += _count_rows(runs[0])
             for entries in history.read_files(runs.pop(0)):
@@ -132,7 +166,15 @@ def _gather_files(parts: Iterable[pa.Table]) -> Iterator[pa.Table]:
 
 def _pack(entries: pa.Table) -> bytes:
     buffer = pa.BufferOutputStream()
-    pq.write_table(entries, buffer, compression="zstd")
+    # The entries of a file have no order, so nobody could use statistics.
+    pq.write_table(
+        entries,
+        buffer,
+        compression="zstd",
+        use_dictionary=[name for name in entries.schema.names if name not in _ENCODINGS],
+        column_encoding=_ENCODINGS,
+        write_statistics=False,
+    )
     return bytes(buffer.getvalue())
 
 

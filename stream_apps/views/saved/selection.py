@@ -11,7 +11,7 @@ from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.saved.folder import list_saved_views
+from fluvial.stream_apps.views.saved.folder import list_required_views
 
 
 def select_saved_views(
@@ -20,7 +20,7 @@ def select_saved_views(
     """Return the views of tables that have a retention, or have had one. Blocking."""
     names = list_views_with_horizon(manifests)
     with suppress(StorageUnavailableError):  # only the selected views depend on the storage
-        names.update(list_saved_views(storage))
+        names.update(list_required_views(storage))
     return [view for view in views if view.name in names or any(table.retention_ms for table in view.tables.values())]
 
 

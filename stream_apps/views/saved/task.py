@@ -2,16 +2,19 @@
 
 import asyncio
 import logging
+import math
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 
 from fluvial.diagnostics.housekeeping import Housekeeping, isolated
-from fluvial.errors import StorageError
+from fluvial.errors import FluvialError, StorageError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.saved.schedule import MANY_RECORDS, list_due_views
 from fluvial.stream_apps.views.saved.selection import select_saved_views
 from fluvial.stream_apps.worker import Worker
 
@@ -34,22 +37,30 @@ class RowSaver(WorkerExtension):
         """Save their rows after a bounded run, which may be too short for the timer."""
         views = {view.name: view for plan in self._context.factory.plans.values() for view in plan.views}
         with Housekeeping(log, _CONSEQUENCE).attempt():
-            await self._save(views.values())
+            await self._save(views.values(), math.inf)
 
     async def _save_own_views(self) -> None:
-        plans = [stage.plan for stage in self._context.stages.values() if stage.partition == 0]
+        stages = self._context.stages.values()
+        plans = [stage.plan for stage in stages if stage.partition == 0]
         # A view that reads no table has no route, and no rows that could expire.
-        await self._save([view for plan in plans for view in plan.views if plan.topic in view.route[:1]])
+        views = [view for plan in plans for view in plan.views if plan.topic in view.route[:1]]
+        has_backlog = any(stage.is_backlog or stage.is_catching_up for stage in stages)
+        await self._save(views, math.inf if has_backlog else MANY_RECORDS)
 
-    async def _save(self, views: Collection[PlannedView]) -> None:
+    async def _save(self, views: Collection[PlannedView], many_records: float) -> None:
+        """``many_records`` is infinite in a backfill, which optional rows must not delay. The first scan saves them then."""
         storage = self._context.clients.storage
         if storage is None or not views:
             return
         stop = threading.Event()
         try:
-            for view in await asyncio.to_thread(self._select_views, views, storage):
+            required_views = await asyncio.to_thread(self._select_views, views, storage)
+            for view in required_views:
                 with isolated(view.name):
                     await asyncio.to_thread(self._save_view, storage, view.name, stop)
+            required_names = {view.name for view in required_views}
+            other_views = [view for view in views if view.name not in required_names]
+            await asyncio.to_thread(self._save_optional_rows, storage, other_views, many_records, stop)
         finally:
             stop.set()  # a long merge must not delay the end of the process
 
@@ -64,3 +75,24 @@ class RowSaver(WorkerExtension):
 
         if gap := save_rows(self._settings, storage, view, stop):
             raise StorageError(gap, hint="run `fluvial apply`, which saves them from Cassandra")
+
+    def _save_optional_rows(
+        self, storage: FileStorage, views: Collection[PlannedView], many_records: float, stop: threading.Event
+    ) -> None:
+        """A failure is none of the worker: scans read Cassandra meanwhile."""
+        due_names: list[str] = []
+        with _logging_failure("views"):
+            due_names = list_due_views(self._settings, storage, views, many_records)
+        for name in due_names:
+            from fluvial.stream_apps.views.saved.saving import save_optional_rows  # loads DuckDB
+
+            with _logging_failure(name):
+                save_optional_rows(self._settings, storage, name, stop)
+
+
+@contextmanager
+def _logging_failure(subject: str) -> Iterator[None]:
+    try:
+        yield
+    except FluvialError as error:
+        log.info("the rows of %s are not saved for scans: %s", subject, error.message)

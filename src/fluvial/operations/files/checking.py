@@ -14,7 +14,7 @@ from fluvial.stream_apps.checkpoints.snapshots import StoredFile, list_segments
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, read_list
-from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder, list_saved_views
+from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder, list_required_views
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +92,8 @@ class FileChecker:
                     yield from (LostFile(TABLE_PREFIX + table.name, problem) for problem in problems if problem)
 
     def find_lost_rows(self, storage: FileStorage) -> Iterator[LostFile]:
-        """Check the saved rows of all views."""
-        for view in list_saved_views(storage):
+        """Check the saved rows of all views. Damaged optional ones are saved again."""
+        for view in list_required_views(storage):
             folder = ViewFolder(storage, view)
             files = SavedView(folder.saved, storage).files if folder.saved else []
             problems = [folder.damage, *map(self.find_problem, files)]

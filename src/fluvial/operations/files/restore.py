@@ -265,8 +265,8 @@ class Survey:
             if view in snapshot.saved_views
         }
         for storage, number in self._folder_erasures.items():
-            if storage is not self.storage and (rows := ViewFolder(storage, view).saved):
-                erasure_numbers[SavedView(rows, storage)] = number
+            if storage is not self.storage and (folder := ViewFolder(storage, view)).saved and not folder.is_optional:
+                erasure_numbers[SavedView(folder.saved, storage)] = number
         copies = [
             copy
             for copy, number in erasure_numbers.items()

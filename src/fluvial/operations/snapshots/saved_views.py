@@ -8,7 +8,7 @@ from fluvial.operations.snapshots.model import SavedCheckpoint
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder, list_saved_views
+from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder, list_required_views
 from fluvial.stream_apps.views.saved.selection import list_expiring_views
 from fluvial.transport.deployment import DeploymentRecord
 
@@ -32,7 +32,7 @@ def capture_rows(
     if storage is None:
         return captured
     names = {name for one in checkpoints for name in list_expiring_views(one.state) if not deployment.is_removed(name)}
-    for name in sorted(names.union(list_saved_views(storage))):
+    for name in sorted(names.union(list_required_views(storage))):
         gap = _save(settings, storage, name)
         folder = ViewFolder(storage, name)
         if folder.saved is not None:

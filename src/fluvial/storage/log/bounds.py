@@ -1,7 +1,8 @@
 """The offsets that the log of a topic has."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin, partitions_of
@@ -14,6 +15,10 @@ class Log:
     topic_id: str = ""
     first_offsets: tuple[int, ...] = ()
     end_offsets: tuple[int, ...] = ()
+
+    def has_deleted(self, next_offsets: Sequence[int]) -> bool:
+        """Return whether a reader at these offsets would miss records. It is at 0 in further partitions."""
+        return any(offset < first for offset, first in zip_longest(next_offsets, self.first_offsets, fillvalue=0))
 
 
 def read_logs(settings: Settings, topics: Iterable[str]) -> dict[str, Log]:

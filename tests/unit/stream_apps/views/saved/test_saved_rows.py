@@ -20,9 +20,17 @@ from fluvial.stream_apps.views.read.versions import VERSION
 from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.stream_apps.views.results.rows import store_rows
 from fluvial.stream_apps.views.saved import saving
+from fluvial.stream_apps.views.saved.current import CurrentRows, SavedFiles
 from fluvial.stream_apps.views.saved.entries import convert_scanned_rows, delete_entries
-from fluvial.stream_apps.views.saved.folder import ListReplacedError, SavedRows, SavedView, ViewFolder
+from fluvial.stream_apps.views.saved.folder import (
+    ListReplacedError,
+    SavedRows,
+    SavedView,
+    ViewFolder,
+    list_required_views,
+)
 from fluvial.stream_apps.views.saved.history import RowHistory
+from fluvial.stream_apps.views.saved.precedence import Ranks
 from fluvial.stream_apps.views.saved.selection import select_saved_views
 
 LAYOUT = ViewLayout("days", (("meter", "BIGINT"), ("day", "DATE")), ("meter",), "day", None, 0)
@@ -49,18 +57,34 @@ class ResultTopic:
         monkeypatch.setattr(saving, "_read_clock_ms", lambda: self.day * DAY_MS)
         monkeypatch.setattr(RowHistory, "read_topic", lambda history, add: self._read(history, add))
 
-    def save(self, changes):
+    def publish(self, changes):
         meters, versions, deletions = np.array(changes, np.int64).reshape(-1, 3).T.copy()
         values = pa.table({"meter": meters, "day": pa.array([self.day] * len(meters), pa.date32())})
         cells = store_rows(self.layout, values, meters, 0).append_column(VERSION, pa.array(versions))
         entries = convert_scanned_rows(self.layout, cells)
         self._entries.append(delete_entries(self.layout, entries, deletions == 1, self.day * DAY_MS))
+
+    def save(self, changes):
+        self.publish(changes)
         assert saving.save_rows(self._settings, self.storage, "days") == ""
         return ViewFolder(self.storage, "days").saved
 
     def read_rows(self):
         with self._read_history().open_rows() as parts:
             return sorted((row["meter"], row[VERSION]) for part in parts for row in part.to_pylist())
+
+    def save_for_scans(self, changes):
+        self.publish(changes)
+        saving.save_optional_rows(self._settings, self.storage, "days")
+        return ViewFolder(self.storage, "days")
+
+    def scan_rows(self):
+        history = self._read_history()
+        tail = []
+        history.read_topic(tail.append)
+        rows = CurrentRows(SavedFiles(SavedView(history.saved, self.storage)), tail[0], history.log.end_offsets)
+        parts = rows.scan(["meter", VERSION], lambda: None)
+        return sorted(tuple(row.values()) for cells, _ in parts for row in cells.to_pylist())
 
     def _read_history(self):
         folder = ViewFolder(self.storage, "days")
@@ -83,16 +107,35 @@ def topic(storage, monkeypatch):
     return ResultTopic(storage, monkeypatch)
 
 
-def test_the_highest_version_wins_and_among_equal_ones_the_deletion(topic, monkeypatch):
+@pytest.mark.parametrize("digests", ["distinct", "with equal halves"])
+def test_the_highest_version_wins_and_among_equal_ones_the_deletion(topic, monkeypatch, digests):
+    if digests != "distinct":
+        rank = Ranks.of
+        monkeypatch.setattr(Ranks, "of", lambda entries: replace(rank(entries), high=rank(entries).high >> 60))
     monkeypatch.setattr(saving, "MAX_STEP_RECORDS", 70)
     monkeypatch.setattr(saving, "FILE_BYTES", 2_000)
     rng = random.Random(1)
     changes = []
-    for count in (200, 20, 3, 3, 60, 1):
+    for count in (200, 20, 3, 3, 60, 1, 8, 2):
         changes += [(rng.randrange(90), (1 << 62) + rng.randrange(5), rng.random() < 0.3) for _ in range(count)]
-        topic.save(changes[-count:])
         newest = {meter: (version, is_deleted) for meter, version, is_deleted in sorted(changes)}
-        assert topic.read_rows() == [(meter, version) for meter, (version, deleted) in newest.items() if not deleted]
+        expected = [(meter, version) for meter, (version, is_deleted) in newest.items() if not is_deleted]
+        topic.publish(changes[-count:])
+        assert topic.scan_rows() == expected
+        topic.save([])
+        assert topic.read_rows() == topic.scan_rows() == expected
+
+
+def test_rows_that_are_saved_for_scans_are_optional_until_a_recovery_needs_them(topic, storage):
+    folder = topic.save_for_scans([(1, 0, False)])
+    assert list_required_views(storage) == []
+    storage.delete(f"{folder.path}/{folder.saved.files[0].name}")
+    topic.save_for_scans([(2, 0, False)])
+    assert topic.read_rows() == [(1, 0), (2, 0)]
+    assert list_required_views(storage) == []
+    topic.save([])
+    topic.save_for_scans([(3, 0, False)])
+    assert list_required_views(storage) == ["days"]
 
 
 def test_few_changes_leave_the_large_run_alone(topic, storage):
