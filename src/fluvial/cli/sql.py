@@ -93,7 +93,7 @@ def sql(
         )
         catalogs = SqlCatalogs(settings, options.wait_seconds)
         catalog = catalogs.complete if statement is None else catalogs.choose(statement)
-        open_database = cache(lambda: connections.enter_context(connect(settings, catalog)))
+        open_database = cache(lambda: connections.enter_context(connect(settings, catalog, catalogs.view_names)))
         if expects_queries:
             open_database()
         may_ask = not yes and sys.stdin.isatty()

@@ -34,6 +34,11 @@ class SqlCatalogs:
         """The catalog that all other commands have."""
         return plan_declarations(self._settings, self._declarations)
 
+    @property
+    def view_names(self) -> list[str]:
+        """Those of the materialized views."""
+        return [view.name for one in self._declarations.values() for view in one.views if view.is_materialized]
+
     def choose(self, text: str) -> Catalog:
         """Return a catalog of only the tables if that is certain to suffice for a text, and otherwise the complete one."""
         try:
@@ -62,8 +67,7 @@ class SqlCatalogs:
         check_text(text)
         readable_names = {name.lower() for name in catalog.tables}
         if not self._waits_for_views:  # a wait follows the topics of the view's plan
-            views = (view for one in self._declarations.values() for view in one.views)
-            readable_names |= {view.name.lower() for view in views if view.is_materialized}
+            readable_names |= {name.lower() for name in self.view_names}
         for statement in read_script(text, catalog):
             if not isinstance(statement, ScriptQuery | Insert):
                 return False

@@ -74,7 +74,8 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
     session = await asyncio.to_thread(connect, settings.cassandra, "read")
     pipeline_view = CachedPipelineView(PipelineObserver(settings, catalog))
     pool = ThreadPoolExecutor(api_settings.threads, "api")
-    statements = StatementRunner(Database(session, settings, catalog))
+    database = Database(session, settings, catalog)
+    statements = StatementRunner(database)
     try:
         with Registry(settings.registry) as registry:
             live = LiveHub(
@@ -82,6 +83,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
                 queue_rows=api_settings.live_queue_rows, heartbeat_seconds=api_settings.heartbeat_seconds,
             )  # fmt: skip
             reader = CassandraReader(session, settings.cassandra.keyspace)
+            reader.view_readers = database.view_readers
             api = build_api(
                 api_settings, reader, pool, live=live, pipeline=pipeline_view, rules=tuple,
             )  # fmt: skip
@@ -94,7 +96,9 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
                 await asyncio.to_thread(require_rebuilt, settings, current, edited)
                 _declare(api, reader, session, settings, edited)
                 await live.replace_source(ResultTopics(settings.kafka, edited, registry))
-                statements.replace_database(Database(session, settings, edited))
+                edited_database = Database(session, settings, edited)
+                statements.replace_database(edited_database)
+                reader.view_readers = edited_database.view_readers
                 await asyncio.to_thread(pipeline_view.replace_observer, PipelineObserver(settings, edited))
 
             heartbeat = Heartbeat()

@@ -31,6 +31,9 @@ from fluvial.serving.sql.results import ResultScan, ResultSource
 from fluvial.serving.sql.series import Series, has_prefix
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.store import Store
+from fluvial.stream_apps.views.querying.cell_values import convert_cells
+from fluvial.stream_apps.views.querying.saved_readers import LazyViewReader
+from fluvial.stream_apps.views.querying.saved_scans import SelectedRowsScan, WholeViewScan
 from fluvial.stream_apps.views.read.hints import SortKey
 from fluvial.stream_apps.views.read.ordering import choose_sort
 from fluvial.stream_apps.views.read.sorting import readable_type
@@ -47,7 +50,7 @@ from fluvial.stream_apps.views.results.layout import (
     ViewLayout,
 )
 from fluvial.stream_apps.views.results.rows import store_keys
-from fluvial.stream_apps.views.results.values import key_cells, read_values
+from fluvial.stream_apps.views.results.values import key_cells
 
 # The cell of a long key begins with at least so many of its characters.
 _STORED_CHARACTERS = 200
@@ -57,13 +60,14 @@ _FIRST_ROWS = 2_048
 
 
 class ViewTable(ResultSource):
-    """The rows of a view in Cassandra."""
+    """The rows of a view in Cassandra. With a ``reader``, large scans read its saved rows instead."""
 
-    def __init__(self, store: Store, table: QueryTable) -> None:
+    def __init__(self, store: Store, table: QueryTable, reader: LazyViewReader | None = None) -> None:
         assert isinstance(table, ViewQueryTable)
         super().__init__(store, table, None)
         self.layout = table.layout
         self.hints = table.hints
+        self._reader = reader
         # Conditions on another time would not select partitions.
         self.time = table.time if table.is_catalogued else None
         self.sql_types = {name: readable_type(sql_type) for name, sql_type in table.layout.columns}
@@ -84,6 +88,12 @@ class ViewTable(ResultSource):
             partitions = ResultScan(self, on_cells, Permissions(), advance)
             # Nearly all buckets of a series that spans centuries are empty.
             cells = partitions if partitions.most_buckets <= MAX_READS else cells
+        needs_all_rows = bool(order) or not demand.stops_early
+        if self._reader and needs_all_rows:
+            if isinstance(cells, _TableScan):
+                cells = WholeViewScan(cells, self._reader, self.layout, [*names, EXACT])
+            elif keys is None or not self.key:
+                cells = SelectedRowsScan(cells, self._reader, self.layout, [*names, EXACT])
         scan = _ValueScan(self.layout, cells, names, permissions.prefix)
         if order:
             # DuckDB orders equal rows differently for each LIMIT, so pages would overlap.
@@ -245,7 +255,7 @@ class _ValueScan(Scan):
 
     def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
         for cells in self._cells.batches(advance):
-            rows = read_values(self._layout, pa.table(cells), self._names)
+            rows = convert_cells(self._layout, pa.table(cells), self._names)
             for name in {GENERATION, OFFSET, DELETED}.intersection(cells.schema.names):
                 rows = rows.append_column(name, cells[name])
             yield _keep_readable(self._layout, rows, self._prefix)

@@ -3,7 +3,7 @@
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -12,11 +12,11 @@ import pyarrow as pa
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.serving.sql.demands import Demand
-from fluvial.serving.sql.sandbox import POLL_SECONDS
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.declare.grammar import open_parser_cursor
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION
+from fluvial.stream_apps.views.saved.turns import take_turn
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.deployment.table_reader import TableReader
@@ -29,6 +29,31 @@ log = logging.getLogger(__name__)
 LEASE_AFTER_SECONDS = 150.0
 # Only a read notices an erasure, so an unused reader must not keep its rows for long.
 IDLE_SECONDS = 300.0
+
+
+@contextmanager
+def keep_files(settings: Settings, name: str) -> Iterator[None]:
+    """Take a lease if the block lasts long. A thread does that, because the reader of a result may pause."""
+    has_ended = threading.Event()
+    timer = threading.Timer(LEASE_AFTER_SECONDS, _hold_lease, [settings, name, has_ended])
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+        has_ended.set()
+        timer.join()
+
+
+def _hold_lease(settings: Settings, name: str, has_ended: threading.Event) -> None:
+    from fluvial.stream_apps.checkpoints.opening import lease_files
+
+    try:
+        with lease_files(settings):
+            has_ended.wait()
+    except FluvialError as error:
+        log.warning("workers may remove files of %s that a long statement reads: %s", name, error)
 
 
 class StoredTableSource(Source):
@@ -50,19 +75,8 @@ class StoredTableSource(Source):
         self._reader: TableReader | None = None
         self._idle_timer = threading.Timer(IDLE_SECONDS, self.close)
 
-    @contextmanager
-    def keep_files(self) -> Iterator[None]:
-        """Take a lease if the block lasts long. A thread does that, because the reader of a result may pause."""
-        has_ended = threading.Event()
-        timer = threading.Timer(LEASE_AFTER_SECONDS, self._hold_lease, [has_ended])
-        timer.daemon = True
-        timer.start()
-        try:
-            yield
-        finally:
-            timer.cancel()
-            has_ended.set()
-            timer.join()
+    def keep_files(self) -> AbstractContextManager[None]:
+        return keep_files(self._settings, self._name)
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """Bring the table up to date, and choose the files."""
@@ -75,13 +89,11 @@ class StoredTableSource(Source):
 
     def read_partitions(self, check: Callable[[], None]) -> "tuple[list[StoredTable], TableLacks]":
         """Return the current partitions in their order, and what they lack. ``check`` can end that with an exception."""
-        while not self._lock.acquire(timeout=POLL_SECONDS):
-            check()
-        try:
-            return self._read(check)
-        finally:
-            self._close_when_idle()
-            self._lock.release()
+        with take_turn(self._lock, check):
+            try:
+                return self._read(check)
+            finally:
+                self._close_when_idle()
 
     def close(self) -> None:
         """Drop the reader, unless a statement is using it. The next scan opens another."""
@@ -103,15 +115,6 @@ class StoredTableSource(Source):
         self._reader.check = check
         tables = [partition.table for partition in self._reader.read().values()]
         return tables, self._reader.find_lacks(tables)
-
-    def _hold_lease(self, has_ended: threading.Event) -> None:
-        from fluvial.stream_apps.checkpoints.opening import lease_files
-
-        try:
-            with lease_files(self._settings):
-                has_ended.wait()
-        except FluvialError as error:
-            log.warning("workers may remove files of %s that a long statement reads: %s", self._name, error)
 
     def _close_when_idle(self) -> None:
         self._idle_timer.cancel()

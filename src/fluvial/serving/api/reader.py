@@ -8,7 +8,7 @@ import re
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import pyarrow as pa
@@ -30,8 +30,11 @@ from fluvial.serving.query import (
     series,
 )
 from fluvial.serving.query.plan import NoAnswerError
+from fluvial.serving.query.tables import tabulate_series
 from fluvial.settings import ApiSettings, CassandraSettings
 from fluvial.storage.cassandra import DRIVER_ERRORS
+from fluvial.stream_apps.views.querying.key_search import KeySearch, search_keys
+from fluvial.stream_apps.views.querying.saved_readers import LazyViewReader
 
 # The number of cached statements. They differ by table, columns and order.
 PREPARED = 500
@@ -151,6 +154,8 @@ class CassandraReader:
         self._keyspace = keyspace
         self._tables: Sequence[QueryTable] = ()
         self._until = 0.0
+        #: Those of SQL. Searches for keys share them.
+        self.view_readers: Mapping[str, LazyViewReader] = {}
         # By table: whether it has rows, and until when this is considered valid.
         self._has_rows: dict[str, tuple[float, bool]] = {}
 
@@ -201,6 +206,11 @@ class CassandraReader:
     def series(self, table: str, prefix: str, after: str | None, limit: int, consistency: str | None) -> pa.Table:
         """Return series of a table."""
         at = self._session.at(consistency)
+        described = next((one for one in self.tables() if one.name == table), None)
+        if described and (view_reader := self.view_readers.get(table)):
+            keys = search_keys(at, view_reader, described, KeySearch(prefix, after, limit))
+            if keys is not None:
+                return tabulate_series([(key, None, None) for key in keys])
         return series(at, self._keyspace, table=table, prefix=prefix, after=after, limit=limit)
 
 

@@ -187,7 +187,7 @@ SHARDS = 16
 SCHEMA = pa.schema([("key", pa.list_(pa.string())), ("first_seen", UTC_MS), ("last_seen", UTC_MS)])
 _PAGE_ROWS = 1_000
 # Greater than the first character of any text.
-_LAST_CHARACTER = "\U0010ffff"
+LAST_CHARACTER = "\U0010ffff"
 
 _Row = tuple[str, datetime | None, datetime | None]
 
@@ -204,7 +204,12 @@ def series(
     Raises:
         QueryError: there is no catalogue, or Cassandra does not answer.
     """
-    rows = list(islice(all_series(session, keyspace, table=table, prefix=prefix, after=after, page=limit), limit))
+    found = all_series(session, keyspace, table=table, prefix=prefix, after=after, page=limit)
+    return tabulate_series(list(islice(found, limit)))
+
+
+def tabulate_series(rows: Sequence[_Row]) -> pa.Table:
+    """Return some results of `all_series` with `SCHEMA`."""
     columns = [[list(parse_key(text)) for text, _, _ in rows], [r[1] for r in rows], [r[2] for r in rows]]
     return pa.Table.from_arrays([pa.array(c, f.type) for c, f in zip(columns, SCHEMA, strict=True)], schema=SCHEMA)
 
@@ -233,11 +238,8 @@ def all_series(
     stored = session.cluster.metadata.keyspaces[keyspace].tables.get(table)
     described = stored and _described(keyspace, stored)
     separators = max(len(described.key) - 1, 0) if described else None
-    low = max(prefix, after + "\0") if after is not None else prefix
-    try:
-        (table + low).encode()
-    except UnicodeEncodeError:
-        raise QueryError(f"{low!r} is not a valid key", hint="write it in UTF-8") from None
+    low = find_least_key(prefix, after)
+    _require_utf8(table)
     try:
         if described and not described.is_catalogued:
             yield from ((text, None, None) for text in _scan_keys(session, described, after) if text.startswith(prefix))
@@ -250,7 +252,7 @@ def all_series(
                 "WHERE table_name = ? AND shard = ? AND series >= ? AND series < ?",
             )
             for shard in range(SHARDS):
-                bound = statement.bind((table, shard, low, prefix + _LAST_CHARACTER))
+                bound = statement.bind((table, shard, low, prefix + LAST_CHARACTER))
                 bound.fetch_size = max(min(_PAGE_ROWS, 2 * page // SHARDS), 10)
                 pending.append(session.execute_async(bound))
         rows = heapq.merge(*(_rows(future.result()) for future in pending), key=lambda row: row[0])
@@ -265,6 +267,24 @@ def all_series(
         raise no_answer(CATALOGUE, e) from None
 
 
+def find_least_key(prefix: str, after: str | None) -> str:
+    """Return the text at which a page of series begins.
+
+    Raises:
+        QueryError: it is not valid.
+    """
+    low = max(prefix, after + "\0") if after is not None else prefix
+    _require_utf8(low)
+    return low
+
+
+def _require_utf8(text: str) -> None:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise QueryError(f"{text!r} is not a valid key", hint="write it in UTF-8") from None
+
+
 def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[str]:
     """Yield the keys of a view that the catalogue lacks, because it would double their writes, and keep deleted ones."""
     if not table.key:
@@ -275,7 +295,7 @@ def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[s
         parts = parse_key(after)
         if len(parts) != len(table.key):
             raise QueryError(f"{after!r} is not a key of {table.name}", hint="continue after a listed key")
-        start = [_parse_cell(text, kind, name) for text, (name, kind) in zip(parts, table.key, strict=True)]
+        start = [parse_cell(text, kind, name) for text, (name, kind) in zip(parts, table.key, strict=True)]
         # The driver encodes the key for a statement, which need not be sent.
         where = " AND ".join(f"{protect_name(name)} = ?" for name in table.partition_columns)
         statement = prepare_cached(session, f"SELECT {ROW_ID} FROM {table.cql_name} WHERE {where}")  # noqa: S608 (quoted)
@@ -285,7 +305,7 @@ def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[s
         yield key_text(from_driver(row))
 
 
-def _parse_cell(text: str, cql_type: str, name: str) -> Any:
+def parse_cell(text: str, cql_type: str, name: str) -> Any:
     """Return a part of a listed key for the driver."""
     if can_parse_key(cql_type):
         return key_value(text, cql_type, name)

@@ -39,6 +39,7 @@ from fluvial.serving.web.keys import RAW_PREFIX, raw_permission
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.views.declare.functions import Function
+from fluvial.stream_apps.views.querying.saved_readers import list_view_readers
 
 log = logging.getLogger(__name__)
 
@@ -136,11 +137,16 @@ class Database:
         *,
         store: Store | None = None,
         functions: Sequence[Function[..., Any]] = (),
+        declared_views: Collection[str] = (),
     ) -> None:
-        """``store`` replaces the tables of the session. ``functions`` run in this process, outside of all limits."""
+        """``store`` replaces the tables of the session. ``functions`` run in this process, outside of all limits.
+
+        ``declared_views`` are the names of materialized views that the catalog may leave out.
+        """
         self.settings = settings.sql
         self._store = store or CassandraStore(session, settings.cassandra.keyspace)
-        self._find_tables = partial(find_tables, self._store, settings, catalog)
+        self.view_readers = list_view_readers(settings, {*declared_views, *(view.name for view in catalog.views)})
+        self._find_tables = partial(find_tables, self._store, settings, catalog, self.view_readers)
         self._stored = StoredTables(settings, catalog)
         self._saved = SavedDefinitions(catalog)
         # By the name of a saved query and the columns of its tables.
@@ -160,6 +166,8 @@ class Database:
         """End the child processes, and disconnect from Kafka."""
         self._sandboxes.close()
         self._stored.close()
+        for reader in self.view_readers.values():
+            reader.close()
 
     def warm_up(self) -> None:
         """Start a child process, without waiting for it."""
@@ -437,7 +445,9 @@ class _Reader:
 
 
 @contextmanager
-def connect(settings: Settings, catalog: Catalog | None = None) -> Iterator[Database]:
+def connect(
+    settings: Settings, catalog: Catalog | None = None, declared_views: Collection[str] = ()
+) -> Iterator[Database]:
     """Connect to Cassandra for a ``with`` block. ``catalog`` defaults to the declarations that the settings name.
 
     Raises:
@@ -448,7 +458,7 @@ def connect(settings: Settings, catalog: Catalog | None = None) -> Iterator[Data
     catalog = catalog or load_catalog(settings)
     with (
         connected(settings.cassandra, "read") as session,
-        Database(session, settings, catalog, functions=catalog.functions) as database,
+        Database(session, settings, catalog, functions=catalog.functions, declared_views=declared_views) as database,
     ):
         database.warm_up()
         yield database

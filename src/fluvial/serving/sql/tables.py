@@ -2,7 +2,7 @@
 
 import re
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import TYPE_CHECKING
@@ -18,6 +18,7 @@ from fluvial.serving.sql.store import Store
 from fluvial.serving.web.keys import raw_permission
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+from fluvial.stream_apps.views.querying.saved_readers import LazyViewReader
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.querying.tables import StoredTableSource
@@ -75,7 +76,9 @@ class StoredTables:
             return self._sources[name]
 
 
-def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str, SqlTable]:
+def find_tables(
+    store: Store, settings: Settings, catalog: Catalog, readers: Mapping[str, LazyViewReader]
+) -> dict[str, SqlTable]:
     """Return all tables but the `StoredTables` by their names, which are in lower case.
 
     Raises:
@@ -86,7 +89,7 @@ def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str,
     tables = {SERIES: SqlTable(partial(SeriesList, store, stored), None)}
     for table in stored:
         if isinstance(table, ViewQueryTable):
-            of_view = _view_tables(store, table, settings, catalog)
+            of_view = _view_tables(store, table, settings, catalog, readers.get(table.name))
             # As with pipelines, a table hides the archive of another that has its name.
             tables = of_view | tables | {table.name.lower(): of_view[table.name.lower()]}
             continue
@@ -107,10 +110,12 @@ def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str,
     return tables
 
 
-def _view_tables(store: Store, table: QueryTable, settings: Settings, catalog: Catalog) -> dict[str, SqlTable]:
+def _view_tables(
+    store: Store, table: QueryTable, settings: Settings, catalog: Catalog, reader: LazyViewReader | None
+) -> dict[str, SqlTable]:
     from fluvial.stream_apps.views.querying.sql import ArchivedView, ViewTable  # loads DuckDB
 
-    tables = {table.name.lower(): SqlTable(partial(ViewTable, store, table), table.name)}
+    tables = {table.name.lower(): SqlTable(partial(ViewTable, store, table, reader), table.name)}
     topic = next((view.result_topic for view in catalog.views if view.name == table.name), None)
     if (location := settings.cassandra.results_archive) and topic:
         archived = partial(ArchivedView, location, topic, store, table)

@@ -17,6 +17,7 @@ from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, V
 from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records, encode_changes
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.querying.cell_values import convert_cells
 from fluvial.stream_apps.views.results.layout import EXACT, ViewLayout, carrier_type
 from fluvial.stream_apps.views.results.rows import (
     cells_to_fields,
@@ -55,6 +56,12 @@ def test_values_return_exactly_from_keys_and_other_cells(sql_type: str) -> None:
     assert restored.schema == values.schema
     texts = [DATABASE.from_arrow(table).select("COLUMNS(*)::VARCHAR").fetchall() for table in (restored, values)]
     assert texts[0] == texts[1]
+    # A single unusual value leaves its whole column to DuckDB.
+    for part in (cells, cells[1:3], *(cells.slice(row, 1) for row in range(len(cells)))):
+        quick, general = (pa.table(convert(layout, part, names)) for convert in (convert_cells, read_values))
+        assert quick.schema == general.schema
+        texts = [DATABASE.from_arrow(table).select("COLUMNS(*)::VARCHAR").fetchall() for table in (quick, general)]
+        assert texts[0] == texts[1]
 
 
 @pytest.mark.parametrize("sql_type", [sql_type for sql_type in VALUES if "ENUM" in sql_type])
