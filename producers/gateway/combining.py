@@ -125,7 +125,7 @@ def _check_together(
         number = bisect_right(starts, event.index) - 1
         rejections.setdefault(number, []).append(requests[number][0].locate(event, event.index - starts[number]))
     records = checked.list_records()
-    parts = []
+    parts: list[CheckedEvents] = []
     end = 0
     for number, (events, _, _) in enumerate(requests):
         rejected = tuple(rejections.get(number, ()))
