@@ -28,7 +28,14 @@ from fluvial.serving.query import QueryError, QueryTable, describe_table, descri
 from fluvial.serving.query.key_ranges import KeyRange
 from fluvial.serving.query.plan import key_text
 from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
-from fluvial.serving.query.tables import CATALOGUE, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
+from fluvial.serving.query.tables import (
+    CATALOGUE,
+    FORMER_CATALOGUE,
+    SHARDS,
+    catalogues_of,
+    find_catalogue_shard,
+    no_answer,
+)
 from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.bulk.loader import BulkLoader
@@ -334,7 +341,7 @@ def delete_series(session: Any, keyspace: str, table: str, text: str, until_ms: 
             session,
             f'DELETE FROM "{keyspace}".{catalogue} USING TIMESTAMP ? WHERE table_name = ? AND shard = ? AND series = ?',  # noqa: S608
         )
-        session.execute(statement, (written[catalogue], table, crc32(text.encode()) % SHARDS, text))
+        session.execute(statement, (written[catalogue], table, find_catalogue_shard(text), text))
 
 
 def _plan(session: Any, keyspace: str, time: str) -> InsertPlan:

@@ -1,20 +1,23 @@
 """An API in the test process that reads rows from memory."""
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from urllib.parse import urlencode
 
 import httpx
 import pyarrow as pa
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Message
 
 from fluvial.diagnostics.metrics import new_registry
 from fluvial.formats.columnar.arrow import UTC_MS
 from fluvial.serving.api.access import NOTHING_BY_ID, AccessControl, SeriesById
 from fluvial.serving.api.app import api_app
+from fluvial.serving.api.capacity import Capacity
 from fluvial.serving.api.context import Api, ApiMetrics
 from fluvial.serving.api.live import LiveHub
 from fluvial.serving.api.parameters import CursorSigner, Limits
@@ -179,9 +182,8 @@ def create_api(
         limits=Limits(200, 50, 20),
         access_control=AccessControl(grants, requests_per_second, ANONYMOUS_READER, by_id),
         counts=ApiMetrics(new_registry("api")),
-        pool=pool,
+        capacity=Capacity(pool, 8, max_in_flight),
         ready=ready,
-        max_in_flight=max_in_flight,
         private_metrics=private_metrics,
         pipeline=pipeline,
         live=live,
@@ -202,6 +204,44 @@ async def served(reader: FakeReader, **options: Any) -> AsyncIterator[httpx.Asyn
     with ThreadPoolExecutor(2) as pool:
         async with api_client(api_app(create_api(reader, pool=pool, **options))) as client:
             yield client
+
+
+class Client:
+    """A client of an ASGI application that receives one chunk at a time, and can disconnect."""
+
+    def __init__(self, app: ASGIApp, path: str, params: dict[str, Any], headers: dict[str, str] | None = None) -> None:
+        sent = [(k.lower().encode(), v.encode()) for k, v in (headers or {}).items()]
+        self._scope = {
+            "type": "http", "asgi": {"version": "3.0", "spec_version": "2.3"}, "http_version": "1.1", "method": "GET",
+            "scheme": "http", "path": path, "raw_path": path.encode(), "root_path": "", "headers": sent,
+            "query_string": urlencode(params, doseq=True).encode(), "client": ("c", 1), "server": ("s", 1),
+        }  # fmt: skip
+        self._has_left = asyncio.Event()
+        self._allowed = asyncio.Semaphore(0)
+        self.messages: list[Message] = []
+        self.task = asyncio.create_task(app(self._scope, self._receive, self._send))
+
+    async def _receive(self) -> Message:
+        await self._has_left.wait()
+        return {"type": "http.disconnect"}
+
+    async def _send(self, message: Message) -> None:
+        if message["type"] == "http.response.body":
+            await self._allowed.acquire()
+        self.messages.append(message)
+
+    def take(self, n: int) -> None:
+        for _ in range(n):
+            self._allowed.release()
+
+    @property
+    def text(self) -> str:
+        return b"".join(m.get("body", b"") for m in self.messages).decode()
+
+    async def leave(self) -> None:
+        self._has_left.set()
+        async with asyncio.timeout(60):
+            await asyncio.gather(self.task, return_exceptions=True)
 
 
 def asked(sensor: str | Sequence[str] = "s1", begin: int = 0, end: int = 60, **more: Any) -> dict[str, Any]:

@@ -31,14 +31,19 @@ ENDLESS = "SELECT sum(hash(a.range, b.range) % 2) FROM range(10000000) a, range(
 @contextmanager
 def serving(database, store, grants, **settings):
     """Provide the port of a server in another thread."""
+    with ThreadPoolExecutor(2) as pool, serving_api(sql_api(database, store, grants, pool), **settings) as port:
+        yield port
+
+
+@contextmanager
+def serving_api(api, **settings):
+    """Like `serving`, for any API."""
     loop, stack = asyncio.new_event_loop(), AsyncExitStack()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     try:
-        with ThreadPoolExecutor(2) as pool:
-            api = sql_api(database, store, grants, pool)
-            server = mysql_server(api, api.sql, ApiSettings(**{"mysql_url": "mysql://127.0.0.1:0"} | settings))
-            yield asyncio.run_coroutine_threadsafe(stack.enter_async_context(server), loop).result()
+        server = mysql_server(api, api.sql, ApiSettings(**{"mysql_url": "mysql://127.0.0.1:0"} | settings))
+        yield asyncio.run_coroutine_threadsafe(stack.enter_async_context(server), loop).result()
     finally:
         asyncio.run_coroutine_threadsafe(stack.aclose(), loop).result()
         loop.call_soon_threadsafe(loop.stop)

@@ -36,6 +36,8 @@ from fluvial.storage.cassandra import close, connect
 from fluvial.stream_apps.loading import load_catalog, try_user_code
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.views.key_lookups.statements import LoopSession
+from fluvial.stream_apps.views.key_lookups.views import KeyLookups
 from fluvial.stream_apps.views.rebuild.new_views import check_new_views
 from fluvial.stream_apps.views.results.layout import NULL_KEY
 
@@ -86,6 +88,7 @@ class Fluvial:
             log.warning("%s", notice)
         self._events = EventPublisher(self.settings, self.catalog)
         self._session: Any = None
+        self._key_lookups: KeyLookups | None = None
         self._database: Database | None = None
         self._connecting = threading.RLock()
         self._services: asyncio.Task[None] | None = None
@@ -239,14 +242,26 @@ class Fluvial:
         ]
         selected = [columns] if isinstance(columns, str) else columns
 
+        plan_on = partial(
+            plan, keys=texts, span=span, columns=selected, order=order, limit=limit, default_order="oldest"
+        )
+
         def read_rows() -> pa.Table:
             session = self._ensure_session()
             described = describe_table(session, self.settings.cassandra.keyspace, _name_of(table))
-            planned = plan(described, texts, span, columns=selected, order=order, limit=limit, default_order="oldest")
+            planned = plan_on(described)
             if wait is not None:
                 wait_for_views(self.settings, self.catalog, [described.name], wait)
             return read(session, planned)
 
+        if wait is None and self._key_lookups is not None:
+            view = await self._key_lookups.find_view(_name_of(table))
+            if (
+                view is not None
+                and view.accepts_keys(texts)
+                and (rows := await view.read(plan_on(view.table))) is not None
+            ):
+                return pa.Table.from_batches([rows.to_batch()])
         return await asyncio.to_thread(read_rows)
 
     async def sql(
@@ -265,7 +280,10 @@ class Fluvial:
             QueryError: the statement is invalid or exceeds a limit, or Cassandra does not answer.
         """
         options = Options(zone, max_read, wait_seconds=wait)
-        return await asyncio.to_thread(lambda: self._ensure_database().collect(statement, options)[0])
+        database: Database = self._database or await asyncio.to_thread(self._ensure_database)
+        if (rows := await database.look_up(statement, options)) is not None:
+            return pa.Table.from_batches([rows.to_batch()])
+        return await asyncio.to_thread(lambda: database.collect(statement, options)[0])
 
     async def close(self) -> None:
         """Stop the services, wait for events that are on their way, and disconnect."""
@@ -309,6 +327,7 @@ class Fluvial:
         with self._connecting:
             if self._session is None:
                 self._session = connect(self.settings.cassandra, "read")
+                self._key_lookups = KeyLookups(LoopSession(self._session), self.settings.cassandra.keyspace)
             return self._session
 
     def _ensure_database(self) -> Database:
@@ -322,7 +341,7 @@ class Fluvial:
     def _disconnect(self) -> None:
         with self._connecting:
             database, session = self._database, self._session
-            self._database = self._session = None
+            self._database = self._session = self._key_lookups = None
         if database is not None:
             database.close()
         if session is not None:

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import logging
 import secrets
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -26,6 +27,7 @@ from fluvial.run.following import following_declarations, require_rebuilt, requi
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
 from fluvial.serving.api.access import AccessControl, series_by_id
 from fluvial.serving.api.app import api_app
+from fluvial.serving.api.capacity import Capacity, count_scan_threads
 from fluvial.serving.api.context import Api, ApiMetrics
 from fluvial.serving.api.declaration import describe_declaration
 from fluvial.serving.api.freshness import FreshnessService
@@ -54,6 +56,8 @@ READY_CACHE_SECONDS = 1.0
 REFRESH_SECONDS = 2.0
 # Objects of a few responses. Python's default of 700 is exceeded within one response.
 GC_THRESHOLD = 50_000
+# After each of its system calls, a lookup waits so long for a thread that scans. Python's default is 5 ms.
+SWITCH_SECONDS = 0.0001
 
 
 class ApiServiceError(FluvialError):
@@ -73,7 +77,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
     settings = settings.model_copy(update={"cassandra": reading_settings(settings.cassandra, api_settings)})
     session = await asyncio.to_thread(connect, settings.cassandra, "read")
     pipeline_view = CachedPipelineView(PipelineObserver(settings, catalog))
-    pool = ThreadPoolExecutor(api_settings.threads, "api")
+    pool = ThreadPoolExecutor(api_settings.threads + count_scan_threads(api_settings.threads), "api")
     database = Database(session, settings, catalog)
     statements = StatementRunner(database)
     try:
@@ -162,6 +166,7 @@ def _warm_up() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD, 10, 10)
+    sys.setswitchinterval(SWITCH_SECONDS)
 
 
 def build_api(
@@ -199,9 +204,9 @@ def build_api(
             ANONYMOUS_READER,
         ),
         counts=counts,
-        pool=pool,
+        capacity=Capacity(pool, api_settings.threads, api_settings.max_in_flight),
         ready=cached(is_ready, READY_CACHE_SECONDS),
-        max_in_flight=api_settings.max_in_flight,
+        key_lookups=reader.key_lookups,
         private_metrics=api_settings.metrics_auth == "keys",
         pipeline=pipeline,
         live=live,

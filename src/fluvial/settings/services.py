@@ -283,7 +283,11 @@ class ApiSettings(Section):
     metrics_auth: Literal["keys", "none"] = Field(
         "none", description="keys: with api.auth=keys, /metrics needs an API key that may read `pipeline`"
     )
-    threads: int = Field(8, ge=1, description="number of queries that run at the same time; others wait")
+    threads: int = Field(
+        8,
+        ge=1,
+        description="number of queries by key that run at once, besides prepared lookups and half as many scans",
+    )
     max_in_flight: int = Field(256, ge=1, description="maximum number of open queries; clients retry what exceeds it")
     max_connections: int = Field(10_000, ge=1, description="maximum number of HTTP connections")
     read_timeout_seconds: float = Field(

@@ -11,6 +11,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from fluvial.errors import LostFileError, StorageError
+from fluvial.serving.query.cancellation import check_cancelled
 from fluvial.serving.query.key_ranges import KeyRange
 from fluvial.serving.query.pages import AHEAD_WITH_LIMIT
 from fluvial.serving.query.plan import QueryTable, key_text, parse_key
@@ -38,7 +39,7 @@ class KeySearch:
     prefix: str
     after: str | None
     limit: int
-    check: Callable[[], None] = lambda: None
+    check: Callable[[], None] = check_cancelled
 
 
 def search_keys(session: Any, reader: LazyViewReader, table: QueryTable, search: KeySearch) -> list[str] | None:

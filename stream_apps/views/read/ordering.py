@@ -12,7 +12,7 @@ from typing import Literal
 
 from fluvial.serving.query.plan import Query
 from fluvial.stream_apps.views.read.hints import ReadingHints, SortKey
-from fluvial.stream_apps.views.results.layout import PARTITION, ROW_ID, ViewLayout
+from fluvial.stream_apps.views.results.layout import EXACT, PARTITION, ROW_ID, ViewLayout
 
 # Different values often share a cell of these types, so the next clustering column does not continue their order.
 _COARSE_TYPES = ("timestamp", "boolean")
@@ -73,6 +73,12 @@ def choose_sort(layout: ViewLayout, hints: ReadingHints, query: Query) -> Sort |
     if is_by_time_only and not follows_view and len(order) == 1:
         return None
     return _sort_partitions(layout, tuple(order))
+
+
+def list_position_columns(layout: ViewLayout, sort: Sort, time: str) -> list[str]:
+    """Return the cells that decide where a row is in a sorted query."""
+    needed = {*layout.partition_key, *layout.clustering, *(key.column for key in sort.keys), time, EXACT}
+    return [name for name in layout.cql_types if name in needed]
 
 
 def _sort_partitions(layout: ViewLayout, order: tuple[SortKey, ...]) -> Sort:

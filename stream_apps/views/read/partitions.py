@@ -16,6 +16,8 @@ from fluvial.serving.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
 from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader, read_ahead
 from fluvial.serving.query.tables import find_seen_hours
 from fluvial.serving.query.view_table import ViewQueryTable
+from fluvial.storage.cassandra import prepare_cached
+from fluvial.storage.cassandra.names import protect_name
 from fluvial.stream_apps.views.read.sorting import RANK
 from fluvial.stream_apps.views.results.layout import BUCKET_DTYPES, FIRST_MS, LAST_MS, PARTITION, ROW_ID
 
@@ -36,16 +38,25 @@ class TimeSlice:
     is_ascending: bool
 
     @classmethod
-    def of(cls, query: Query) -> "TimeSlice":
-        """Return that of a query's range and order."""
+    def of(cls, query: Query, is_ascending: bool | None = None) -> "TimeSlice":
+        """Return that of a query's range, by default in its order."""
         end = LAST_MS + 1 if query.range.end == ALL_TIME.end else ms_from_datetime(query.range.end)
-        return cls(ms_from_datetime(query.range.begin), end, query.order == "oldest")
+        return cls(
+            ms_from_datetime(query.range.begin), end, query.order == "oldest" if is_ascending is None else is_ascending
+        )
 
     def continue_at(self, time_ms: int) -> "TimeSlice":
         """Return the part that remains at a time, including that time."""
         if self.is_ascending:
             return replace(self, begin=max(self.begin, time_ms))
         return replace(self, end=min(self.end, time_ms + 1))
+
+
+def list_open_ranges(hours: tuple[int, int] | None) -> list[tuple[int, int]]:
+    """Return the times at which a key can have rows, ascending. ``hours`` are its first and last in the catalogue."""
+    # The sink may store a row before it has updated the last hour.
+    catalogued = [(hours[0], hours[1] + DAY_MS)] if hours else []
+    return [(FIRST_MS, FIRST_MS + 1), *catalogued, (LAST_MS, LAST_MS + 1)]
 
 
 def scan_cells(session: Any, table: QueryTable, columns: Sequence[str]) -> Iterator[pa.Table]:
@@ -114,10 +125,8 @@ class PartitionReader:
         assert self._layout.bucket
         ranges = [(times.begin, times.end)]
         if self._query.is_open_ended:
-            ranges = [(FIRST_MS, FIRST_MS + 1), (LAST_MS, LAST_MS + 1)]
-            if hours := find_seen_hours(self._session, self._query.table, key):
-                # The sink may store a row before it has updated the last hour.
-                ranges.append((ms_from_datetime(hours[0]), ms_from_datetime(hours[1]) + DAY_MS))
+            hours = find_seen_hours(self._session, self._query.table, key)
+            ranges = list_open_ranges(hours and (ms_from_datetime(hours[0]), ms_from_datetime(hours[1])))
         unit = BUCKET_DTYPES[self._layout.bucket]
         numbers = np.zeros(0, np.int64)
         for low, high in ranges:
@@ -161,6 +170,18 @@ class PartitionReader:
             yield rows.slice(0, last + 1)
             pending = [rows.slice(last + 1)]
             due = [int(ended[last])]
+
+
+def decode_row(session: Any, table: QueryTable, columns: Sequence[str], encoded: bytes) -> pa.Table:
+    """Return some cells of one row, from the bytes in which Cassandra has sent them.
+
+    Raises:
+        QueryError: the table has other columns by now.
+        DRIVER_ERRORS: Cassandra does not answer.
+    """
+    cql = f"SELECT {', '.join(map(protect_name, columns))} FROM {table.cql_name}"  # noqa: S608 (quoted)
+    types = tuple((name, driver_type) for _, _, name, driver_type in prepare_cached(session, cql).result_metadata)
+    return _decode(table, RawPage(types, 1, encoded, session.cluster.protocol_version), columns)
 
 
 def _decode(table: QueryTable, page: RawPage, columns: Sequence[str]) -> pa.Table:

@@ -2,6 +2,7 @@
 
 If Cassandra's order is the result, a `Position` has the `STORED_ORDER` of the last row, whose rank is its token in a scan
 of the table. Otherwise it has a value at which Cassandra can continue, and the last row's sort key in hexadecimal.
+A lookup cannot compute these two. Its position has None, and the cells of its last row after `CELLS_POSITION`.
 """
 
 import math
@@ -21,12 +22,20 @@ from fluvial.serving.query.pages import AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROW
 from fluvial.serving.query.plan import ALL_TIME, DAY_MS, Query
 from fluvial.serving.query.table_reader import PAGE_ROWS, CqlSelect
 from fluvial.serving.query.view_table import ViewQueryTable
-from fluvial.stream_apps.views.read.ordering import Sort, choose_sort, scans_table
-from fluvial.stream_apps.views.read.partitions import STORED_ORDER, PartitionReader, TimeSlice, scan_ranges, to_epoch_ms
+from fluvial.stream_apps.views.read.ordering import Sort, choose_sort, list_position_columns, scans_table
+from fluvial.stream_apps.views.read.partitions import (
+    STORED_ORDER,
+    PartitionReader,
+    TimeSlice,
+    decode_row,
+    scan_ranges,
+    to_epoch_ms,
+)
 from fluvial.stream_apps.views.read.sorting import KEY_NUMBER, RANK, SORT_KEY, add_sort_keys, sort_groups
 from fluvial.stream_apps.views.results.layout import BUCKET_DTYPES, EXACT, FIRST_MS, LAST_MS, NULL_KEY
 from fluvial.stream_apps.views.results.values import key_cells, read_values
 
+CELLS_POSITION = "cells:"
 # A page for a small limit has room for rows that are skipped.
 _LEAST_PAGE_ROWS = 100
 # The time of a row in epoch ms. A null is the first or the last possible time, as the order of the query needs it.
@@ -63,7 +72,7 @@ class _ViewReader(ABC):
         needed = {*query.columns, *layout.row_columns, EXACT}
         is_reversed = query.order == "oldest" and query.table.is_sorted_by_time
         if sort:
-            needed |= {*layout.partition_key, query.table.time, *(key.column for key in sort.keys)}
+            needed.update(list_position_columns(layout, sort, query.table.time))
             is_reversed = sort.is_reversed
         # So many rows are probably enough; 0 if all must be read.
         self._wanted_rows = query.limit if sort is None or sort.has_groups else 0
@@ -157,6 +166,18 @@ class _SortingReader(_ViewReader):
             time = sort.keys[0]
             self._times = replace(self._times, is_ascending=not time.is_descending)
             self._null_ms = last_ms if time.has_nulls_first == time.is_descending else FIRST_MS
+        if query.after and query.after.row[1].startswith(CELLS_POSITION):
+            cells = bytes.fromhex(query.after.row[1].removeprefix(CELLS_POSITION))
+            self._query = replace(query, after=replace(query.after, row=self._locate_cells(query.after.key, cells)))
+
+    def _locate_cells(self, number: int, encoded: bytes) -> tuple[Any, ...]:
+        """Return the position after the last row of a lookup."""
+        table = self._query.table
+        names = list_position_columns(self._layout, self._sort, table.time)
+        cells = decode_row(self._session, table, names, encoded)
+        cells = cells.append_column(RANK, [[0]]).append_column(KEY_NUMBER, [[number]])
+        cells = self._rank(self._select_times(cells, "with") if table.time else cells)
+        return self._locate(add_sort_keys(self._layout, self._sort, cells))
 
     def _read_ordered(self) -> Iterator[pa.Table]:
         # One row more shows that the last wanted one has ended its group.

@@ -212,6 +212,11 @@ class ViewLayout:
         return (*self.identifying_columns, PARTITION, ROW_ID)
 
     @cached_property
+    def sql_types(self) -> dict[str, str]:
+        """The types of the view's columns by name."""
+        return dict(self.columns)
+
+    @cached_property
     def cql_types(self) -> dict[str, str]:
         """All columns of the table, the view's first. Types that CQL lacks are ``text``, as DuckDB prints and parses them."""
         key_types = _OWN_KEY_TYPES if self.has_options else _KEY_TYPES

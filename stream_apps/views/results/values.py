@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 from fluvial.formats.columnar.arrow import KeyTextError, arrow_type
 from fluvial.formats.quoting import part_text
 from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT, NULL_KEY, ROW, ViewLayout
+from fluvial.stream_apps.views.results.plain_keys import find_plain_cells
 from fluvial.stream_apps.views.results.rows import convert_for_readers, print_values, restore_rows, store_keys
 
 
@@ -55,6 +56,9 @@ def key_cells(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[A
     """
     if not any(keys):
         return [()] * len(keys)
+    plain_keys = [cells for key in keys if (cells := find_plain_cells(layout, key))]
+    if len(plain_keys) == len(keys):
+        return plain_keys
     texts = {
         name: [None if key[number] == NULL_KEY else part_text(key[number]) for key in keys]
         for number, name in enumerate(layout.key)

@@ -61,7 +61,7 @@ MEMBERS = {
     "serving.alerts": (f"{PIPELINES}.alerts",),
     "plan": (f"{VIEWS}.plan", f"{PIPELINES}.plan", "stream_apps.bridge"),
     "declare": (f"{VIEWS}.declare", f"{PIPELINES}.declare"),
-    "serving.query": (f"{VIEWS}.read", f"{VIEWS}.results.read_statement"),
+    "serving.query": (f"{VIEWS}.read", f"{VIEWS}.key_lookups", f"{VIEWS}.results.read_statement"),
     "formats": (
         f"{VIEWS}.results",
         "declare.durations",
@@ -79,7 +79,7 @@ PARTS |= {member: name for name, members in MEMBERS.items() for member in member
 VIEW_PACKAGES = (
     *("rebuild", "erase", "audit", "querying", "saved", "deployment"),
     *("moving", "routing", "scheduling", "upgrade", "runtime", "epochs", "dataflow", "nodes", "freshness", "messages"),
-    *("tables", "storage", "plan", "read", "results", "declare"),
+    *("tables", "storage", "plan", "key_lookups", "read", "results", "declare"),
 )
 # These run the operators of both engines through the protocol.
 NEUTRAL = (

@@ -98,7 +98,7 @@ def _routes() -> FastAPI:
         redirect_slashes=False,
         license_info={"name": "Apache-2.0", "identifier": "Apache-2.0"},
     )
-    for each in (tables_router, declaration_router, rows_router, sql_router, live_router, router):
+    for each in (rows_router, sql_router, tables_router, declaration_router, live_router, router):
         app.include_router(each)
     return app
 

@@ -3,12 +3,9 @@
 Requests are counted by the pattern of their route, never by path, key or series.
 """
 
-import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, TypeVar
 
@@ -20,6 +17,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import counter, gauge, histogram
 from fluvial.serving.api.access import AccessControl, ReadAccess
+from fluvial.serving.api.capacity import Capacity, run_while_connected
 from fluvial.serving.api.declaration import DeclarationAnswer
 from fluvial.serving.api.freshness import FreshnessService
 from fluvial.serving.api.live import LiveHub
@@ -29,6 +27,7 @@ from fluvial.serving.api.reader import ApiReader
 from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.api.stored_views import StoredViews
 from fluvial.stream_apps.pipelines.declare.windows import Window
+from fluvial.stream_apps.views.key_lookups.views import KeyLookups
 
 T = TypeVar("T")
 ReadinessCheck = Callable[[], Awaitable[str | None]]
@@ -74,9 +73,8 @@ class Api:
     limits: Limits
     access_control: AccessControl
     counts: ApiMetrics
-    pool: ThreadPoolExecutor
+    capacity: Capacity
     ready: ReadinessCheck
-    max_in_flight: int
     declaration: DeclarationAnswer = field(default_factory=DeclarationAnswer, kw_only=True)
     private_metrics: bool = False
     pipeline: Callable[[], Any] | None = None
@@ -87,40 +85,26 @@ class Api:
     windows: Mapping[str, Window] = field(default_factory=dict)
     freshness: FreshnessService | None = None
     stored_views: StoredViews | None = None
-    in_flight: int = field(default=0, init=False)
+    key_lookups: KeyLookups | None = None
 
-    async def in_thread(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Run blocking work in one of the API's threads."""
-        return await asyncio.get_running_loop().run_in_executor(self.pool, work, *arguments)
+    async def run_query(
+        self, request: Request, access: ReadAccess, work: Callable[[], T], *, is_scan: bool = False
+    ) -> T:
+        """Run blocking work in a thread when it is the caller's turn, and stop it if the client leaves.
+
+        Raises:
+            ApiError: too many queries are open.
+        """
+        key_name = self.access_control.key_name(access)
+        lane = self.capacity.scans if is_scan else self.capacity.queries
+        with self.capacity.open(key_name, is_scan=is_scan):
+            return await run_while_connected(request, lane.run(key_name, work))
 
     async def wait_for_views(self, tables: Collection[str], seconds: float) -> None:
         """See `FreshnessService.wait`. A waiting request holds no thread, and does not count as a query."""
         if self.freshness is None:
             raise ApiError("bad-parameter", "this API has no views", where="wait", hint="leave wait out")
         await self.freshness.wait(tables, seconds)
-
-    def enter(self) -> None:
-        """Register the start of a query.
-
-        Raises:
-            ApiError: too many queries are running.
-        """
-        if self.in_flight >= self.max_in_flight:
-            raise ApiError("busy", f"{self.in_flight:,} queries are running", retry_after_seconds=1, hint="retry later")
-        self.in_flight += 1
-
-    def leave(self) -> None:
-        """Register the end of a query."""
-        self.in_flight -= 1
-
-    @asynccontextmanager
-    async def entered(self) -> AsyncIterator[None]:
-        """Register a query for an ``async with`` block."""
-        self.enter()
-        try:
-            yield
-        finally:
-            self.leave()
 
     @property
     def revalidated(self) -> Headers:

@@ -84,6 +84,11 @@ class LiveHub:
         """Number of clients."""
         return self._subscribers
 
+    @property
+    def free_places(self) -> int:
+        """For how many more clients there is room."""
+        return self._max - self._subscribers
+
     def tables(self) -> Mapping[str, tuple[str, ...]]:
         """Return the tables with live rows, and the names of the parts of their keys."""
         return self.source.tables()

@@ -5,15 +5,14 @@ chunk and the pages read ahead, a slow client delays only its own response and h
 client disconnects.
 """
 
-import asyncio
 import contextlib
 import gzip
 import hashlib
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from datetime import date, datetime
+from functools import lru_cache
 from threading import Lock
 from typing import Any
 
@@ -28,6 +27,7 @@ from fluvial.formats.columnar.arrow import KeyTextError
 from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.formats.quoting import part_text
 from fluvial.serving.api.access import ReadAccess
+from fluvial.serving.api.capacity import Lane
 from fluvial.serving.api.formats import MEDIA_TYPES, Format, join_texts, json_columns
 from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
 from fluvial.serving.api.problems import ApiError
@@ -55,6 +55,7 @@ GZIP_LEVEL = 1
 MIN_GZIP_BYTES = 1_000
 
 _GZIP_FORMAT = 31
+_CACHED_HEADS = 1_000
 # Smaller chunks are not worth a switch to a thread.
 CHUNK_BYTES = 64 << 10
 
@@ -101,14 +102,25 @@ def plan_query(
     """
     place = cursors.read(request.canonical, request.cursor) if request.cursor is not None else None
     table = _table(reader, request, None if place is None else place[0], access)
+    after = None if place is None else _position(place)
+    return plan_on_table(table, request, access, after, (windows or {}).get(table.name))
+
+
+def plan_on_table(
+    table: QueryTable,
+    request: RowsRequest,
+    access: ReadAccess,
+    after: Position | None = None,
+    window: Window | None = None,
+) -> PlannedQuery:
+    """Like `plan_query`, for a table that the caller may read."""
     asks_for_newest = request.order == "newest" and request.limit > 0 and request.fill is None
     if request.span is None and table.needs_range and not asks_for_newest:
         raise missing_bound("from")
-    table, fill = _filled(table, request, (windows or {}).get(table.name))
+    table, fill = _filled(table, request, window)
     if request.span is None and fill:
         raise missing_bound("from")
     _check_columns(table, request)
-    after = None if place is None else _position(place)
     names = [name for name, _ in table.key]
     keyed = names if len(request.keys) > 1 or not request.columns else []
     columns = tuple(name for name, _ in table.visible_columns)
@@ -207,7 +219,12 @@ def next_cursor(
     more = replace(query, columns=(query.table.time or query.columns[0],), limit=1, after=last)
     if next(iter(pages(reader, more, planned.consistency, planned.fill)), None) is None:
         return None
-    return cursors.make(planned.canonical, _place(query.table.name, last))
+    return make_cursor(planned, last, cursors)
+
+
+def make_cursor(planned: PlannedQuery, last: Position, cursors: CursorSigner) -> str:
+    """Return the cursor of the rows after a position."""
+    return cursors.make(planned.canonical, _place(planned.table.name, last))
 
 
 def unavailable(e: QueryError, table: str, consistency: str | None = None) -> ApiError:
@@ -364,18 +381,22 @@ def whole_body(
     found = list(pages(reader, planned.query, planned.consistency, planned.fill))
     rows = sum(p.batch.num_rows for p in found)
     cursor = next_cursor(reader, planned, rows, found[-1].last if found else None, cursors)
-    text = _columns(planned, found, cursor) if form == "columns" else _rows(planned, found, cursor)
-    content = text.encode()
+    plain_content = encode_pages(planned, found, form, cursor).encode()
+    content, packed = compress_if_large(plain_content, is_accepted=packed)
     etag = None
-    packed = packed and len(content) >= MIN_GZIP_BYTES
     final = cursor is None and planned.table.final and _all_final(found)
     if final:
-        digest = hashlib.sha256(content).hexdigest()[:32]
+        digest = hashlib.sha256(plain_content).hexdigest()[:32]
         etag = f'"{digest}{"-gzip" if packed else ""}"'
-    if packed:
-        content = gzip.compress(content, GZIP_LEVEL, mtime=0)
     settled = final and _is_settled(planned, found)
     return WholeBody(content, MEDIA_TYPES[form], rows, planned.table.name, etag, settled, packed)
+
+
+def compress_if_large(content: bytes, *, is_accepted: bool) -> tuple[bytes, bool]:
+    """Return a body, and whether it is compressed."""
+    if is_accepted and len(content) >= MIN_GZIP_BYTES:
+        return gzip.compress(content, GZIP_LEVEL, mtime=0), True
+    return content, False
 
 
 def matches(if_none_match: str | None, etag: str | None) -> bool:
@@ -387,12 +408,23 @@ def matches(if_none_match: str | None, etag: str | None) -> bool:
 
 
 def _head(planned: PlannedQuery) -> str:
-    span = planned.query.range
-    return f'"table":{dumps(planned.table.name)},"from":"{iso(span.begin)}","to":"{iso(span.end)}"'
+    return _write_head(planned.table.name, planned.query.range)
 
 
-def _rows(planned: PlannedQuery, found: list[Page], cursor: str | None) -> str:
-    rows = ",".join(join_texts(json_rows(planned.rows_of(p)), ",") for p in found)
+@lru_cache(_CACHED_HEADS)
+def _write_head(table: str, span: TimeRange) -> str:
+    return f'"table":{dumps(table)},"from":"{iso(span.begin)}","to":"{iso(span.end)}"'
+
+
+def encode_pages(planned: PlannedQuery, found: list[Page], form: Format, cursor: str | None) -> str:
+    """Return a whole response in one of the formats that are not streamed."""
+    if form == "columns":
+        return _columns(planned, found, cursor)
+    return wrap_rows(planned, ",".join(join_texts(json_rows(planned.rows_of(p)), ",") for p in found), cursor)
+
+
+def wrap_rows(planned: PlannedQuery, rows: str, cursor: str | None) -> str:
+    """Return the JSON response around some objects."""
     return f'{{{_head(planned)},"columns":{dumps(list(planned.columns))},"rows":[{rows}],"next":{dumps(cursor)}}}'
 
 
@@ -445,9 +477,10 @@ def _is_settled(planned: PlannedQuery, found: list[Page]) -> bool:
 class ChunkReader:
     """An iterator whose steps run in threads, one at a time. It can be closed during a step."""
 
-    def __init__(self, made: Iterator[bytes], pool: ThreadPoolExecutor) -> None:
+    def __init__(self, made: Iterator[bytes], lane: Lane, key_name: str | None) -> None:
         self._made = made
-        self._pool = pool
+        self._lane = lane
+        self._key_name = key_name
         self._lock = Lock()
         self._ended = False
 
@@ -455,14 +488,14 @@ class ChunkReader:
         """Return the next chunk, or None after the last one."""
         if self._ended:
             return None
-        return await asyncio.get_running_loop().run_in_executor(self._pool, self.step)
+        return await self._lane.run(self._key_name, self._step)
 
     def close(self) -> None:
         """Stop reading; does not wait."""
         with contextlib.suppress(RuntimeError):  # the process is exiting: its threads have ended
-            self._pool.submit(self._close)
+            self._lane.pool.submit(self._close)
 
-    def step(self) -> bytes | None:
+    def _step(self) -> bytes | None:
         """Create the next chunk, at least `CHUNK_BYTES` long unless it is the last one. Blocking."""
         parts: list[bytes] = []
         size = 0
@@ -485,7 +518,7 @@ class ChunkReader:
 
 
 class StreamedResponse(StreamingResponse):
-    """A response of chunks. However it ends, the chunks are closed and ``ended`` is called.
+    """A response of chunks. However it ends, ``ended`` is called, which must close them.
 
     ``check`` is called before each chunk is sent; an exception aborts the response.
     """
@@ -500,7 +533,6 @@ class StreamedResponse(StreamingResponse):
         ended: Callable[[], None],
     ) -> None:
         super().__init__(_all(first, chunks, check), media_type=media_type, headers=dict(headers))
-        self._chunks = chunks
         self._ended = ended
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -508,7 +540,6 @@ class StreamedResponse(StreamingResponse):
         try:
             await super().__call__(scope, receive, send)
         finally:
-            self._chunks.close()
             self._ended()
 
 

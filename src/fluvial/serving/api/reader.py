@@ -5,9 +5,7 @@ All calls block; the application makes them in threads.
 
 import copy
 import re
-import threading
 import time
-from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -32,12 +30,12 @@ from fluvial.serving.query import (
 from fluvial.serving.query.plan import NoAnswerError
 from fluvial.serving.query.tables import tabulate_series
 from fluvial.settings import ApiSettings, CassandraSettings
-from fluvial.storage.cassandra import DRIVER_ERRORS
+from fluvial.storage.cassandra import DRIVER_ERRORS, prepare_cached
+from fluvial.stream_apps.views.key_lookups.statements import LoopSession
+from fluvial.stream_apps.views.key_lookups.views import KeyLookups
 from fluvial.stream_apps.views.querying.key_search import KeySearch, search_keys
 from fluvial.stream_apps.views.querying.saved_readers import LazyViewReader
 
-# The number of cached statements. They differ by table, columns and order.
-PREPARED = 500
 TABLES_SECONDS = 1.0
 FILLED_SECONDS = 10.0
 # Limits of what a stream holds for a slow client. With the reader's defaults, 50 streams of 200 keys each took 1.2 GB.
@@ -81,12 +79,9 @@ class SelectSession:
     All other attributes are those of the session. ``consistency`` applies to statements without a level.
     """
 
-    def __init__(
-        self, session: Any, consistency: str | None = None, prepared: "PreparedStatements | None" = None
-    ) -> None:
+    def __init__(self, session: Any, consistency: str | None = None) -> None:
         self._session = session
         self._level = None if consistency is None else ConsistencyLevel.name_to_value[consistency]
-        self._prepared = prepared or PreparedStatements(session)
 
     def __getattr__(self, name: str) -> Any:
         """Return an attribute of the driver's session."""
@@ -94,7 +89,7 @@ class SelectSession:
 
     def at(self, consistency: str | None) -> "SelectSession":
         """Return the same session with another consistency level; None is the session's default."""
-        return SelectSession(self._session, consistency, self._prepared)
+        return SelectSession(self._session, consistency)
 
     def prepare(self, cql: str) -> Any:
         """Return a prepared statement that the caller may change.
@@ -102,7 +97,7 @@ class SelectSession:
         Raises:
             NotASelectError: it is not a SELECT.
         """
-        statement = copy.copy(self._prepared.statement(only_select(cql)))
+        statement = copy.copy(prepare_cached(self._session, only_select(cql)))
         if self._level is not None:
             statement.consistency_level = self._level
         return statement
@@ -123,35 +118,13 @@ class SelectSession:
         return statement
 
 
-class PreparedStatements:
-    """The prepared SELECTs of a session, least recently used ones evicted."""
-
-    def __init__(self, session: Any) -> None:
-        self._session = session
-        self._known: OrderedDict[str, Any] = OrderedDict()
-        self._lock = threading.Lock()
-
-    def statement(self, cql: str) -> Any:
-        """Return a prepared statement. Threads share it, so it must not be changed."""
-        with self._lock:
-            if cql in self._known:
-                self._known.move_to_end(cql)
-                return self._known[cql]
-        made = self._session.prepare(cql)
-        made.is_idempotent = True
-        with self._lock:
-            self._known[cql] = made
-            while len(self._known) > PREPARED:
-                self._known.popitem(last=False)
-        return made
-
-
 class CassandraReader:
     """Implements `fluvial.serving.api.reader.ApiReader`."""
 
     def __init__(self, session: Any, keyspace: str) -> None:
         self._session = SelectSession(session)
         self._keyspace = keyspace
+        self.key_lookups = KeyLookups(LoopSession(self._session), keyspace)
         self._tables: Sequence[QueryTable] = ()
         self._until = 0.0
         #: Those of SQL. Searches for keys share them.

@@ -1,22 +1,16 @@
-"""Routes of tables, series, rows, live rows, the pipeline and alerts.
-
-FastAPI documents the parameters of rows, but they are validated as one model: parameter by parameter, validation takes as
-long as everything else that the event loop does for a request.
-"""
+"""Routes of tables, series, rows, live rows, the pipeline and alerts."""
 
 import asyncio
 import dataclasses
 import json
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack
 from datetime import datetime
-from typing import Annotated, Any, get_origin
+from functools import partial
+from typing import Annotated, Any
 
 from fastapi import APIRouter, Query, Request
-from fastapi.exceptions import RequestValidationError
-from fastapi.routing import APIRoute
-from pydantic import BaseModel, ValidationError
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
@@ -24,10 +18,13 @@ from fluvial.errors import FluvialError
 from fluvial.serving.api import queries
 from fluvial.serving.api.access import KeyCheck, ReadAccess
 from fluvial.serving.api.alerts import AlertList
-from fluvial.serving.api.context import Api, Caller, CurrentApi, api_of, caller
+from fluvial.serving.api.capacity import run_while_connected
+from fluvial.serving.api.context import Api, Caller, CurrentApi
 from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format, accepts_gzip, encode_stream, negotiate
+from fluvial.serving.api.key_lookups import look_up
 from fluvial.serving.api.live import LiveEvent, parse_last_event_id, revoked_event
 from fluvial.serving.api.live_snapshots import SnapshotStream
+from fluvial.serving.api.model_route import ModelRoute
 from fluvial.serving.api.openapi import LIVE, PROBLEMS, ROWS, AlertsAnswer, RowsAnswer, SeriesAnswer, TablesAnswer
 from fluvial.serving.api.parameters import (
     AlertsParameters,
@@ -42,7 +39,6 @@ from fluvial.serving.api.parameters import (
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import (
     ChunkReader,
-    PlannedQuery,
     StreamedResponse,
     WholeBody,
     batches,
@@ -58,14 +54,18 @@ tables_router = APIRouter(responses=PROBLEMS)
 
 
 @tables_router.get("/v1/tables", response_model=TablesAnswer, summary="Tables")
-async def tables(parameters: Annotated[NoParameters, Query()], api: CurrentApi, access: Caller) -> Response:
+async def tables(
+    parameters: Annotated[NoParameters, Query()], request: Request, api: CurrentApi, access: Caller
+) -> Response:
     """All tables that the caller may read, with key, columns and window length."""
-    found = await api.in_thread(queries.tables, api.reader)
+    found = await api.run_query(request, access, partial(queries.tables, api.reader))
     return JSONResponse({"tables": [_shown(t) for t in found if access.may_read(t.name)]}, headers=api.revalidated)
 
 
 @tables_router.get("/v1/series", response_model=SeriesAnswer, summary="Series of a table")
-async def series(parameters: Annotated[SeriesParameters, Query()], api: CurrentApi, access: Caller) -> Response:
+async def series(
+    parameters: Annotated[SeriesParameters, Query()], request: Request, api: CurrentApi, access: Caller
+) -> Response:
     """The keys that have rows in a table, with their first and last hour, ordered by text unless it has no time."""
     canonical = json.dumps(["series", parameters.table, parameters.prefix])
     after = api.cursors.read(canonical, parameters.cursor) if parameters.cursor is not None else None
@@ -90,8 +90,8 @@ async def series(parameters: Annotated[SeriesParameters, Query()], api: CurrentA
         cursor = api.cursors.make(canonical, key_text(keys[-1])) if more else None
         return f'{{"series":[{",".join(rows)}],"next":{dumps(cursor)}}}'
 
-    async with api.entered():
-        return Response(await api.in_thread(answer), media_type="application/json", headers=api.revalidated)
+    content = await api.run_query(request, access, answer, is_scan=True)
+    return Response(content, media_type="application/json", headers=api.revalidated)
 
 
 def _texts(table: Any, name: str) -> list[str]:
@@ -113,37 +113,6 @@ def _shown(table: QueryTable) -> dict[str, Any]:
     }
 
 
-class ModelRoute(APIRoute):
-    """A route whose function takes ``parameters`` (a model of all parameters), ``request``, ``api`` and ``access``."""
-
-    def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
-        """Return the handler of requests; see FastAPI's custom routes."""
-        [parameters] = self.dependant.query_params
-        model = parameters.field_info.annotation
-        assert isinstance(model, type)
-        assert issubclass(model, BaseModel)
-        lists = {f.alias or name for name, f in model.model_fields.items() if get_origin(f.annotation) is list}
-
-        async def answer(request: Request) -> Response:
-            access = await caller(request, None)
-            values: dict[str, Any] = {}
-            for name, value in request.query_params.multi_items():
-                if name in lists:
-                    values.setdefault(name, []).append(value)
-                else:
-                    values[name] = value
-            try:
-                validated = model.model_validate(values)
-            except ValidationError as e:
-                raise RequestValidationError(
-                    [{**error, "loc": ("query", *error["loc"])} for error in e.errors()]
-                ) from None
-            response: Response = await self.endpoint(validated, request, await api_of(request), access)
-            return response
-
-        return answer
-
-
 rows_router = APIRouter(responses=PROBLEMS, route_class=ModelRoute)
 
 
@@ -162,27 +131,36 @@ async def query(
     wanted = rows_request(
         parameters, streams=form in STREAMS, limits=api.limits, window=api.windows.get(parameters.table)
     )
-    freshness = await _await_freshness(api, access, parameters)
-    if form in STREAMS:
-        response = await _streamed_response(api, access, wanted, form, packed)
+    freshness = await _await_freshness(request, api, access, parameters)
+    began = time.perf_counter()
+    body = await look_up(api, access, wanted, form, packed=packed)
+    if body is None and form in STREAMS:
+        response = await _streamed_response(request, api, access, wanted, form, packed)
         response.headers.update(freshness)
         return response
-    async with api.entered():
-        body = await api.in_thread(_whole_body, api, access, wanted, form, packed)
+    if body is None:
+        reading = partial(_whole_body, api, access, wanted, form, packed)
+        body = await api.run_query(request, access, reading, is_scan=not wanted.keys)
+    else:
+        api.counts.query_seconds.labels(body.table).observe(time.perf_counter() - began)
     api.counts.rows.labels(body.table).inc(body.rows)
     headers = body.headers(shared=api.access_control.open) | freshness
+    if form in STREAMS:
+        headers["Cache-Control"] = "no-store"
     if matches(request.headers.get("if-none-match"), body.etag):
         headers.pop("Content-Encoding", None)
         return Response(status_code=304, headers=headers)
     return Response(body.content, media_type=body.media_type, headers=headers)
 
 
-async def _await_freshness(api: Api, access: ReadAccess, parameters: RowsParameters) -> dict[str, str]:
+async def _await_freshness(
+    request: Request, api: Api, access: ReadAccess, parameters: RowsParameters
+) -> dict[str, str]:
     """Wait if the request says so, and return the header with the freshness of a view."""
     if parameters.wait is not None:
         access.check_table(parameters.table)
         check_key = KeyCheck(access)
-        await api.wait_for_views([parameters.table], parameters.wait)
+        await run_while_connected(request, api.wait_for_views([parameters.table], parameters.wait))
         check_key()
     if api.freshness is None or parameters.table not in api.freshness.views:
         return {}
@@ -198,32 +176,27 @@ def _whole_body(api: Api, access: ReadAccess, wanted: RowsRequest, form: Format,
     return body
 
 
-async def _streamed_response(api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool) -> Response:
+async def _streamed_response(
+    request: Request, api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool
+) -> Response:
     """Create the first chunk before the response starts, so that errors until then are returned as problem details."""
-    api.enter()
-    try:
-        first, chunks = await api.in_thread(_first_chunk, api, access, wanted, form, packed)
-    except BaseException:
-        api.leave()
-        raise
+    key_name = api.access_control.key_name(access)
     headers = {"Cache-Control": "no-store", "Vary": "Accept, Accept-Encoding"}
     if packed:
         headers["Content-Encoding"] = "gzip"
-    return StreamedResponse(first, chunks, MEDIA_TYPES[form], headers, KeyCheck(access), api.leave)
+    with ExitStack() as until_sent:
+        until_sent.enter_context(api.capacity.open(key_name, is_scan=True))
+        chunks = ChunkReader(_encode_stream(api, access, wanted, form, packed), api.capacity.scans, key_name)
+        until_sent.callback(chunks.close)
+        first = await run_while_connected(request, chunks.next())
+        return StreamedResponse(first, chunks, MEDIA_TYPES[form], headers, KeyCheck(access), until_sent.pop_all().close)
 
 
-def _first_chunk(
-    api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool
-) -> tuple[bytes | None, ChunkReader]:
+def _encode_stream(api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool) -> Iterator[bytes]:
     planned = plan_query(api.reader, wanted, api.cursors, access, api.windows)
-    chunks = ChunkReader(_encoded(api, planned, form, packed), api.pool)
-    return chunks.step(), chunks
-
-
-def _encoded(api: Api, planned: PlannedQuery, form: Format, packed: bool) -> Iterator[bytes]:
     rows = api.counted(planned.table.name, batches(api.reader, planned))
     chunks = encode_stream(rows, planned.schema, form)
-    return gzip_chunks(chunks) if packed else chunks
+    yield from gzip_chunks(chunks) if packed else chunks
 
 
 live_router = APIRouter(responses=PROBLEMS)
@@ -259,8 +232,12 @@ async def live(
         access.check_series(key)
     key_texts = [key_text(k) for k in parts]
     if parts and any(view.name == parameters.table for view in api.declaration.views):
-        table = queries.find_table(await api.in_thread(queries.tables, api.reader), parameters.table, access)
-        key_texts = [key_text(key) for key in await api.in_thread(queries.stored_keys, table, parts)]
+
+        def find_stored_keys() -> Sequence[tuple[Any, ...]]:
+            return queries.stored_keys(queries.find_table(queries.tables(api.reader), parameters.table, access), parts)
+
+        stored_keys = await api.capacity.queries.run(api.access_control.key_name(access), find_stored_keys)
+        key_texts = [key_text(key) for key in stored_keys]
     if not parameters.snapshot:
         named = request.headers.get("last-event-id")
         after = parse_last_event_id(named) if named else None
@@ -275,9 +252,10 @@ async def live(
             where="snapshot",
             hint="subscribe without it, and then read a time range from /v1/query",
         )
-    stack = AsyncExitStack()
-    events = await stack.enter_async_context(subscription)
-    return _Live(api, parameters.table, events, KeyCheck(access), stack)
+    async with AsyncExitStack() as stack:
+        stack.enter_context(api.capacity.subscribe(api.access_control.key_name(access), api.live.free_places))
+        events = await stack.enter_async_context(subscription)
+        return _Live(api, parameters.table, events, KeyCheck(access), stack.pop_all())
 
 
 @live_router.get("/v1/pipeline", summary="State of the pipeline", response_model=dict[str, Any])
@@ -294,14 +272,15 @@ async def pipeline(parameters: Annotated[NoParameters, Query()], api: CurrentApi
 
 
 @live_router.get("/v1/alerts", response_model=AlertsAnswer, summary="Alerts on data")
-async def alerts(parameters: Annotated[AlertsParameters, Query()], api: CurrentApi, access: Caller) -> Response:
+async def alerts(
+    parameters: Annotated[AlertsParameters, Query()], request: Request, api: CurrentApi, access: Caller
+) -> Response:
     """Alerts by the start of their window, newest first.
 
     Without `from`, these are the firing alerts of any age, and the others of the last seven days.
     """
     alert_list = AlertList(api, access, parameters)
-    async with api.entered():
-        text = await api.in_thread(alert_list.read_json)
+    text = await api.run_query(request, access, alert_list.read_json, is_scan=True)
     return Response(text, media_type="application/json", headers=api.revalidated)
 
 

@@ -1,34 +1,43 @@
 """The route of SQL statements."""
 
-import asyncio
 import gzip
-from collections.abc import Awaitable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import Annotated, Any, Literal, TypeVar
+from functools import partial
+from typing import Annotated, Any, Literal
 
 import pyarrow as pa
 import pyarrow.compute as pc
 from fastapi import APIRouter, Query, Request
 from fastapi.exceptions import RequestValidationError
 from pydantic import BaseModel, Field, ValidationError
-from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 
 from fluvial.serving.api import formats
 from fluvial.serving.api.access import KeyCheck
+from fluvial.serving.api.capacity import run_while_connected
 from fluvial.serving.api.context import Api, Caller, CurrentApi
 from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format
+from fluvial.serving.api.lookup_json import encode_arrays
+from fluvial.serving.api.model_route import ModelRoute
 from fluvial.serving.api.openapi import PROBLEMS
 from fluvial.serving.api.parameters import WAIT, ZONE, NoParameters, Parameters
 from fluvial.serving.api.problems import ApiError
-from fluvial.serving.api.queries import GZIP_LEVEL, MIN_GZIP_BYTES, ChunkReader, StreamedResponse, gzip_chunks
+from fluvial.serving.api.queries import (
+    GZIP_LEVEL,
+    MIN_GZIP_BYTES,
+    ChunkReader,
+    StreamedResponse,
+    compress_if_large,
+    gzip_chunks,
+)
 from fluvial.serving.api.result_budget import PART_BYTES, SMALL_BYTES, split_result
 from fluvial.serving.output.json_values import dumps, json_cells
 from fluvial.serving.sql import Options
 from fluvial.serving.sql.statements import MAX_LENGTH
+from fluvial.stream_apps.views.key_lookups.rows import LookupRows
 
-T = TypeVar("T")
 ColumnType = Literal["timestamp", "date", "integer", "number", "boolean", "text", "list"]
 
 MAX_BODY_BYTES = 1 << 20
@@ -83,7 +92,7 @@ _OTHER_FORMATS: dict[int | str, dict[str, Any]] = {
     }
 }
 
-sql_router = APIRouter(responses=PROBLEMS)
+sql_router = APIRouter(responses=PROBLEMS, route_class=ModelRoute)
 
 
 @sql_router.post("/v1/sql", response_model=SqlAnswer, responses=_OTHER_FORMATS, summary="SQL", openapi_extra=_BODY)
@@ -115,19 +124,28 @@ async def sql(
     is_packed = formats.accepts_gzip(request.headers.get("accept-encoding"))
     headers = {"Cache-Control": "no-store", "Vary": "Accept, Accept-Encoding"}
     check_key = KeyCheck(access)
+    key_name = api.access_control.key_name(access)
     if body.wait is not None:
-        tables = await api.sql.list_results(body.sql, options, api.access_control.key_name(access))
-        await _while_connected(request, api.wait_for_views(tables, body.wait))
+        tables = await run_while_connected(request, api.sql.list_results(body.sql, options, key_name))
+        await run_while_connected(request, api.wait_for_views(tables, body.wait))
     if (freshness := api.freshness) is not None:
         await freshness.prepare()
         options = replace(options, before_reading=lambda names: headers.update(freshness.list_headers(names)))
+    # One more row shows whether there are more.
+    max_rows = limit + 1 if limit and form == "json" else limit
+    if (found := await api.sql.look_up(body.sql, options, max_rows, api.capacity.lookups.slot(key_name))) is not None:
+        check_key()
+        api.counts.rows.labels("sql").inc(min(len(found), limit or len(found)))
+        content = _encode_lookup(found, form, limit, body.zone or "UTC")
+        content, is_packed = compress_if_large(content, is_accepted=is_packed)
+        if is_packed:
+            headers["Content-Encoding"] = "gzip"
+        return Response(content, media_type=MEDIA_TYPES[form], headers=headers)
+    lane = api.capacity.scans
     with ExitStack() as until_sent:
-        api.enter()
-        until_sent.callback(api.leave)
-        reservation = until_sent.enter_context(api.sql.results.open(api.access_control.key_name(access)))
-        # One more row shows whether there are more.
-        max_rows = limit + 1 if limit and form == "json" else limit
-        rows, zone = await _while_connected(request, api.sql.run(body.sql, options, reservation, max_rows))
+        until_sent.enter_context(api.capacity.open(key_name, is_scan=True))
+        reservation = until_sent.enter_context(api.sql.results.open(key_name))
+        rows, zone = await run_while_connected(request, api.sql.run(body.sql, options, reservation, max_rows))
         check_key()
         if warnings:
             headers[WARNING_HEADER] = "; ".join(warnings).encode("unicode_escape").decode()[:MAX_WARNING_LENGTH]
@@ -135,9 +153,10 @@ async def sql(
         if form == "json":
             arguments = (rows[:limit], len(rows[:limit]) < len(rows), zone, warnings)
             is_small = rows.num_rows * rows.num_columns <= SMALL_CELLS
-            content = _json(*arguments) if is_small else await api.in_thread(_json, *arguments)
+            content = _json(*arguments) if is_small else await lane.run(key_name, _json, *arguments)
             if is_packed and len(content) >= MIN_GZIP_BYTES:
-                content = await api.in_thread(gzip.compress, content, GZIP_LEVEL)
+                compress = partial(gzip.compress, content, GZIP_LEVEL)
+                content = compress() if len(content) <= SMALL_BYTES else await lane.run(key_name, compress)
                 headers["Content-Encoding"] = "gzip"
             if len(content) <= SMALL_BYTES:
                 return Response(content, media_type=MEDIA_TYPES[form], headers=headers)
@@ -150,7 +169,8 @@ async def sql(
             if is_packed:
                 chunks = gzip_chunks(chunks)
                 headers["Content-Encoding"] = "gzip"
-        reader = ChunkReader(chunks, api.pool)
+        reader = ChunkReader(chunks, lane, key_name)
+        until_sent.callback(reader.close)
         return StreamedResponse(b"", reader, MEDIA_TYPES[form], headers, check_key, until_sent.pop_all().close)
 
 
@@ -193,27 +213,29 @@ def _limit(body: SqlBody, form: Format, api: Api) -> int | None:
     return body.limit or api.limits.default_rows
 
 
-async def _while_connected(request: Request, work: Awaitable[T]) -> T:
-    """Return the result of some work, or cancel it when the client disconnects."""
-    working, waiting = asyncio.ensure_future(work), asyncio.ensure_future(request.receive())
-    try:
-        await asyncio.wait((working, waiting), return_when=asyncio.FIRST_COMPLETED)
-        if not working.done():
-            raise ClientDisconnect
-        return working.result()
-    finally:
-        working.cancel()
-        waiting.cancel()
+def _encode_lookup(rows: LookupRows, form: Format, limit: int | None, zone: str) -> bytes:
+    if form != "json":
+        batch = rows.to_batch()
+        return b"".join(formats.encode_stream(iter([batch] if len(batch) else []), batch.schema, form))
+    shown = LookupRows([column._replace(values=column.values[:limit]) for column in rows.columns])
+    types = [(column.name, column.type) for column in rows.columns]
+    return _wrap_arrays(types, encode_arrays(shown), len(shown) < len(rows), zone, [])
 
 
 def _json(rows: pa.Table, is_truncated: bool, zone: str, warnings: list[str]) -> bytes:
-    columns = [{"name": field.name, "type": _column_type(field.type)} for field in rows.schema]
     texts = (
         formats.join_texts(pc.binary_join_element_wise(*map(json_cells, batch.columns), ","), "],[")
         for batch in rows.to_batches()
         if len(batch)
     )
     arrays = ",".join(f"[{text}]" for text in texts)
+    return _wrap_arrays([(field.name, field.type) for field in rows.schema], arrays, is_truncated, zone, warnings)
+
+
+def _wrap_arrays(
+    types: list[tuple[str, pa.DataType]], arrays: str, is_truncated: bool, zone: str, warnings: list[str]
+) -> bytes:
+    columns = [{"name": name, "type": _column_type(kind)} for name, kind in types]
     facts = f'"truncated":{dumps(is_truncated)},"zone":{dumps(zone)}'
     if warnings:
         facts += f',"warnings":{dumps(warnings)}'

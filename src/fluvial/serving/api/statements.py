@@ -5,6 +5,7 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
@@ -12,10 +13,10 @@ from typing import TypeVar
 import pyarrow as pa
 
 from fluvial.errors import FluvialError
+from fluvial.serving.api.fair_queue import FairQueue
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import unavailable
 from fluvial.serving.api.result_budget import Reservation, ResultBudget
-from fluvial.serving.api.statement_queue import StatementQueue
 from fluvial.serving.query.plan import NoAnswerError, QueryTooLargeError
 from fluvial.serving.sql import (
     Database,
@@ -27,6 +28,8 @@ from fluvial.serving.sql import (
 )
 from fluvial.serving.sql.archives import NotArchivedError
 from fluvial.storage.archive.storage import ArchiveError
+from fluvial.stream_apps.views.key_lookups.rows import LookupRows
+from fluvial.stream_apps.views.querying.lookup_text import Dialect
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -41,9 +44,38 @@ class StatementRunner:
     def __init__(self, database: Database) -> None:
         self.database = database
         self._replaced: list[Database] = []
-        self.queue = StatementQueue(database.settings.concurrency, database.settings.wait_seconds)
+        self.queue = FairQueue(database.settings.concurrency, database.settings.wait_seconds, self._refuse_waiting)
         self.results = ResultBudget(database.settings.memory_mb << 20)
         self._threads = ThreadPoolExecutor(database.settings.concurrency, "sql")
+
+    def _refuse_waiting(self) -> ApiError:
+        return ApiError(
+            "busy",
+            f"the statement has waited {self.database.settings.wait_seconds:g} s for other statements to end",
+            hint="retry later, or raise sql.concurrency or sql.wait_seconds",
+            retry_after_seconds=5,
+        )
+
+    async def look_up(
+        self,
+        statement: str,
+        options: Options,
+        max_rows: int | None,
+        turn: AbstractAsyncContextManager[None],
+        dialect: Dialect = "duckdb",
+    ) -> LookupRows | None:
+        """See `Database.look_up`. It waits for no other statement.
+
+        Raises:
+            ApiError: it is refused or fails.
+        """
+        self.check_max_read(options.max_read)
+        try:
+            return await self.database.look_up(statement, options, max_rows, dialect, turn)
+        except ApiError:
+            raise
+        except FluvialError as error:
+            raise _problem(error, None) from error
 
     async def run(
         self, statement: str, options: Options, reservation: Reservation, max_rows: int | None = None

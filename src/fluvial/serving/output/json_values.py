@@ -10,6 +10,8 @@ import pyarrow.compute as pc
 
 from fluvial.serving.output.tabular import print_unusual, time_texts
 
+_encode_compactly = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+
 
 def json_cells(column: pa.Array) -> pa.Array:
     """Return each value as JSON, as an Arrow string; NaN and infinities, which JSON lacks, are null."""
@@ -77,4 +79,4 @@ def _finite(column: pa.Array) -> pa.Array:
 
 def dumps(value: Any) -> str:
     """Return a value as JSON, in UTF-8 and without spaces."""
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return _encode_compactly(value)

@@ -41,7 +41,7 @@ _WIDTHS = {
 _TEXTS = frozenset({"text", "varchar", "ascii", "blob"})
 _TEXT_PARSERS: dict[str, Callable[[str], Any]] = {"uuid": UUID, "varint": int, "decimal": Decimal}
 # A date is days since the epoch plus 2**31; read as a signed int32 it is off by as much.
-_DATE_OFFSET = 1 << 31
+DATE_OFFSET = 1 << 31
 _MAX_SQL_SCALE = 38
 
 
@@ -114,7 +114,7 @@ def decoded(pages: Sequence[RawPage], columns: Sequence[tuple[str, str]]) -> lis
 
 def time_bound(time_ms: int, cql_type: str) -> int:
     """Return the least timestamp or date that is not before a time, as a number that the driver sends unchanged."""
-    return -(-time_ms // DAY_MS) + _DATE_OFFSET if cql_type == "date" else time_ms
+    return -(-time_ms // DAY_MS) + DATE_OFFSET if cql_type == "date" else time_ms
 
 
 def to_driver(cell: Any, cql_type: str) -> Any:
@@ -148,7 +148,7 @@ def _fixed(kind: str, values: I64, valid: Mask) -> pa.Array:
         case "int" | "smallint" | "tinyint":
             data = values.astype(arrow_type(kind).to_pandas_dtype())
         case "date":
-            data = (values ^ -_DATE_OFFSET).astype(np.int32)
+            data = (values ^ -DATE_OFFSET).astype(np.int32)
         case "float":
             data = values.astype(np.int32)
         case "boolean":

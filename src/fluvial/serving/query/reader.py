@@ -104,6 +104,11 @@ def read(session: Any, query: Query) -> pa.Table:
     Raises:
         QueryError: Cassandra does not answer.
     """
+    if isinstance(query.table, ViewQueryTable):
+        from fluvial.stream_apps.views.key_lookups.views import look_up  # loads DuckDB
+
+        if (rows := look_up(session, query)) is not None:
+            return pa.Table.from_batches([rows.to_batch()])
     return pa.Table.from_batches(read_batches(session, query), schema=schema_of(query))
 
 

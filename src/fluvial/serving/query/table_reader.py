@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from cassandra import OperationTimedOut, ReadFailure, ReadTimeout
 from cassandra.metadata import Murmur3Token
 
+from fluvial.serving.query.cancellation import check_cancelled
 from fluvial.serving.query.cells import RawPage, execute_raw, to_driver
 from fluvial.serving.query.key_ranges import ALL_TOKENS, INTEGER_DOMAINS, ClusteringColumn, KeyRange
 from fluvial.serving.query.plan import Order, QueryTable
@@ -205,6 +206,7 @@ class KeyRangeReader:
         return int(Murmur3Token.hash_fn(key))
 
     def _send(self, key_range: KeyRange, selection: CqlSelect) -> Any:
+        check_cancelled()
         table = selection.table
         conditions = dict(self._list_conditions(key_range))
         values = list(conditions.values())
@@ -258,6 +260,7 @@ def follow_pages(future: Any) -> Iterator[RawPage]:
     """Yield the pages of a future of `execute_raw`. While one is processed, the next one is fetched."""
     pages = future.result().current_rows
     while future.has_more_pages:
+        check_cancelled()
         future.start_fetching_next_page()
         yield from pages
         pages = future.result().current_rows

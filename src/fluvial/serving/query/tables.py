@@ -7,8 +7,10 @@ rows.
 import heapq
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from itertools import groupby, islice
 from typing import Any, Literal
+from zlib import crc32
 
 import pyarrow as pa
 from cassandra import ReadFailure
@@ -28,6 +30,7 @@ from fluvial.stream_apps.views.read.hints import ReadingHints
 from fluvial.stream_apps.views.results.layout import PARTITION, ROW_ID, ViewLayout
 
 KNOWN_PARTITIONS = 1_000
+_CACHED_VIEWS = 2_000
 TOMBSTONES_HINT = "the usual cause is too many tombstones: see docs/reference/operations.md#tombstones"
 # The assumed interval between the rows of a table of raw rows: one second.
 RAW_MS = 1_000
@@ -51,7 +54,7 @@ def describe_tables(session: Any, keyspace: str) -> list[QueryTable]:
     spaces = session.cluster.metadata.keyspaces
     if keyspace not in spaces:
         raise QueryError(f"Cassandra has no keyspace {keyspace}", hint="`fluvial init` creates it")
-    found = [_described(keyspace, t) for name, t in spaces[keyspace].tables.items() if name not in _INTERNAL]
+    found = [describe_stored(keyspace, t) for name, t in spaces[keyspace].tables.items() if name not in _INTERNAL]
     return sorted((t for t in found if t is not None), key=lambda t: t.name)
 
 
@@ -70,11 +73,11 @@ def describe_table(session: Any, keyspace: str, name: str) -> QueryTable:
     Raises:
         QueryError: there is no such table (the hint lists those that exist).
     """
-    tables = describe_tables(session, keyspace)
-    for t in tables:
-        if t.name == name:
-            return t
-    names = ", ".join(t.name for t in tables)
+    space = session.cluster.metadata.keyspaces.get(keyspace)
+    stored = space.tables.get(name) if space and name not in _INTERNAL else None
+    if stored is not None and (table := describe_stored(keyspace, stored)):
+        return table
+    names = ", ".join(t.name for t in describe_tables(session, keyspace))
     raise QueryError(
         f"keyspace {keyspace} has no table {name}",
         hint=f"its tables are {names}. `fluvial sql` reads those of CREATE TABLE"
@@ -140,10 +143,17 @@ def describe_view(keyspace: str, name: str, layout: ViewLayout, hints: ReadingHi
     )
 
 
-def _described(keyspace: str, found: Any) -> QueryTable | None:
+@lru_cache(_CACHED_VIEWS)
+def _describe_commented(keyspace: str, name: str, comment: str) -> ViewQueryTable | None:
+    layout = ViewLayout.from_comment(comment)
+    return describe_view(keyspace, name, layout, ReadingHints.from_comment(comment, layout)) if layout else None
+
+
+def describe_stored(keyspace: str, found: Any) -> QueryTable | None:
+    """Return a table from the driver's description; None if it cannot be queried by key and time."""
     comment = found.options.get("comment") or ""
-    if layout := ViewLayout.from_comment(comment):
-        return describe_view(keyspace, found.name, layout, ReadingHints.from_comment(comment, layout))
+    if view := _describe_commented(keyspace, found.name, comment):
+        return view
     types = {c.name: c.cql_type for c in found.columns.values()}
     key = [c.name for c in found.partition_key]
     clustering = [c.name for c in found.clustering_key]
@@ -214,6 +224,11 @@ def tabulate_series(rows: Sequence[_Row]) -> pa.Table:
     return pa.Table.from_arrays([pa.array(c, f.type) for c, f in zip(columns, SCHEMA, strict=True)], schema=SCHEMA)
 
 
+def find_catalogue_shard(text: str) -> int:
+    """Return the partition of the catalogue that has a series."""
+    return crc32(text.encode()) % SHARDS
+
+
 def catalogues_of(session: Any, keyspace: str) -> list[str]:
     """Return the existing tables with series of a keyspace."""
     spaces = session.cluster.metadata.keyspaces
@@ -236,7 +251,7 @@ def all_series(
             hint="`fluvial init` creates it, `fluvial series --rebuild` fills it",
         )
     stored = session.cluster.metadata.keyspaces[keyspace].tables.get(table)
-    described = stored and _described(keyspace, stored)
+    described = stored and describe_stored(keyspace, stored)
     separators = max(len(described.key) - 1, 0) if described else None
     low = find_least_key(prefix, after)
     _require_utf8(table)

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, tzinfo
+from functools import cached_property
 from typing import Any
 
 import pyarrow as pa
@@ -14,6 +15,7 @@ from fluvial.stream_apps.views.read.hints import ReadingHints, SortKey, list_tim
 from fluvial.stream_apps.views.read.ordering import choose_sort
 from fluvial.stream_apps.views.results.key_cells import BEYOND_ALL_NUMBERS
 from fluvial.stream_apps.views.results.layout import NULL_KEY, ROW, SHARD, ViewLayout
+from fluvial.stream_apps.views.results.plain_keys import find_plain_cells
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,7 +50,7 @@ class ViewQueryTable(QueryTable):
     def cell_types(self) -> Mapping[str, str]:
         return self.layout.cql_types
 
-    @property
+    @cached_property
     def arrow_types(self) -> dict[str, pa.DataType]:
         from fluvial.stream_apps.views.results.values import value_schema
 
@@ -117,6 +119,9 @@ class ViewQueryTable(QueryTable):
 
     def parse_keys(self, keys: Sequence[Sequence[str]]) -> list[tuple[Any, ...]]:
         """Null parts stay `NULL_KEY`."""
+        plain_keys = [cells for key in keys if (cells := find_plain_cells(self.layout, key))]
+        if len(plain_keys) == len(keys):
+            return plain_keys
         return [
             tuple(
                 NULL_KEY if part == NULL_KEY else cell for part, cell in zip(self._parse_parts(key), cells, strict=True)

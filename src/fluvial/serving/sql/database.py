@@ -7,7 +7,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Self
@@ -39,6 +39,11 @@ from fluvial.serving.web.keys import RAW_PREFIX, raw_permission
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.views.declare.functions import Function
+from fluvial.stream_apps.views.key_lookups.rows import LookupRows
+from fluvial.stream_apps.views.key_lookups.statements import BlockingSession, LoopSession, run_blocking
+from fluvial.stream_apps.views.key_lookups.views import KeyLookups
+from fluvial.stream_apps.views.querying.key_lookups import look_up_statement
+from fluvial.stream_apps.views.querying.lookup_text import Dialect, parse_lookup
 from fluvial.stream_apps.views.querying.saved_readers import list_view_readers
 
 log = logging.getLogger(__name__)
@@ -154,6 +159,8 @@ class Database:
         self._deployment = (settings, catalog)
         self._tables: tuple[float, Mapping[str, SqlTable]] = (-math.inf, {})
         self._sandboxes = SandboxPool(settings.sql.memory_mb, settings.sql.concurrency, functions)
+        self._session = None if store else session
+        self._key_lookups: dict[bool, KeyLookups] = {}
         self._missing_functions = [function for function in catalog.functions if function not in functions]
 
     def __enter__(self) -> Self:
@@ -201,7 +208,50 @@ class Database:
 
     def query(self, statement: str, *, zone: str | None = None, max_read: int | None = None) -> pa.Table:
         """Return the result of a statement; see `Options` for the arguments and `stream` for the errors."""
-        return self.collect(statement, Options(zone, max_read))[0]
+        options = Options(zone, max_read)
+        if (rows := run_blocking(self.look_up(statement, options, blocks=True))) is not None:
+            return pa.Table.from_batches([rows.to_batch()])
+        return self.collect(statement, options)[0]
+
+    async def look_up(
+        self,
+        statement: str,
+        options: Options,
+        max_rows: int | None = None,
+        dialect: Dialect = "duckdb",
+        turn: AbstractAsyncContextManager[None] | None = None,
+        *,
+        blocks: bool = False,
+    ) -> LookupRows | None:
+        """Return the result of a statement that only selects a few rows of a view by key; None for any other.
+
+        It needs no sandbox, and an event loop unless it ``blocks``. It reads within the block of ``turn``.
+
+        Raises:
+            QueryError: Cassandra does not answer, or there is no such zone.
+        """
+        is_plain = not (options.tables or options.sources or options.wait_seconds)
+        if self._session is None or not is_plain or (parsed := parse_lookup(statement, dialect)) is None:
+            return None
+        shape, constants = parsed
+        is_ambiguous = shape.view in self._saved.view_names or shape.view in self._stored.tables
+        if blocks not in self._key_lookups:
+            session = (BlockingSession if blocks else LoopSession)(self._session)
+            self._key_lookups[blocks] = KeyLookups(session, self._deployment[0].cassandra.keyspace)
+        name = self._key_lookups[blocks].find_name(shape.view)
+        if is_ambiguous or name is None or not options.permissions.may_read(name):
+            return None
+        view = await self._key_lookups[blocks].find_view(name)
+        if view is None:
+            return None
+        zone = options.zone or "UTC"
+        duckdb_zone(zone)
+        options.before_reading([shape.view])
+        async with turn or nullcontext():
+            rows = await look_up_statement(
+                view, shape, constants, zone, options.permissions.prefix, options.types, max_rows
+            )
+        return rows if rows is None or len(rows) <= (options.max_read or self.settings.max_read) else None
 
     def list_results(self, statement: str, options: Options) -> list[str]:
         """Return what a statement would read that can be behind: results, and external tables as ``raw:NAME``."""

@@ -7,7 +7,6 @@ from datetime import date
 from functools import cache
 from itertools import groupby, islice
 from typing import Any, Protocol
-from zlib import crc32
 
 import numpy as np
 import pyarrow as pa
@@ -26,7 +25,15 @@ from fluvial.serving.query.table_reader import (
     list_partitions,
     read_ahead,
 )
-from fluvial.serving.query.tables import CATALOGUE, SHARDS, all_series, catalogues_of, from_driver, no_answer
+from fluvial.serving.query.tables import (
+    CATALOGUE,
+    SHARDS,
+    all_series,
+    catalogues_of,
+    find_catalogue_shard,
+    from_driver,
+    no_answer,
+)
 from fluvial.storage.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
 from fluvial.storage.cassandra.names import protect_name
 from fluvial.stream_apps.views.results.layout import BUCKET_DTYPES
@@ -208,7 +215,7 @@ class CassandraStore:
             ]
         else:
             condition, most, reads = "series IN ?", max_in_values(self._session), []
-            for shard, in_shard in groupby(sorted(selection.keys, key=_shard_of), _shard_of):
+            for shard, in_shard in groupby(sorted(selection.keys, key=find_catalogue_shard), find_catalogue_shard):
                 texts = list(in_shard)
                 reads += [(shard, texts[at : at + most]) for at in range(0, len(texts), most)]
 
@@ -252,10 +259,6 @@ def _answered(about: str) -> Iterator[None]:
         yield
     except DRIVER_ERRORS as error:
         raise no_answer(about, error) from None
-
-
-def _shard_of(text: str) -> int:
-    return crc32(text.encode()) % SHARDS
 
 
 def _key_range(table: QueryTable, group: Partitions, keys: Sequence[tuple[Any, ...]]) -> KeyRange:

@@ -31,8 +31,10 @@ from cassandra.query import named_tuple_factory
 
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.settings import CassandraSettings
+from fluvial.storage.cassandra.loop_connections import close_loop_connections
 from fluvial.storage.cassandra.paging import ignore_late_responses
 from fluvial.storage.cassandra.schema import limit_schema
+from fluvial.storage.cassandra.segments import WholeSegments
 from fluvial.storage.cassandra_services import unsupported_service
 from fluvial.tls import client_tls
 
@@ -60,10 +62,11 @@ PROTOCOL_VERSION, OLDER_PROTOCOL_VERSION = 5, 4
 
 Purpose = Literal["read", "write"]
 
-MAX_PREPARED = 256
+# Statements differ by table, columns and order.
+MAX_PREPARED = 500
 
 _lock = Lock()
-_statements: "WeakKeyDictionary[Any, OrderedDict[str, Any]]" = WeakKeyDictionary()
+_statements: "WeakKeyDictionary[Any, OrderedDict[str, tuple[Any, Any]]]" = WeakKeyDictionary()
 _max_in_values: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
 
 log = logging.getLogger(__name__)
@@ -73,17 +76,11 @@ class CassandraError(FluvialError):
     """Cassandra cannot be reached, rejects the credentials, or lacks the keyspace."""
 
 
-class _Connection(Cluster.connection_class):  # type: ignore[misc]
+class _Connection(WholeSegments, Cluster.connection_class):  # type: ignore[misc]
     """A connection that sends a request in one piece; the driver's own sends and receives 4 KiB at a time."""
 
     in_buffer_size = 64 << 10
     out_buffer_size = 1 << 20
-
-    def _process_segment_buffer(self) -> None:
-        """Keep the first bytes of a segment's header. The driver would drop them, and then fail all requests in flight."""
-        super()._process_segment_buffer()
-        if not self._io_buffer.has_consumed_segment:
-            self._iobuf.seek(0)
 
 
 class _Cluster(Cluster):  # type: ignore[misc]
@@ -190,6 +187,7 @@ def require_answer(session: Any) -> None:
 
 def close(session: Any) -> None:
     """Close a session and its connections."""
+    close_loop_connections(session)
     session.cluster.shutdown()
 
 
@@ -315,20 +313,32 @@ def _require_datacenter(cluster: Cluster, settings: CassandraSettings, where: st
 def prepare_cached(session: Any, cql: str) -> Any:
     """Return the session's prepared statement for some CQL; the last `MAX_PREPARED` ones are cached.
 
-    It is shared: do not change it.
+    It is shared: do not change it. It is prepared again when its table has changed, because it has the types of the columns.
 
     Raises:
         DRIVER_ERRORS: Cassandra does not answer, or rejects it.
     """
     with _lock:
         known = _statements.setdefault(session, OrderedDict())
-        if cql in known:
+        statement, table = known.get(cql, (None, None))
+        if statement is not None and _find_table(session, statement) is table:
             known.move_to_end(cql)
-            return known[cql]
+            return statement
     made = session.prepare(cql)
     made.is_idempotent = cql.startswith("SELECT ")
     with _lock:
-        known[cql] = made
+        known[cql] = made, _find_table(session, made)
         if len(known) > MAX_PREPARED:
             known.popitem(last=False)
     return made
+
+
+def _find_table(session: Any, statement: Any) -> Any:
+    """Return the driver's description of a statement's table, which it replaces after each change; None if it has none."""
+    columns = getattr(statement, "column_metadata", None) or getattr(statement, "result_metadata", None)
+    if not columns:
+        return None
+    keyspace, name, *_ = columns[0]
+    tables = getattr(session.cluster.metadata.keyspaces.get(keyspace), "tables", None)
+    # Those of other keyspaces would be loaded: see `limit_schema`.
+    return tables.get(name) if isinstance(tables, dict) else None

@@ -6,21 +6,20 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
-from urllib.parse import urlencode
 
 import pytest
-from starlette.types import ASGIApp, Message
 
 from fluvial.errors import TransportError
 from fluvial.serving.api import access, live_queues
 from fluvial.serving.api.app import api_app
+from fluvial.serving.api.capacity import Capacity
 from fluvial.serving.api.live import MAX_CATCHING_UP, LiveEvent, LiveHub, parse_last_event_id
 from fluvial.serving.api.live_queues import Subscriber
 from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import ChunkReader
 from fluvial.serving.web.keys import Grant
-from support.api import FakeReader, asked, create_api, minute
+from support.api import Client, FakeReader, asked, create_api, minute
 from support.transport import eventually
 
 
@@ -397,44 +396,6 @@ def test_invalid_last_event_id_is_rejected(text: str) -> None:
         parse_last_event_id(text)
 
 
-class Client:
-    """A client of an ASGI application that receives one chunk at a time, and can disconnect."""
-
-    def __init__(self, app: ASGIApp, path: str, params: dict[str, Any], headers: dict[str, str] | None = None) -> None:
-        sent = [(k.lower().encode(), v.encode()) for k, v in (headers or {}).items()]
-        self._scope = {
-            "type": "http", "asgi": {"version": "3.0", "spec_version": "2.3"}, "http_version": "1.1", "method": "GET",
-            "scheme": "http", "path": path, "raw_path": path.encode(), "root_path": "", "headers": sent,
-            "query_string": urlencode(params, doseq=True).encode(), "client": ("c", 1), "server": ("s", 1),
-        }  # fmt: skip
-        self._missing_records = asyncio.Event()
-        self._allowed = asyncio.Semaphore(0)
-        self.messages: list[Message] = []
-        self.task = asyncio.create_task(app(self._scope, self._receive, self._send))
-
-    async def _receive(self) -> Message:
-        await self._missing_records.wait()
-        return {"type": "http.disconnect"}
-
-    async def _send(self, message: Message) -> None:
-        if message["type"] == "http.response.body":
-            await self._allowed.acquire()
-        self.messages.append(message)
-
-    def take(self, n: int) -> None:
-        for _ in range(n):
-            self._allowed.release()
-
-    @property
-    def text(self) -> str:
-        return b"".join(m.get("body", b"") for m in self.messages).decode()
-
-    async def leave(self) -> None:
-        self._missing_records.set()
-        async with asyncio.timeout(60):
-            await asyncio.gather(self.task, return_exceptions=True)
-
-
 @pytest.fixture
 async def served() -> AsyncIterator[Callable[..., Any]]:
     with ThreadPoolExecutor(2) as pool:
@@ -454,17 +415,17 @@ async def test_stream_is_limited_by_its_client_and_stops_after_a_disconnect(serv
     await eventually(lambda: client.text.count("\n") == 1_500)
     await asyncio.sleep(0)
     assert reader.read <= 2_500
-    assert api.in_flight == 1
+    assert api.capacity.open_count == 1
     await client.leave()
     await eventually(lambda: reader.closed == 1)
     assert reader.read <= 2_500
-    assert api.in_flight == 0
+    assert api.capacity.open_count == 0
 
 
 def test_chunks_can_be_closed_after_the_thread_pool() -> None:
     """This happens on shutdown, if a client is slower than the time limit."""
     pool = ThreadPoolExecutor(1)
-    chunks = ChunkReader(iter([b"x"]), pool)
+    chunks = ChunkReader(iter([b"x"]), Capacity(pool, 1, 1).scans, None)
     pool.shutdown()
     chunks.close()
 
@@ -480,7 +441,23 @@ async def test_stream_is_aborted_after_an_error(served: Callable[..., Any]) -> N
     with pytest.raises(Exception, match=r"started|does not respond"):
         await asyncio.wait_for(client.task, 60)
     assert not any(m["type"] == "http.response.body" and not m.get("more_body") for m in client.messages)
-    assert api.in_flight == 0
+    assert api.capacity.open_count == 0
+
+
+async def test_one_key_cannot_have_all_live_streams(served: Callable[..., Any]) -> None:
+    grants = {name: Grant(name, tables=("all",)) for name in "ab"}
+    api, app = served(FakeReader(), live=hub(FakeLog(), max_subscribers=4), grants=grants.get)
+    clients = []
+    for key in "aaaab":
+        clients.append(
+            client := Client(app, "/v1/live", {"table": "sensor_minute"}, {"Authorization": f"Bearer {key}"})
+        )
+        await eventually(lambda client=client: client.messages)
+    assert [client.messages[0]["status"] for client in clients] == [200, 200, 200, 503, 200]
+    for client in clients:
+        client.take(10)
+        await client.leave()
+    assert api.live.subscribers == 0
 
 
 @pytest.mark.parametrize("after", [None, "0:0,1:0"])
@@ -525,7 +502,7 @@ async def test_download_is_aborted_when_its_key_is_revoked(
     with pytest.raises(Exception, match=r"started|was revoked"):
         await asyncio.wait_for(client.task, 60)
     assert not any(m["type"] == "http.response.body" and not m.get("more_body") for m in client.messages)
-    assert api.in_flight == 0
+    assert api.capacity.open_count == 0
     await eventually(lambda: reader.closed == 1)
 
 

@@ -28,7 +28,7 @@ from fluvial.serving.api.mysql.columns import column_packet, row_packets
 from fluvial.serving.api.mysql.login import AnyLogin, ApiKeyLogin, OneLogin
 from fluvial.serving.api.mysql.session import ClientSession
 from fluvial.serving.api.mysql.stream import PacketStream
-from fluvial.serving.api.result_budget import split_result
+from fluvial.serving.api.result_budget import SMALL_BYTES, split_result
 from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.web.loopback import is_loopback
 from fluvial.settings import ApiSettings
@@ -36,6 +36,8 @@ from fluvial.settings import ApiSettings
 log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 0.1
+# A larger result is encoded in a thread.
+_SMALL_CELLS = 5_000
 
 
 class ClientConnection(Connection):  # type: ignore[misc]
@@ -113,9 +115,13 @@ class ClientConnection(Connection):  # type: ignore[misc]
         self.stream.write_many(
             [count, *map(column_packet, rows.schema), *([] if self.deprecate_eof() else [self.eof()])]
         )
+        is_small = rows.nbytes <= SMALL_BYTES and rows.num_rows * rows.num_columns <= _SMALL_CELLS
         for batch in split_result(rows):
-            self.stream.write_many(await self._api.in_thread(row_packets, batch))
-            await self.stream.drain()
+            if is_small:
+                self.stream.write_many(row_packets(batch))
+            else:
+                self.stream.write_many(await self._api.capacity.scans.run(self.session.key_name, row_packets, batch))
+                await self.stream.drain()
         await self.stream.write(self.ok_or_eof(warnings=len(self.session.warnings)))
 
     def error(self, msg: object = "", code: int = ErrorCode.UNKNOWN_ERROR) -> bytes:

@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import pyarrow as pa
@@ -84,6 +84,7 @@ class ClientSession(Session):  # type: ignore[misc]
         self._sessions = sessions
         self._authorization: str | None = None
         self._running: asyncio.Future[Any] | None = None
+        self.key_name: str | None = None
         self.warnings: list[str] = []
         self._previous_warnings: list[str] = []
 
@@ -122,9 +123,12 @@ class ClientSession(Session):  # type: ignore[misc]
             check_key = KeyCheck(access)
             check_text(statement)
             await self._keep_to_rate(access)
-            reservation = self._statements.results.open(self._api.access_control.key_name(access))
+            self.key_name = self._api.access_control.key_name(access)
+            if (found := await self._look_up(statement, access)) is not None:
+                return found
+            reservation = self._statements.results.open(self.key_name)
             call = _Call(dialect.decode_hexadecimal(statement), access, until_sent.enter_context(reservation))
-            async with self._api.entered():
+            with self._api.capacity.open(self.key_name, is_scan=True):
                 self._running = running = asyncio.ensure_future(self._answer(call))
                 try:
                     while not (await asyncio.wait([running], timeout=WATCH_SECONDS))[0]:
@@ -159,6 +163,30 @@ class ClientSession(Session):  # type: ignore[misc]
                 return
             await asyncio.sleep(delay)
             self.connection.stream.check_connected()
+
+    async def _look_up(self, statement: str, access: ReadAccess) -> pa.Table | None:
+        rows = await self._statements.look_up(
+            statement,
+            self._list_options(access),
+            self.variables["sql_select_limit"],
+            self._api.capacity.lookups.slot(self.key_name),
+            self.variables["sql_dialect"],
+        )
+        if rows is None:
+            return None
+        self._api.counts.rows.labels("sql").inc(len(rows))
+        return pa.Table.from_batches([rows.to_batch()])
+
+    def _list_options(self, access: ReadAccess) -> Options:
+        return Options(
+            zone=_zone_name(self.variables["time_zone"]),
+            zone_option="SET time_zone = '{}'",
+            max_read=self.variables["max_read"],
+            max_read_option="SET max_read = {}",
+            permissions=access.permissions,
+            types="decimals",
+            warn=self.warnings.append,
+        )
 
     async def _answer(self, call: _Call) -> pa.Table | None:
         if dialect.is_about_the_server(call.statement):
@@ -218,17 +246,11 @@ class ClientSession(Session):  # type: ignore[misc]
     async def _select(
         self, translated: translation.Translation, call: _Call, tables: Mapping[str, pa.Table] | None = None
     ) -> pa.Table:
-        options = Options(
-            zone=_zone_name(self.variables["time_zone"]),
-            zone_option="SET time_zone = '{}'",
-            max_read=self.variables["max_read"],
-            max_read_option="SET max_read = {}",
-            permissions=call.access.permissions,
-            types="decimals",
+        options = replace(
+            self._list_options(call.access),
             tables=tables or {},
             timeout_seconds=(translated.timeout_ms or self.variables["max_execution_time"] or math.inf) / 1_000,
             macros=translated.macros,
-            warn=self.warnings.append,
         )
         max_rows = self.variables["sql_select_limit"]
         rows, _ = await self._statements.run(translated.statement, options, call.reservation, max_rows)
@@ -237,7 +259,7 @@ class ClientSession(Session):  # type: ignore[misc]
 
     async def _select_translated(self, tree: Any, call: _Call) -> pa.Table:
         is_system = any(table.db and table.db.lower() != DATABASE for table in tree.find_all(exp.Table))
-        tables = await self._api.in_thread(lambda: system_tables(self._schemas(call.access))) if is_system else None
+        tables = system_tables(await self._read_schemas(call.access)) if is_system else None
         translate = translation.to_duckdb if self.variables["sql_dialect"] == "mysql" else translation.rename_tables
         return await self._select(await self._in_thread(call, lambda: translate(tree)), call, tables)
 
@@ -253,7 +275,7 @@ class ClientSession(Session):  # type: ignore[misc]
         if kind in _EMPTY_LISTS:
             return pa.schema({"Name": pa.string(), "Value": pa.string()}).empty_table()
         if kind in ("CREATE TABLE", "COLUMNS"):
-            schemas = await self._api.in_thread(self._schemas, call.access)
+            schemas = await self._read_schemas(call.access)
             if name not in schemas:
                 raise ApiError("unknown-table", f"there is no table {name[:100]}", hint="SHOW TABLES lists them")
             if kind == "CREATE TABLE":
@@ -264,8 +286,10 @@ class ClientSession(Session):  # type: ignore[misc]
                 column.set("this", exp.to_identifier("column_type"))
         return await self._select_translated(query, call)
 
-    def _schemas(self, access: ReadAccess) -> dict[str, pa.Schema]:
-        return self._statements.database.schemas(access.permissions)
+    async def _read_schemas(self, access: ReadAccess) -> dict[str, pa.Schema]:
+        return await self._api.capacity.queries.run(
+            self.key_name, self._statements.database.schemas, access.permissions
+        )
 
     def _set(self, statement: Any) -> None:
         before = dict(self.variables.list())

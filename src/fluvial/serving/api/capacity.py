@@ -1,0 +1,153 @@
+"""How readers share the API. Each kind of work has slots of its own, and API keys take turns in them.
+
+| work | runs in | slots |
+|---|---|---|
+| lookups of a few rows of a view | the event loop | `LOOKUP_SLOTS` |
+| other queries by key | threads | ``api.threads`` |
+| scans, searches and exports | further threads | half as many |
+| SQL statements | processes, see `api.statements` | ``sql.concurrency`` |
+"""
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+from starlette.requests import ClientDisconnect, Request
+
+from fluvial.serving.api.fair_queue import FairQueue
+from fluvial.serving.api.problems import ApiError
+from fluvial.serving.query.cancellation import run_cancellable
+
+T = TypeVar("T")
+
+# Enough to hide Cassandra's latency. With more, one key's lookups would be ahead of another's there.
+LOOKUP_SLOTS = 64
+WAIT_SECONDS = 60.0
+# A key, or all scans, may have so many times as many places as they leave free. The scans of a key leave as many as they have.
+_SHARE = 3
+
+
+def count_scan_threads(threads: int) -> int:
+    """Return the slots for scans. One key cannot have all, so they are at least two."""
+    return max(2, threads // 2)
+
+
+class Lane:
+    """The threads for one kind of work, which are a part of a pool."""
+
+    def __init__(self, pool: ThreadPoolExecutor, queue: FairQueue) -> None:
+        self.pool = pool
+        self._queue = queue
+
+    async def run(self, key: str | None, work: Callable[..., T], *arguments: Any) -> T:
+        """Run blocking work for an API key. Cancelling the task stops it before its next read.
+
+        Raises:
+            ApiError: it has waited too long.
+        """
+        await self._queue.acquire(key)
+        loop = asyncio.get_running_loop()
+        cancelled = threading.Event()
+
+        def release(_: object) -> None:
+            with suppress(RuntimeError):  # the process is exiting
+                loop.call_soon_threadsafe(self._queue.release, key)
+
+        running = self.pool.submit(run_cancellable, cancelled, partial(work, *arguments))
+        # Cancelled work keeps its slot for as long as it keeps its thread.
+        running.add_done_callback(release)
+        try:
+            return await asyncio.wrap_future(running)
+        finally:
+            cancelled.set()
+
+
+class Capacity:
+    """The slots of one API. ``pool`` has the threads of both lanes."""
+
+    def __init__(self, pool: ThreadPoolExecutor, threads: int, max_open: int) -> None:
+        self.lookups = FairQueue(LOOKUP_SLOTS, WAIT_SECONDS, _refuse_waiting)
+        self.queries = Lane(pool, FairQueue(threads, WAIT_SECONDS, _refuse_waiting))
+        # A stream waits for each of its chunks, and must not end because others are slow.
+        self.scans = Lane(pool, FairQueue(count_scan_threads(threads), None, _refuse_waiting))
+        self._max_open = max_open
+        self._open: Counter[tuple[bool, str | None]] = Counter()
+        self._subscribers: Counter[str | None] = Counter()
+
+    @property
+    def open_count(self) -> int:
+        """The queries that are waiting, running, or being sent."""
+        return self._open.total()
+
+    def open(self, key: str | None, *, is_scan: bool) -> AbstractContextManager[None]:
+        """Count a query during a ``with`` block. Statements count as scans, and lookups don't count.
+
+        Raises:
+            ApiError: too many are open: in all, of the API key, or scans.
+        """
+        free = self._max_open - self.open_count
+        if free <= 0:
+            raise _refuse_more(f"{self.open_count:,} queries are running")
+        scans = sum(count for (are_scans, _), count in self._open.items() if are_scans)
+        if is_scan and scans >= _SHARE * free:
+            raise _refuse_more(f"{scans:,} scans and statements are running")
+        own_scans = self._open[True, key]
+        own = own_scans + self._open[False, key]
+        if key is not None and (own >= _SHARE * free or (is_scan and own_scans >= free)):
+            raise _refuse_more(f"{own:,} queries of the API key are running")
+        return _counting(self._open, (is_scan, key))
+
+    def subscribe(self, key: str | None, free: int) -> AbstractContextManager[None]:
+        """Count a client of live rows during a ``with`` block. ``free``: for how many more there is room.
+
+        Raises:
+            ApiError: its API key has too many.
+        """
+        if key is not None and self._subscribers[key] >= _SHARE * free > 0:
+            raise _refuse_more(f"the API key has {self._subscribers[key]:,} live streams")
+        return _counting(self._subscribers, key)
+
+
+@contextmanager
+def _counting(counts: Counter[T], kind: T) -> Iterator[None]:
+    counts[kind] += 1
+    try:
+        yield
+    finally:
+        counts[kind] -= 1
+
+
+def _refuse_more(reason: str) -> ApiError:
+    return ApiError("busy", reason, retry_after_seconds=1, hint="retry later, or send fewer at a time")
+
+
+def _refuse_waiting() -> ApiError:
+    return _refuse_more(f"the query has waited {WAIT_SECONDS:g} s for other queries to end")
+
+
+async def run_while_connected(request: Request, work: Awaitable[T]) -> T:
+    """Return the result of some work, or cancel it when the client disconnects.
+
+    Raises:
+        ClientDisconnect: it has.
+    """
+    working = asyncio.ensure_future(work)
+    waiting = asyncio.ensure_future(_wait_for_disconnect(request))
+    try:
+        await asyncio.wait((working, waiting), return_when=asyncio.FIRST_COMPLETED)
+        if not working.done():
+            raise ClientDisconnect
+        return working.result()
+    finally:
+        working.cancel()
+        waiting.cancel()
+
+
+async def _wait_for_disconnect(request: Request) -> None:
+    while (await request.receive())["type"] != "http.disconnect":
+        pass
