@@ -31,6 +31,15 @@ def list_buckets(bucket: Bucket, ranges: Sequence[tuple[int, int]], times: TimeS
             previous = number
 
 
+def have_same_buckets(bucket: Bucket, ranges: Sequence[tuple[int, int]], others: Sequence[tuple[int, int]]) -> bool:
+    """Return whether two lists of ranges differ only within their first and last buckets."""
+    return len(ranges) == len(others) and all(
+        time_ms == other_ms or _to_number(bucket, time_ms) == _to_number(bucket, other_ms)
+        for (begin, end), (other_begin, other_end) in zip(ranges, others, strict=True)
+        for time_ms, other_ms in ((begin, other_begin), (end - 1, other_end - 1))
+    )
+
+
 def _to_number(bucket: Bucket, time_ms: int) -> int:
     ordinal = _EPOCH_ORDINAL + time_ms // DAY_MS
     if bucket == "day":

@@ -1,7 +1,8 @@
 """A lookup for one shape of query: its columns and its order. Its keys, range and limit may vary."""
 
 import math
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+import operator
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from datetime import date
 from functools import partial
@@ -13,7 +14,7 @@ from fluvial.serving.query.plan import ALL_TIME, Position, Query
 from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.storage.cassandra import max_in_values
 from fluvial.storage.cassandra.names import protect_name
-from fluvial.stream_apps.views.key_lookups.buckets import find_bucket, list_buckets
+from fluvial.stream_apps.views.key_lookups.buckets import find_bucket, have_same_buckets, list_buckets
 from fluvial.stream_apps.views.key_lookups.decoding import (
     Cell,
     Decoder,
@@ -47,6 +48,8 @@ _SORTED_TYPES = frozenset(
     ("tinyint", "smallint", "int", "bigint", "varint", "decimal", "float", "double", "boolean", "date", "timestamp")
 )
 
+# Ascending ranges of epoch ms.
+_Ranges = Sequence[tuple[int, int]]
 # Returns the first and the last hour of a key in the catalogue, in epoch ms.
 FindHours = Callable[[tuple[Any, ...], int | None], Awaitable[tuple[int, int] | None]]
 
@@ -98,6 +101,8 @@ class PreparedLookup:
         self._max_buckets = max_in_values(session.driver)
         # How many buckets the last lookup has needed to reach its limit. Further ones would cost Cassandra's time.
         self._expected_buckets = self._max_buckets
+        self._last_ranges: _Ranges = []
+        self._are_ranges_steady = False
 
     def _find_decoder(self, name: str) -> Decoder:
         is_column = name in self._layout.sql_types
@@ -123,7 +128,7 @@ class PreparedLookup:
         if layout.bucket_column:
             conditions[-1] = f"{protect_name(layout.bucket_column)} IN ?"
         if self._table.is_sorted_by_time:
-            conditions += [f"{protect_name(self._table.time)} {operator} ?" for operator in (">=", "<")]
+            conditions += [f"{protect_name(self._table.time)} {comparison} ?" for comparison in (">=", "<")]
         cql = f"SELECT {', '.join(map(protect_name, self._fetched))} FROM {self._table.cql_name}"  # noqa: S608 (quoted)
         if not self._scans_table:
             cql += f" WHERE {' AND '.join(conditions)}"
@@ -171,11 +176,9 @@ class PreparedLookup:
         if self._layout.shards and not self._scans_table:
             partition.append(0)
         if self._layout.bucket:
-            ranges = [(times.begin, times.end)]
-            if query.is_open_ended:
-                ranges = list_open_ranges(await self._find_hours(key, level))
-            buckets = list_buckets(self._layout.bucket, ranges, times)
-            cells = await self._fetch_buckets(partition, buckets, times, wanted, level, stops_early=stops_early)
+            fetch = partial(self._fetch_buckets, partition, times, wanted, level, stops_early=stops_early)
+            is_open = query.is_open_ended
+            cells = await (self._fetch_catalogued(key, level, fetch) if is_open else fetch([(times.begin, times.end)]))
         else:
             cells = await self._fetch(partition, times, wanted, level)
         count = len(cells) // len(self._fetched)
@@ -193,16 +196,41 @@ class PreparedLookup:
                 raise UnusualValueError
         return _KeyRows(cells, values, order)
 
+    async def _fetch_catalogued(
+        self, key: tuple[Any, ...], level: int | None, fetch: Callable[[_Ranges], Awaitable[list[Cell]]]
+    ) -> list[Cell]:
+        """Fetch the buckets that the catalogue has for a key.
+
+        While lookups need the same buckets, these are read at the same time as the catalogue, which saves a round trip.
+        """
+        assert self._layout.bucket
+        find_ranges = partial(self._find_ranges, key, level)
+        expected = self._last_ranges
+        if not self._are_ranges_steady:
+            return await fetch(await find_ranges())
+        requests: list[Callable[[], Awaitable[Any]]] = [find_ranges, partial(fetch, expected)]
+        ranges, cells = await self._session.gather(operator.call, requests)
+        return list(cells) if have_same_buckets(self._layout.bucket, ranges, expected) else await fetch(ranges)
+
+    async def _find_ranges(self, key: tuple[Any, ...], level: int | None) -> _Ranges:
+        assert self._layout.bucket
+        ranges = list_open_ranges(await self._find_hours(key, level))
+        self._are_ranges_steady = have_same_buckets(self._layout.bucket, ranges, self._last_ranges)
+        self._last_ranges = ranges
+        return ranges
+
     async def _fetch_buckets(
         self,
         partition: list[Any],
-        buckets: Iterator[date],
         times: TimeSlice,
         wanted: int,
         level: int | None,
+        ranges: _Ranges,
         *,
         stops_early: bool,
     ) -> list[Cell]:
+        assert self._layout.bucket
+        buckets = list_buckets(self._layout.bucket, ranges, times)
         cells: list[Cell] = []
         requested: list[date] = []
         count = self._expected_buckets if stops_early else self._max_buckets
