@@ -22,6 +22,7 @@ from starlette.requests import ClientDisconnect, Request
 from fluvial.serving.api.fair_queue import FairQueue
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.query.cancellation import run_cancellable
+from fluvial.serving.query.scan_turns import SCAN_TURNS
 
 T = TypeVar("T")
 
@@ -67,14 +68,31 @@ class Lane:
             cancelled.set()
 
 
+class ScanLane(Lane):
+    """The threads for scans, which also take turns with SQL statements while there are lookups."""
+
+    async def run(self, key: str | None, work: Callable[..., T], *arguments: Any) -> T:
+        """See `Lane.run`."""
+        return await super().run(key, SCAN_TURNS.run, partial(work, *arguments))
+
+
+class LookupQueue(FairQueue):
+    """The slots for lookups."""
+
+    async def acquire(self, key: str | None) -> None:
+        """See `FairQueue.acquire`."""
+        SCAN_TURNS.note_lookup()
+        await super().acquire(key)
+
+
 class Capacity:
     """The slots of one API. ``pool`` has the threads of both lanes."""
 
     def __init__(self, pool: ThreadPoolExecutor, threads: int, max_open: int) -> None:
-        self.lookups = FairQueue(LOOKUP_SLOTS, WAIT_SECONDS, _refuse_waiting)
+        self.lookups = LookupQueue(LOOKUP_SLOTS, WAIT_SECONDS, _refuse_waiting)
         self.queries = Lane(pool, FairQueue(threads, WAIT_SECONDS, _refuse_waiting))
         # A stream waits for each of its chunks, and must not end because others are slow.
-        self.scans = Lane(pool, FairQueue(count_scan_threads(threads), None, _refuse_waiting))
+        self.scans = ScanLane(pool, FairQueue(count_scan_threads(threads), None, _refuse_waiting))
         self._max_open = max_open
         self._open: Counter[tuple[bool, str | None]] = Counter()
         self._subscribers: Counter[str | None] = Counter()

@@ -18,6 +18,7 @@ from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import unavailable
 from fluvial.serving.api.result_budget import Reservation, ResultBudget
 from fluvial.serving.query.plan import NoAnswerError, QueryTooLargeError
+from fluvial.serving.query.scan_turns import SCAN_TURNS
 from fluvial.serving.sql import (
     Database,
     ForbiddenTableError,
@@ -103,7 +104,7 @@ class StatementRunner:
     async def _run_in_slot(self, key: str | None, work: Callable[[], T]) -> T:
         async with self.queue.slot(key):
             try:
-                return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+                return await asyncio.get_running_loop().run_in_executor(self._threads, SCAN_TURNS.run, work)
             except ApiError:
                 raise
             except FluvialError as error:

@@ -5,6 +5,8 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TypeVar
 
+from fluvial.serving.query.scan_turns import SCAN_TURNS
+
 T = TypeVar("T")
 
 _cancelled: ContextVar[threading.Event | None] = ContextVar("cancelled", default=None)
@@ -24,10 +26,11 @@ def run_cancellable(cancelled: threading.Event, work: Callable[[], T]) -> T:
 
 
 def check_cancelled() -> None:
-    """Check that the work of this thread is still wanted.
+    """Check that the work of this thread is still wanted. A scan also waits for its turn here.
 
     Raises:
         QueryCancelledError: it is not.
     """
     if (cancelled := _cancelled.get()) is not None and cancelled.is_set():
         raise QueryCancelledError
+    SCAN_TURNS.give_way()

@@ -16,6 +16,7 @@ import pyarrow.ipc
 
 from fluvial.formats.duckdb_extensions import explain_missing_extension
 from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
+from fluvial.serving.query.scan_turns import SCAN_TURNS
 from fluvial.serving.sandbox_start import start_sandbox
 from fluvial.serving.sql.errors import LimitError, StatementError
 from fluvial.serving.sql.functions import answer_call
@@ -41,11 +42,12 @@ class Deadline:
         self._end = time.monotonic() + seconds
 
     def check(self) -> None:
-        """Check that the statement may continue.
+        """Check that the statement may continue, after waiting for its turn.
 
         Raises:
             LimitError: it may not.
         """
+        SCAN_TURNS.give_way()
         if self._cancelled is not None and self._cancelled.is_set():
             raise LimitError("the statement was cancelled")
         if time.monotonic() > self._end:
