@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from fluvial.formats.columnar.decimals import DECIMAL_BYTES
 from fluvial.serving.query.pages import Page
 from fluvial.serving.query.plan import Position
 
-_DECIMAL_BYTES = 16
-_DECIMAL_STORAGE = pa.binary(_DECIMAL_BYTES)
+_DECIMAL_STORAGE = pa.binary(DECIMAL_BYTES)
 
 
 class PlainColumn(NamedTuple):
@@ -27,7 +27,7 @@ class PlainColumn(NamedTuple):
         if not pa.types.is_decimal(self.type):
             return pa.array(self.values, self.type)
         stored = [
-            None if number is None else number.to_bytes(_DECIMAL_BYTES, "little", signed=True) for number in self.values
+            None if number is None else number.to_bytes(DECIMAL_BYTES, "little", signed=True) for number in self.values
         ]
         return pa.array(stored, _DECIMAL_STORAGE).view(self.type)
 

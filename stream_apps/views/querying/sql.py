@@ -31,12 +31,12 @@ from fluvial.serving.sql.results import ResultScan, ResultSource
 from fluvial.serving.sql.series import Series, has_prefix
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.store import Store
-from fluvial.stream_apps.views.querying.cell_values import convert_cells
 from fluvial.stream_apps.views.querying.saved_readers import LazyViewReader
 from fluvial.stream_apps.views.querying.saved_scans import SelectedRowsScan, WholeViewScan
 from fluvial.stream_apps.views.read.hints import SortKey
 from fluvial.stream_apps.views.read.ordering import choose_sort
 from fluvial.stream_apps.views.read.sorting import readable_type
+from fluvial.stream_apps.views.results.cell_values import convert_cells
 from fluvial.stream_apps.views.results.layout import (
     DELETED,
     EXACT,

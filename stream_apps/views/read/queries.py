@@ -32,6 +32,7 @@ from fluvial.stream_apps.views.read.partitions import (
     to_epoch_ms,
 )
 from fluvial.stream_apps.views.read.sorting import KEY_NUMBER, RANK, SORT_KEY, add_sort_keys, sort_groups
+from fluvial.stream_apps.views.results.cell_values import convert_cells
 from fluvial.stream_apps.views.results.layout import BUCKET_DTYPES, EXACT, FIRST_MS, LAST_MS, NULL_KEY
 from fluvial.stream_apps.views.results.values import key_cells, read_values
 
@@ -86,7 +87,7 @@ class _ViewReader(ABC):
         left = self._query.limit or None
         for cells in _gather(self._read_ordered(), min(batch_rows, left or batch_rows)):
             cells = cells.slice(0, left)
-            values = read_values(self._layout, cells, self._query.columns)
+            values = convert_cells(self._layout, cells, self._query.columns)
             yield Page.of(values, cells[KEY_NUMBER].to_numpy(), self._locate(cells.slice(len(cells) - 1)))
             if left is not None:
                 left -= len(cells)

@@ -10,7 +10,6 @@ from fluvial.formats.avro.intervals import parse_interval
 from fluvial.formats.avro.sql_types import MICROS, TIMESTAMPTZ, TOMBSTONE, SqlType, parse_sql_type
 from fluvial.formats.avro.sql_values import (
     column_of,
-    decimal_words,
     has_span_items,
     member_values,
     split_lists,
@@ -20,6 +19,7 @@ from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.avro.uuids import lower_uuids
 from fluvial.formats.columnar.arrow import spans_to_binary
 from fluvial.formats.columnar.columns import read_only, values_of
+from fluvial.formats.columnar.decimals import decimal_words
 from fluvial.formats.columnar.records import Column, DoubleLists, Longs, Mask, Spans, StringLists, is_null
 
 _NUMBER_TYPES = {"int": pa.int32(), "long": pa.int64(), "float": pa.float32(), "double": pa.float64()}

@@ -20,9 +20,9 @@ from fluvial.formats.avro.schema import AvroType, ColumnLayout, without_logical_
 from fluvial.formats.avro.sql_types import DAY_US, SqlType
 from fluvial.formats.avro.uuids import find_uuids
 from fluvial.formats.columnar.columns import doubles, longs, read_only, spans_from_strings
+from fluvial.formats.columnar.decimals import decimal_words
 from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, StringLists
 
-DECIMAL_BYTES = 16
 _UNITS_NS = {"date": DAY_US * 1_000, "millis": 1_000_000, "micros": 1_000, "nanos": 1}
 # What Avro's resolution rules let each carrier read, besides itself.
 _PROMOTED = {
@@ -113,20 +113,6 @@ def member_values(values: Sequence[Any], sql_type: SqlType, member: str) -> tupl
         return [None if value is None else value.get(member) for value in values], np.arange(len(values) + 1)
     groups = [() if value is None else value.values() if sql_type.carrier == "map" else value for value in values]
     return [item for group in groups for item in group], np.cumsum([0, *map(len, groups)])
-
-
-def decimal_words(decimals: Spans) -> I64:
-    """Return decimals of up to 16 bytes as int64[n, 2]: the low and the high word, as Arrow has them."""
-    words = np.zeros((len(decimals), 2), np.int64)
-    if not len(decimals.buffer):
-        return words
-    is_negative = (decimals.buffer.take(decimals.start, mode="clip") >= 128) & (decimals.length > 0)
-    words[is_negative] = -1
-    digits = words.view(np.uint8)
-    last = decimals.start + decimals.length - 1
-    for place in range(min(int(decimals.length.max(initial=0)), DECIMAL_BYTES)):
-        np.copyto(digits[:, place], decimals.buffer.take(last - place, mode="clip"), where=decimals.length > place)
-    return words
 
 
 def find_misfits(column: Column, sql_type: SqlType) -> Mask:

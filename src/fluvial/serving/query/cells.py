@@ -22,6 +22,7 @@ from cassandra.protocol import ProtocolHandler, ResultMessage, read_int
 from numpy.typing import NDArray
 
 from fluvial.formats.columnar.arrow import LazyKernel, arrow_array, arrow_type, spans_to_binary
+from fluvial.formats.columnar.decimals import DECIMAL_BYTES, decimal_words
 from fluvial.formats.columnar.records import I64, U8, Mask, Spans
 from fluvial.serving.query.plan import DAY_MS, QueryError
 
@@ -43,6 +44,10 @@ _TEXT_PARSERS: dict[str, Callable[[str], Any]] = {"uuid": UUID, "varint": int, "
 # A date is days since the epoch plus 2**31; read as a signed int32 it is off by as much.
 DATE_OFFSET = 1 << 31
 _MAX_SQL_SCALE = 38
+# Beyond it, Arrow prints small numbers with an exponent.
+_MAX_SCALE_WITHOUT_EXPONENT = 6
+# The scale precedes the digits.
+_SCALE_BYTES = {"decimal": 4, "varint": 0}
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,12 +108,7 @@ def decoded(pages: Sequence[RawPage], columns: Sequence[tuple[str, str]]) -> lis
         if widths[i]:
             arrays.append(_fixed(kind, fixed[slot], valid[slot]))
         else:
-            cells = Spans(body, spans[0, slot], spans[1, slot])
-            arrays.append(
-                spans_to_binary(cells, arrow_type(kind))
-                if kind in _TEXTS
-                else _decode_by_driver(kind, cells, pages[0], i)
-            )
+            arrays.append(_decode_spans(kind, Spans(body, spans[0, slot], spans[1, slot]), pages[0], i))
     return arrays
 
 
@@ -157,6 +157,28 @@ def _fixed(kind: str, values: I64, valid: Mask) -> pa.Array:
             data = values
     bitmap = pa.py_buffer(np.packbits(valid, bitorder="little")) if nulls else None
     return pa.Array.from_buffers(arrow_type(kind), n, [bitmap, pa.py_buffer(np.ascontiguousarray(data))], nulls)
+
+
+def _decode_spans(kind: str, cells: Spans, page: RawPage, column: int) -> pa.Array:
+    if kind in _TEXTS:
+        return spans_to_binary(cells, arrow_type(kind))
+    texts = _print_numbers(cells, _SCALE_BYTES[kind]) if kind in _SCALE_BYTES else None
+    return _decode_by_driver(kind, cells, page, column) if texts is None else texts
+
+
+def _print_numbers(cells: Spans, scale_bytes: int) -> pa.Array | None:
+    """Return the texts of decimals or varints; None unless they have one small scale and fit into Arrow's decimal."""
+    is_valid = cells.length >= 0
+    lengths = cells.length[is_valid] - scale_bytes
+    if not len(lengths) or lengths.min() < 1 or lengths.max() >= DECIMAL_BYTES:
+        return None
+    scales = decimal_words(Spans(cells.buffer, cells.start[is_valid], np.full(len(lengths), scale_bytes)))[:, 0]
+    scale = int(scales[0])
+    if (scales != scale).any() or not 0 <= scale <= _MAX_SCALE_WITHOUT_EXPONENT:
+        return None
+    words = decimal_words(Spans(cells.buffer, cells.start + scale_bytes, cells.length - scale_bytes))
+    buffers = [pa.py_buffer(np.packbits(is_valid, bitorder="little")), pa.py_buffer(words)]
+    return pa.Array.from_buffers(pa.decimal128(_MAX_SQL_SCALE, scale), len(cells), buffers).cast(pa.string())
 
 
 def _decode_by_driver(kind: str, cells: Spans, page: RawPage, column: int) -> pa.Array:

@@ -4,6 +4,8 @@ import io
 import struct
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from itertools import cycle
 from types import SimpleNamespace
 from typing import Any
 
@@ -99,6 +101,19 @@ def test_every_type_is_decoded_like_by_the_driver(given_pages: tuple[list[str], 
         array.validate(full=True)
         assert array.type == wanted.type
         assert array.equals(wanted)
+
+
+@given(
+    st.lists(st.none() | st.integers(-1000, 1000) | st.integers(-(2**130), 2**130), max_size=5),
+    st.lists(st.integers(0, 9), min_size=1, max_size=2),
+)
+def test_decimals_are_printed_with_their_scale(numbers: list[int | None], scales: list[int]) -> None:
+    values = [None if n is None else Decimal(f"{n}E-{scale}") for n, scale in zip(numbers, cycle(scales))]
+    decimal_type = lookup_casstype("DecimalType")
+    cells = [None if value is None else decimal_type.to_binary(value, VERSION) for value in values]
+    body = b"".join(struct.pack(">i", -1) if raw is None else struct.pack(">i", len(raw)) + raw for raw in cells)
+    [array] = decoded([RawPage((("c0", decimal_type),), len(values), body, VERSION)], named(["decimal"]))
+    assert array.to_pylist() == [None if value is None else f"{value:f}" for value in values]
 
 
 @pytest.mark.parametrize("kind", sorted(KINDS))

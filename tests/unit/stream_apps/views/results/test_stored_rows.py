@@ -17,7 +17,7 @@ from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, V
 from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records, encode_changes
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.querying.cell_values import convert_cells
+from fluvial.stream_apps.views.results.cell_values import convert_cells
 from fluvial.stream_apps.views.results.layout import EXACT, ViewLayout, carrier_type
 from fluvial.stream_apps.views.results.rows import (
     cells_to_fields,
