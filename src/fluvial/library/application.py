@@ -280,7 +280,7 @@ class Fluvial:
             QueryError: the statement is invalid or exceeds a limit, or Cassandra does not answer.
         """
         options = Options(zone, max_read, wait_seconds=wait)
-        database: Database = self._database or await asyncio.to_thread(self._ensure_database)
+        database = await asyncio.to_thread(self._ensure_database) if self._database is None else self._database
         if (rows := await database.look_up(statement, options)) is not None:
             return pa.Table.from_batches([rows.to_batch()])
         return await asyncio.to_thread(lambda: database.collect(statement, options)[0])
