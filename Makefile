@@ -13,7 +13,7 @@ PROCESSES ?= 5
 # default, extended, or all: both in one run, as in CI.
 SUITE ?= default
 # These tests compile the kernels that workers do not need.
-OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows serving/query/test_cells producers/convert/test_times transport/test_murmur2)
+OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows base/query/test_cells producers/convert/test_times base/transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.sql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
 .PHONY: help install client dev demo example test test-extended trials check lint types unit integration soak endurance upgrade debezium faults faults-of-servers faults-report containers fuzz ledger bench bench-rate bench-delays bench-pipelines bench-peers bench-parts bench-nexmark bench-costs bench-views bench-many-keys bench-scale-out bench-scale bench-api lock proto clean sbom
@@ -141,6 +141,7 @@ fuzz: $(VENV)/.wheel ## fuzz the gateway's decoders, needs atheris: SECONDS=60 e
 lint: $(VENV)/.packages
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	PYTHONPATH=src $(BIN)/lint-imports --cache-dir build/import-linter
 
 types: $(VENV)/.packages
 	$(BIN)/mypy --config-file pyproject.toml -p fluvial

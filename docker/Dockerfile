@@ -38,7 +38,7 @@ RUN --mount=type=cache,target=/var/cache/fluvial \
     export FLUVIAL_CACHE_DIR=/var/cache/fluvial/$NUMBA_CPU_NAME \
     && fluvial compile --all \
     && mkdir -p /opt/fluvial/share/fluvial/kernels \
-    && cp -R "$(python -c 'from fluvial.compiling.kernel_cache import current_folder; print(current_folder())')" \
+    && cp -R "$(python -c 'from fluvial.base.compiling.kernel_cache import current_folder; print(current_folder())')" \
         /opt/fluvial/share/fluvial/kernels/
 
 FROM base

@@ -6,10 +6,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
-from fluvial.declare.topics import SHIPPED_TOPICS, Topic
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import SCHEMA_DIR, has_schema, load_schema
-from fluvial.formats.avro.sql_types import (
+from fluvial.base.formats.avro.schema import SCHEMA_DIR, has_schema, load_schema
+from fluvial.base.formats.avro.sql_types import (
     IGNORES_UNKNOWN_FIELDS,
     MICROS,
     RECORD_TIME,
@@ -20,11 +18,13 @@ from fluvial.formats.avro.sql_types import (
     SqlType,
     parse_sql_type,
 )
-from fluvial.formats.avro.tables import TableRules
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.transport.registry import Registry
+from fluvial.pipelines.plan.lineage import event_topics_of
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.producers.files.source_files import ImportFileError
-from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS, Topic
+from fluvial.stream_apps.plan.graph import Catalog
 
 # "typed" are the SQL types that none of the others has: decimals, dates, times of day, UUID, BLOB, JSON, enums,
 # intervals and nested ones.

@@ -6,17 +6,17 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.formats.columnar.columns import longs, repeat_text
-from fluvial.formats.columnar.keys import as_key_text
-from fluvial.formats.columnar.records import EARLIEST_MS, Column, Doubles, Longs, Spans, is_null
-from fluvial.formats.columnar.strings import joined
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.columnar.columns import longs, repeat_text
+from fluvial.base.formats.columnar.keys import as_key_text
+from fluvial.base.formats.columnar.records import EARLIEST_MS, Column, Doubles, Longs, Spans, is_null
+from fluvial.base.formats.columnar.strings import joined
+from fluvial.pipelines.declare.lookups import DELETED, VALID_FROM, Lookup
+from fluvial.pipelines.plan.row_schemas import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, pseudonym_keys
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.settings import GatewaySettings
-from fluvial.stream_apps.pipelines.declare.lookups import DELETED, VALID_FROM, Lookup
-from fluvial.stream_apps.pipelines.plan.row_schemas import version_schema
+from fluvial.stream_apps.plan.graph import Catalog
 
 # The start of the year 9999.
 LATEST_MS = 253_370_764_800_000

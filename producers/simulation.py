@@ -16,12 +16,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.columnar.columns import concat_columns, spans_from_strings
+from fluvial.base.formats.columnar.records import F64, I64, U8, Column, Doubles, Longs, Spans, StringLists, take_columns
+from fluvial.base.transport.publisher import Delivery, Publisher
 from fluvial.errors import FluvialError
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.columnar.arrow_columns import spans_from_arrow
-from fluvial.formats.columnar.columns import concat_columns, spans_from_strings
-from fluvial.formats.columnar.records import F64, I64, U8, Column, Doubles, Longs, Spans, StringLists, take_columns
-from fluvial.transport.publisher import Delivery, Publisher
 
 READING_INTERVAL_SECONDS = 10.0
 SPIKE_SHARE = 0.001

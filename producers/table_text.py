@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from functools import cache
 
-from fluvial.formats.avro.sql_types import TIMESTAMPTZ
-from fluvial.formats.quoting import quote_name, quote_text
-from fluvial.storage.duckdb_connections import connect_duckdb
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.base.formats.quoting import quote_name, quote_text
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 
 
 def format_table(table: SqlTable) -> str:

@@ -30,20 +30,20 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.durations import HOUR_MS
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import LabelledCounter, MetricFamily
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import LabelledCounter, MetricFamily
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow, spans_to_arrow
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import EARLIEST_MS, I64, Spans
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.formats.record_batches import TICK_HEADER
+from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.errors import PublishError, TransportError
-from fluvial.formats.columnar.arrow_columns import spans_from_arrow, spans_to_arrow
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import EARLIEST_MS, I64, Spans
+from fluvial.pipelines.plan.lineage import event_topics_of, lineage
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of, lineage
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.transport.admin import KafkaAdmin, partitions_of
-from fluvial.transport.partitioner import partition_for
-from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
-from fluvial.transport.record_batches import TICK_HEADER
 
 log = logging.getLogger(__name__)
 

@@ -15,14 +15,30 @@ from typing import Any, TypeVar
 import numpy as np
 from faust.types import TP
 
-from fluvial.diagnostics import failpoints
-from fluvial.diagnostics.housekeeping import isolated
-from fluvial.diagnostics.traces import NO_TRACING, Tracer
+from fluvial.base.cassandra import CassandraError, close, require_answer
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.diagnostics.housekeeping import isolated
+from fluvial.base.diagnostics.traces import NO_TRACING, Tracer
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import RegistryUnavailableError
+from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns, RowError, Spans
+from fluvial.base.formats.parsing.timestamps import readable_utc
+from fluvial.base.transport.app import BatchApp, BatchTopic
+from fluvial.base.transport.background import BackgroundTasks
+from fluvial.base.transport.bad_ranges import BadRangeError
+from fluvial.base.transport.clients import DEFAULT_CLIENTS, Clients
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimits
+from fluvial.base.transport.deletions import is_deletion
+from fluvial.base.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.gaps import AcceptedGaps, Gap, GapPolicy
+from fluvial.base.transport.joined_batches import EXPANSION, read_records
+from fluvial.base.transport.lag import GroupMetrics
+from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
+from fluvial.base.transport.pauses import Pauses
+from fluvial.base.transport.publisher import ProducerRecord, Publisher, traceparents
+from fluvial.base.transport.stall_clock import MeasuredPool
 from fluvial.errors import FluvialError, SinkError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import RegistryUnavailableError
-from fluvial.formats.columnar.records import I64, Mask, RecordColumns, RowError, Spans
-from fluvial.formats.parsing.timestamps import readable_utc
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.deletions import deletion_batches
@@ -33,22 +49,6 @@ from fluvial.sinks.tables import Columns, TableTarget, prepare_insert, replica_o
 from fluvial.sinks.topic_records import TopicRecords
 from fluvial.sinks.waiting_batches import SMALL_BYTES, SMALL_RECORDS, WaitingBatches, are_small
 from fluvial.sinks.writer import SLOW_WRITE_SECONDS, CassandraWriter, Urgency
-from fluvial.storage.cassandra import CassandraError, close, require_answer
-from fluvial.transport.app import BatchApp, BatchTopic
-from fluvial.transport.background import BackgroundTasks
-from fluvial.transport.bad_ranges import BadRangeError
-from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
-from fluvial.transport.dead_letter_limit import DeadLetterLimits
-from fluvial.transport.deletions import is_deletion
-from fluvial.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy
-from fluvial.transport.joined_batches import EXPANSION, read_records
-from fluvial.transport.lag import GroupMetrics
-from fluvial.transport.offset_bitmaps import OffsetBitmaps
-from fluvial.transport.pauses import Pauses
-from fluvial.transport.publisher import ProducerRecord, Publisher, traceparents
-from fluvial.transport.stall_clock import MeasuredPool
 
 log = logging.getLogger(__name__)
 

@@ -47,7 +47,7 @@ class _SentRequest(NamedTuple):
 
 
 class BurstSender:
-    """Sends batches through a session of `fluvial.storage.cassandra.connect`; ``execute`` sends one of them the ordinary way."""
+    """Sends batches through a session of `fluvial.base.cassandra.connect`; ``execute`` sends one of them the ordinary way."""
 
     def __init__(self, session: Any, timeout_seconds: float, execute: Callable[[BatchRequest], None]) -> None:
         self._session = session

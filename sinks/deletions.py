@@ -7,8 +7,9 @@ from typing import Any
 import numpy as np
 from cassandra import InvalidRequest
 
+from fluvial.base.cassandra.names import protect_name
+from fluvial.base.formats.columnar.records import I64, Column
 from fluvial.errors import SinkError
-from fluvial.formats.columnar.records import I64, Column
 from fluvial.sinks.rows import (
     BATCH_BYTES,
     InsertPlan,
@@ -19,7 +20,6 @@ from fluvial.sinks.rows import (
     group_keys,
     rows_as_bytes,
 )
-from fluvial.storage.cassandra.names import protect_name
 
 
 def prepare_delete(session: Any, insert: InsertPlan) -> InsertPlan:

@@ -20,7 +20,7 @@ from cassandra.protocol import (
     TruncateError,
 )
 
-from fluvial.storage.cassandra.future_timestamps import FUTURE_TIMESTAMP, FUTURE_TIMESTAMP_HINT
+from fluvial.base.cassandra.future_timestamps import FUTURE_TIMESTAMP, FUTURE_TIMESTAMP_HINT
 
 
 @dataclass(slots=True)

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fluvial.compiling import brief_kernel, kernel, load_word, non_negative, store_word
+from fluvial.base.compiling import brief_kernel, kernel, load_word, non_negative, store_word
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 

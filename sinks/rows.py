@@ -12,13 +12,13 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.declare.durations import NEVER_MS
+from fluvial.base.formats.columnar.columns import read_only
+from fluvial.base.formats.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
+from fluvial.base.formats.durations import NEVER_MS
+from fluvial.base.formats.row_versions import version_of
 from fluvial.errors import SinkError
-from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.sinks.row_kernels import UNSET, add_lengths, cut_batches, group_spans, put_cells, put_lists
 from fluvial.sinks.text_cells import parse_cells
-from fluvial.storage.log.versions import version_of
 
 CACHED_ROWS = 1024
 

@@ -12,14 +12,14 @@ from typing import Any, TypeVar
 
 from cassandra import ReadFailure
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.serving.query import QueryTable
-from fluvial.serving.query.cells import RawPage
-from fluvial.serving.query.key_ranges import KeyRange
-from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.query import QueryTable
+from fluvial.base.query.cells import RawPage
+from fluvial.base.query.key_ranges import KeyRange
+from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.settings import SinkSettings
 from fluvial.sinks.tables import readings_target
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 Result = TypeVar("Result")
 

@@ -20,15 +20,16 @@ from zlib import crc32
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.durations import HOUR_MS
-from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans
-from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
-from fluvial.serving.query import QueryError, QueryTable, describe_table, describe_tables
-from fluvial.serving.query.key_ranges import KeyRange
-from fluvial.serving.query.plan import key_text
-from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
-from fluvial.serving.query.tables import (
+from fluvial.base.cassandra import DRIVER_ERRORS, connected, prepare_cached
+from fluvial.base.formats.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.base.query import QueryError, QueryTable, describe_table, describe_tables
+from fluvial.base.query.key_ranges import KeyRange
+from fluvial.base.query.plan import key_text
+from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader
+from fluvial.base.query.tables import (
     CATALOGUE,
     FORMER_CATALOGUE,
     SHARDS,
@@ -36,7 +37,8 @@ from fluvial.serving.query.tables import (
     find_catalogue_shard,
     no_answer,
 )
-from fluvial.serving.query.view_table import ViewQueryTable
+from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.results.layout import CATALOGUED_MS
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.bulk.series_rows import SeriesRows, build_series_sstable
@@ -55,8 +57,6 @@ from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, lifetime_of,
 from fluvial.sinks.tables import replica_owner
 from fluvial.sinks.waiting_batches import SMALL_RECORDS
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.storage.cassandra import DRIVER_ERRORS, connected, prepare_cached
-from fluvial.stream_apps.views.results.layout import CATALOGUED_MS
 
 log = logging.getLogger(__name__)
 
@@ -449,8 +449,8 @@ def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[lis
 
 
 def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], int]:
-    from fluvial.stream_apps.views.read.partitions import scan_cells  # loads DuckDB
-    from fluvial.stream_apps.views.read.sorting import RANK
+    from fluvial.base.query.views.partitions import scan_cells  # loads DuckDB
+    from fluvial.base.query.views.sorting import RANK
 
     names = [name for name, _ in table.key]
     series: dict[_Key, _Series] = {}

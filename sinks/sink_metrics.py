@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily
-from fluvial.formats.columnar.records import EventColumns, Longs, RecordColumns
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily
+from fluvial.base.formats.columnar.records import EventColumns, Longs, RecordColumns
 from fluvial.sinks.writer import CassandraWriter
 
 NO_TIME = np.iinfo(np.int64).min

@@ -13,16 +13,16 @@ from cassandra import InvalidRequest, Unauthorized
 from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.policies import HostDistance
 
-from fluvial.declare.durations import DAY_MS, NEVER_MS
-from fluvial.declare.tables import Table
+from fluvial.base.cassandra.names import protect_name
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import I64, Column, Doubles, Longs, Spans
+from fluvial.base.formats.durations import DAY_MS, NEVER_MS
 from fluvial.errors import SinkError
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Spans
-from fluvial.plan.results import ResultTable
 from fluvial.sinks.deletions import prepare_delete
 from fluvial.sinks.flow_control import EXPIRY_HINT
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps, time_buckets
-from fluvial.storage.cassandra.names import protect_name
+from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.plan.results import ResultTable
 
 _HINT = "`fluvial init` creates missing tables and lists differences"
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Mapping
 
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import Spans
 from fluvial.errors import SinkError
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import Spans
 
 
 def _encode_varint(text: bytes) -> bytes:

@@ -3,9 +3,9 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from fluvial.formats.columnar.records import RecordColumns, RowError
+from fluvial.base.formats.columnar.records import RecordColumns, RowError
+from fluvial.base.transport.joined_batches import concatenate_records
 from fluvial.sinks.waiting_batches import slices_by_key
-from fluvial.transport.joined_batches import concatenate_records
 
 
 class TopicRecords:

@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64, RecordColumns
+from fluvial.base.formats.columnar.records import I64, RecordColumns
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.joined_batches import can_join
 from fluvial.sinks.rows import group_keys
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.joined_batches import can_join
 
 # Limits of everything that waits or is being written. Batches wait as they were fetched, which is about 70 bytes per row.
 MAX_RECORDS, MAX_BYTES = 1_000_000, 96 << 20

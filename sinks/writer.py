@@ -15,10 +15,10 @@ from typing import Any
 
 from cassandra.cluster import Session
 
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import ArrayHistogram
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import ArrayHistogram
+from fluvial.base.formats.columnar.records import RowError
 from fluvial.errors import SinkError
-from fluvial.formats.columnar.records import RowError
 from fluvial.sinks.bursts import BatchRequest, BurstSender
 from fluvial.sinks.flow_control import (
     AdaptiveLimit,
@@ -154,7 +154,7 @@ class CassandraWriter:
         clock: Callable[[], float] = time.monotonic,
         rng: random.Random | None = None,
     ) -> None:
-        """Use a session of `fluvial.storage.cassandra.connect` for writing, and set its protocol handler."""
+        """Use a session of `fluvial.base.cassandra.connect` for writing, and set its protocol handler."""
         session.client_protocol_handler = PackedProtocol
         self._session = session
         self._timeout = timeout_seconds

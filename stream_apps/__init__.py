@@ -3,13 +3,12 @@
 ``faust -A fluvial.stream_apps worker -l info`` runs them, as ``fluvial worker`` does.
 """
 
+from pkgutil import resolve_name
 from typing import Any
 
 
 def __getattr__(name: str) -> Any:
     if name == "app":
-        # Imported lazily: only Faust's command line needs the whole application.
-        from fluvial.run.worker import worker_app
-
-        return worker_app()
+        # An entry point for Faust's command line, which is above all folders.
+        return resolve_name("fluvial.services.worker:worker_app")()
     raise AttributeError(name)

@@ -1,8 +1,8 @@
-"""The reference of metrics, generated from the list in `fluvial.diagnostics.metrics`."""
+"""The reference of metrics, generated from the list in `fluvial.base.diagnostics.metrics`."""
 
 from collections.abc import Iterator
 
-from fluvial.diagnostics.metrics import ALL, ALL_SERVICES, MetricSpec
+from fluvial.base.diagnostics.metrics import ALL, ALL_SERVICES, MetricSpec
 
 from . import NOTE, cell
 

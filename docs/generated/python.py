@@ -25,11 +25,11 @@ Everything is imported from `fluvial`, unless its name has another module. Guide
 # By the module that exports the names. Those of other modules are declarations.
 SECTIONS = {
     "fluvial.library": "Library",
-    "fluvial.serving.query": "Library",
+    "fluvial.base.query": "Library",
     "": "Declarations",
-    "fluvial.stream_apps.pipelines.declare.windows": "Windows",
-    "fluvial.stream_apps.pipelines.aggregates": "Aggregates",
-    "fluvial.stream_apps.pipelines.declare.alert_rules": "Alert rules",
+    "fluvial.pipelines.declare.windows": "Windows",
+    "fluvial.pipelines.aggregates": "Aggregates",
+    "fluvial.pipelines.declare.alert_rules": "Alert rules",
     "fluvial.client": "Clients of the gateway",
 }
 # Their `__all__` is public too.

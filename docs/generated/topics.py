@@ -5,13 +5,13 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.durations import format_duration
-from fluvial.formats.avro.schema import SCHEMA_DIR, load_schema
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Silence
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
+from fluvial.base.formats.avro.schema import SCHEMA_DIR, load_schema
+from fluvial.base.formats.durations import format_duration
+from fluvial.pipelines.declare.alert_rules import AlertRule, Silence
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.shipped import DECLARATION, SENSOR_MINUTE
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
 
 from . import NOTE, cell
 

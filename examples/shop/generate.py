@@ -9,8 +9,8 @@ from zoneinfo import ZoneInfo
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.settings import load_settings
-from fluvial.transport.connection import librdkafka_config
 
 ORDERS, PAYMENTS = "example-orders", "example-payments"
 STOCK = "example-stock"

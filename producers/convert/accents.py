@@ -4,8 +4,8 @@ from unicodedata import is_normalized, normalize
 
 import pyarrow as pa
 
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import U8, Column, Spans, StringLists
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import U8, Column, Spans, StringLists
 from fluvial.producers.convert.values import bytes_of
 
 # In UTF-8, the first byte of U+0300. All earlier characters are composed in any order.

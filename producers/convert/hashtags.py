@@ -13,9 +13,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import spans_to_arrow
-from fluvial.formats.columnar.columns import string_lists
-from fluvial.formats.columnar.records import Column, StringLists
+from fluvial.base.formats.columnar.arrow_columns import spans_to_arrow
+from fluvial.base.formats.columnar.columns import string_lists
+from fluvial.base.formats.columnar.records import Column, StringLists
 
 HASHTAGS = "hashtags"
 

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.compiling import inlined, internal, kernel, non_negative
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import I64, U8, Mask, Spans
+from fluvial.base.compiling import inlined, internal, kernel, non_negative
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import I64, U8, Mask, Spans
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 

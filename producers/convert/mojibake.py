@@ -8,7 +8,7 @@ from unicodedata import normalize
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import Column, Spans, StringLists
+from fluvial.base.formats.columnar.records import Column, Spans, StringLists
 from fluvial.producers.convert.values import MIXED, mixed_array, mixed_values
 
 _CP1252_TO_LATIN1 = {ord(char): byte for byte in range(0x80, 0xA0) for char in bytes([byte]).decode("cp1252", "ignore")}

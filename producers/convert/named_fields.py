@@ -9,7 +9,7 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 
-from fluvial.formats.avro.tables import TableRules
+from fluvial.base.formats.avro.tables import TableRules
 from fluvial.producers.convert.values import is_quoted_number
 from fluvial.producers.convert.written_values import UnparsedEvent, parse_float
 from fluvial.producers.event_topics import EventField, map_former_names

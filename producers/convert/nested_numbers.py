@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from fluvial.formats.avro.sql_types import SqlType
+from fluvial.base.formats.avro.sql_types import SqlType
 from fluvial.producers.convert.values import NOT_A_NUMBER, DecimalSeparator, plain_number_texts
 from fluvial.producers.event_topics import sql_field
 

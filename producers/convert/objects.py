@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fluvial.formats.columnar.records import Column
+from fluvial.base.formats.columnar.records import Column
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.unknown_fields import describe_unknown_fields, describe_unknown_table_fields

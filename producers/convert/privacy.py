@@ -18,16 +18,16 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.topics import POSTS
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.columnar.arrow_columns import spans_to_arrow
+from fluvial.base.formats.columnar.columns import repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.errors import SettingsError
-from fluvial.formats.avro.tables import TableRules
-from fluvial.formats.columnar.arrow_columns import spans_to_arrow
-from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
-from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.accents import list_spellings
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.settings import GatewaySettings
+from fluvial.stream_apps.declare.topics import POSTS
+from fluvial.stream_apps.plan.graph import Catalog
 
 log = logging.getLogger(__name__)
 

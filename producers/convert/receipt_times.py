@@ -4,7 +4,7 @@ from threading import Lock
 
 import numpy as np
 
-from fluvial.formats.columnar.records import Longs
+from fluvial.base.formats.columnar.records import Longs
 
 # If the last time is further ahead, the clock has been set back.
 _MAX_LEAD_US = 1_000_000

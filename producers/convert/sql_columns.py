@@ -13,13 +13,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.avro.sql_types import SqlType
-from fluvial.formats.avro.sql_values import column_of, find_misfits, member_values, stored_values
-from fluvial.formats.avro.tables import TableRules
-from fluvial.formats.avro.uuids import UUID_LENGTH
-from fluvial.formats.columnar.arrow_columns import find_valid, mask_of, spans_to_arrow
-from fluvial.formats.columnar.columns import concat_columns, take_or_null
-from fluvial.formats.columnar.records import Column, Doubles, Mask, Spans, take
+from fluvial.base.formats.avro.sql_types import SqlType
+from fluvial.base.formats.avro.sql_values import column_of, find_misfits, member_values, stored_values
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.avro.uuids import UUID_LENGTH
+from fluvial.base.formats.columnar.arrow_columns import find_valid, mask_of, spans_to_arrow
+from fluvial.base.formats.columnar.columns import concat_columns, take_or_null
+from fluvial.base.formats.columnar.records import Column, Doubles, Mask, Spans, take
 from fluvial.producers.convert.accents import compose, compose_column
 from fluvial.producers.convert.list_texts import parse_postgresql_array
 from fluvial.producers.convert.python_values import as_cells
@@ -90,7 +90,7 @@ def fill_default(column: Column, field: EventField, is_absent: Mask) -> Column:
 def mark_violations(table: TableRules, columns: Mapping[str, Column], invalid: InvalidRows) -> None:
     """Mark the rows that fail a ``CHECK``. Like others, the reason begins with a column."""
     if table.checks:
-        from fluvial.formats.avro.table_checks import find_violations  # loads DuckDB
+        from fluvial.base.formats.avro.table_checks import find_violations  # loads DuckDB
 
         for check, is_violated in find_violations(table, columns, invalid.good):
             invalid.mark(is_violated, f"{check.columns[0]}: fails {check}")

@@ -12,9 +12,9 @@ from uuid import UUID
 
 import pyarrow as pa
 
-from fluvial.formats.avro.intervals import Interval, format_interval, parse_interval
-from fluvial.formats.avro.sql_types import SqlType
-from fluvial.formats.avro.sql_values import encode_integer
+from fluvial.base.formats.avro.intervals import Interval, format_interval, parse_interval
+from fluvial.base.formats.avro.sql_types import SqlType
+from fluvial.base.formats.avro.sql_values import encode_integer
 from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenBytes, WrittenNumber
 
 _EPOCH_DAY = date(1970, 1, 1).toordinal()

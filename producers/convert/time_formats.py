@@ -13,8 +13,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.errors import FluvialError
-from fluvial.formats.columnar.records import I64, Mask
 
 AUTO, DAY_FIRST, MONTH_FIRST, SPREADSHEET = "auto", "day-first", "month-first", "spreadsheet"
 

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fluvial.compiling import allocating, kernel
-from fluvial.formats.columnar.records import I64, U8, Mask
+from fluvial.base.compiling import allocating, kernel
+from fluvial.base.formats.columnar.records import I64, U8, Mask
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 

@@ -15,9 +15,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import find_valid, mask_of, spans_to_arrow
-from fluvial.formats.columnar.columns import read_only, spans_from_strings
-from fluvial.formats.columnar.records import F64, I64, U8, Longs, Mask, Spans
+from fluvial.base.formats.columnar.arrow_columns import find_valid, mask_of, spans_to_arrow
+from fluvial.base.formats.columnar.columns import read_only, spans_from_strings
+from fluvial.base.formats.columnar.records import F64, I64, U8, Longs, Mask, Spans
 from fluvial.producers.convert.time_formats import (
     AMBIGUOUS_DATE,
     AUTO,

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import mask_of
+from fluvial.base.formats.columnar.arrow_columns import mask_of
 from fluvial.producers.files.rejections import InvalidRows
 
 _WITH_UNIT = re.compile(r"[-+−]?[\d.,]*\d\s*([^\W\d_][^\d\s]{0,9}|[%‰°℃℉][^\d\s]{0,9})")

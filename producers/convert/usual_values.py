@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.compiling import brief_kernel, non_negative
-from fluvial.formats.avro.sql_types import SqlType
-from fluvial.formats.avro.uuids import UUID_BYTES, find_uuids, format_uuids, lower_uuids
-from fluvial.formats.columnar.arrow_columns import find_valid, spans_from_arrow
-from fluvial.formats.columnar.columns import longs, read_only
-from fluvial.formats.columnar.records import I64, U8, Column, Mask, Spans
+from fluvial.base.compiling import brief_kernel, non_negative
+from fluvial.base.formats.avro.sql_types import SqlType
+from fluvial.base.formats.avro.uuids import UUID_BYTES, find_uuids, format_uuids, lower_uuids
+from fluvial.base.formats.columnar.arrow_columns import find_valid, spans_from_arrow
+from fluvial.base.formats.columnar.columns import longs, read_only
+from fluvial.base.formats.columnar.records import I64, U8, Column, Mask, Spans
 from fluvial.producers.convert.time_parser import BY_SIZE, LOCAL, parse_times
 from fluvial.producers.convert.values import is_text
 from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenNumber

@@ -17,9 +17,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import find_valid, mask_of, spans_from_arrow
-from fluvial.formats.columnar.columns import concat_spans, spans_from_strings
-from fluvial.formats.columnar.records import (
+from fluvial.base.formats.columnar.arrow_columns import find_valid, mask_of, spans_from_arrow
+from fluvial.base.formats.columnar.columns import concat_spans, spans_from_strings
+from fluvial.base.formats.columnar.records import (
     I64,
     U8,
     Column,

@@ -11,15 +11,15 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.external import External
-from fluvial.formats.columnar.arrow_columns import spans_to_arrow
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.arrow_columns import spans_to_arrow
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.producers.convert.json_scanner import MISSING
 from fluvial.producers.external.absent_values import has_path, list_aliases
 from fluvial.producers.external.fields import Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.vanished_fields import BatchFields, FieldSample
 from fluvial.producers.files.column_formats import find_matches
+from fluvial.stream_apps.declare.external import External
 
 _TEXT_VALUE = r'"(?:[^"\\]|\\.)*"\s*[,}\]]'
 

@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fluvial.declare.external import External
 from fluvial.producers.external.cells import cell_text, find_value
 from fluvial.producers.external.logical_types import LogicalType, decode_paths
 from fluvial.producers.files.record_paths import resolve_path
+from fluvial.stream_apps.declare.external import External
 
 
 class DeclaredDefault(str):

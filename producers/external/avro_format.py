@@ -8,12 +8,12 @@ from typing import Any
 import fastavro
 import numpy as np
 
+from fluvial.base.formats.avro.decode_kernel import FRAME, NO_VALUE
+from fluvial.base.formats.avro.header_ids import WriterSchemas
+from fluvial.base.formats.avro.schema import SchemaSource, UnknownSchemaError, writer_schema
+from fluvial.base.formats.avro.transcoder import StructureCheck
+from fluvial.base.formats.columnar.records import RecordColumns, RowError, Spans
 from fluvial.errors import SchemaError
-from fluvial.formats.avro.decode_kernel import FRAME, NO_VALUE
-from fluvial.formats.avro.header_ids import WriterSchemas
-from fluvial.formats.avro.schema import SchemaSource, UnknownSchemaError, writer_schema
-from fluvial.formats.avro.transcoder import StructureCheck
-from fluvial.formats.columnar.records import RecordColumns, RowError, Spans
 from fluvial.producers.external.avro_structure import InterpretedCheck
 from fluvial.producers.external.avro_values import mark_conversions, register_readers
 from fluvial.producers.external.cells import DECODE

@@ -7,8 +7,8 @@ from typing import Any
 
 import fastavro
 
+from fluvial.base.formats.columnar.records import Spans
 from fluvial.errors import SchemaError
-from fluvial.formats.columnar.records import Spans
 
 # Of records, arrays, maps and unions in one another.
 MAX_NESTING = 300

@@ -7,17 +7,17 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from functools import partial
 
-from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.base.diagnostics.metrics import MetricFamily
+from fluvial.base.transport.admin import ANSWER_SECONDS, KafkaAdmin, partitions_of
+from fluvial.base.transport.bad_ranges import BadRange, BadRangeError
+from fluvial.base.transport.commit_notes import read_notes
+from fluvial.base.transport.dead_letter_limit import CheckedRecords, DeadLetterLimit, SuspectBatchError, describe_pauses
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.groups import CommittedOffsets
+from fluvial.base.transport.look_ahead import look_ahead
+from fluvial.base.transport.passed_ranges import PassedRanges
+from fluvial.base.transport.reading import read_batch
 from fluvial.settings import Settings
-from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, partitions_of
-from fluvial.transport.bad_ranges import BadRange, BadRangeError
-from fluvial.transport.commit_notes import read_notes
-from fluvial.transport.dead_letter_limit import CheckedRecords, DeadLetterLimit, SuspectBatchError, describe_pauses
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.groups import CommittedOffsets
-from fluvial.transport.look_ahead import look_ahead
-from fluvial.transport.passed_ranges import PassedRanges
-from fluvial.transport.reading import read_batch
 
 log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
-from fluvial.formats.columnar.columns import concat_spans, spans_from_strings
-from fluvial.formats.columnar.records import I64, U8, Mask, RecordColumns, RowError, Spans, StringLists
+from fluvial.base.formats.columnar.columns import concat_spans, spans_from_strings
+from fluvial.base.formats.columnar.records import I64, U8, Mask, RecordColumns, RowError, Spans, StringLists
 from fluvial.producers.convert.json_scanner import LIST, MISSING, NESTED_LIST, OBJECT, SCALAR
 from fluvial.producers.convert.written_values import WrittenNumber
 from fluvial.producers.external.logical_types import EncodedTime

@@ -7,9 +7,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from fluvial.declare.external import External, Format
-from fluvial.formats.avro.sql_types import TIMESTAMPTZ
-from fluvial.formats.columnar.records import RecordColumns
+from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.inference import find_exact_type, try_on_sample
@@ -19,8 +18,9 @@ from fluvial.producers.external.sampled_changes import SampledChange, read_chang
 from fluvial.producers.files.column_names import new_field_name
 from fluvial.producers.inference.columns import encode_values
 from fluvial.producers.inference.proposals import FirstView, propose_for_rows
-from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.declare.external import External, Format
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 
 _TIME_TYPES = {"instant": TIMESTAMPTZ, "wall clock": "TIMESTAMP", "time of day": "TIME"}
 _PLAIN_TYPES = {bool: "BOOLEAN", int: "BIGINT", int | float: "DOUBLE", bytes: "BLOB", datetime: TIMESTAMPTZ}

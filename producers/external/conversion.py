@@ -9,16 +9,25 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.declare.external import Format
-from fluvial.declare.topics import SOURCE_SUFFIX, Topic
-from fluvial.formats.avro.change_fields import CHANGE_TABLE, CHANGE_TYPES, DOUBT, Doubt
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES, TOMBSTONE
-from fluvial.formats.columnar.columns import concat_spans, repeat_text, values_of
-from fluvial.formats.columnar.keys import as_key_text
-from fluvial.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null, take
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.change_fields import CHANGE_TABLE, CHANGE_TYPES, DOUBT, Doubt
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES, TOMBSTONE
+from fluvial.base.formats.columnar.columns import concat_spans, repeat_text, values_of
+from fluvial.base.formats.columnar.keys import as_key_text
+from fluvial.base.formats.columnar.records import (
+    I64,
+    Column,
+    Longs,
+    Mask,
+    RecordColumns,
+    RowError,
+    Spans,
+    is_null,
+    take,
+)
+from fluvial.base.transport.dead_letters import DeadLetter, dead_letters
+from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.truncations import mark_truncations, spread_truncations
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
 from fluvial.producers.external.absent_fields import AbsentFields
@@ -35,8 +44,9 @@ from fluvial.producers.external.tombstones import find_tombstones
 from fluvial.producers.external.vanished_fields import BatchFields
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
 from fluvial.settings import Settings
-from fluvial.transport.dead_letters import DeadLetter, dead_letters
-from fluvial.transport.truncations import mark_truncations, spread_truncations
+from fluvial.stream_apps.declare.external import Format
+from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX, Topic
+from fluvial.stream_apps.plan.graph import Catalog
 
 NOT_KEPT = " (the record is not kept here, because its topic has private fields)"
 

@@ -13,11 +13,19 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple, NoReturn
 
-from fluvial.declare.topics import SOURCE_SUFFIX
-from fluvial.diagnostics import failpoints
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.formats.avro.schema import DatumWriter, RegistryUnavailableError
+from fluvial.base.transport.admin import RIGHTS_HINT, KafkaAdmin, TopicShape
+from fluvial.base.transport.bad_ranges import BadRangeError
+from fluvial.base.transport.dead_letter_limit import CheckedRecords
+from fluvial.base.transport.deployment import APPLY_HINT
+from fluvial.base.transport.election import Election
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.gaps import AcceptedGaps
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.reading import LogReader, is_topic_denied
+from fluvial.base.transport.transactions import TransactionalPublisher
 from fluvial.errors import CorruptRecordBatchError, FluvialError, ProvisioningError, PublishError, TransportError
-from fluvial.formats.avro.schema import DatumWriter, RegistryUnavailableError
-from fluvial.plan.copy_names import copier_id, letter_topic, position_topic
 from fluvial.producers.external.bad_input import SourceLimit
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
@@ -31,16 +39,8 @@ from fluvial.producers.external.time_order import Portion, TimeOrder
 from fluvial.producers.external.vanished_fields import VanishedFields
 from fluvial.producers.ticks import DELAY_MS, Ticker, broker_clock, partition_tick
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.transport.admin import RIGHTS_HINT, KafkaAdmin, TopicShape
-from fluvial.transport.bad_ranges import BadRangeError
-from fluvial.transport.dead_letter_limit import CheckedRecords
-from fluvial.transport.deployment import APPLY_HINT
-from fluvial.transport.election import Election
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.gaps import AcceptedGaps
-from fluvial.transport.publisher import ProducerRecord, Publisher
-from fluvial.transport.reading import LogReader, is_topic_denied
-from fluvial.transport.transactions import TransactionalPublisher
+from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
+from fluvial.stream_apps.plan.copy_names import copier_id, letter_topic, position_topic
 
 log = logging.getLogger(__name__)
 

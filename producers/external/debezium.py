@@ -3,10 +3,9 @@
 import zlib
 from typing import Any
 
-from fluvial.declare.external import KEY, SOURCE, External
+from fluvial.base.formats.avro.change_fields import CHANGE_KEY, UNCHANGED
+from fluvial.base.formats.avro.sql_types import IS_TRUNCATION, SOURCE_POSITION, TOMBSTONE
 from fluvial.errors import PipelineError
-from fluvial.formats.avro.change_fields import CHANGE_KEY, UNCHANGED
-from fluvial.formats.avro.sql_types import IS_TRUNCATION, SOURCE_POSITION, TOMBSTONE
 from fluvial.producers.convert.mapping import PayloadError
 from fluvial.producers.external.absent_values import fill_absent, list_aliases
 from fluvial.producers.external.cells import cell_text
@@ -15,6 +14,7 @@ from fluvial.producers.external.log_positions import read_origin
 from fluvial.producers.external.logical_types import decode_paths
 from fluvial.producers.external.row_images import Document, RowImages, describe_left_out
 from fluvial.producers.external.tombstones import as_key_fields, place_key
+from fluvial.stream_apps.declare.external import KEY, SOURCE, External
 
 # A tombstone of some versions of Connect's JsonConverter.
 _WRAPPED_TOMBSTONE = {"schema": None, "payload": None}

@@ -8,13 +8,13 @@ from uuid import UUID
 
 import numpy as np
 
-from fluvial.declare.external import Format
-from fluvial.formats.avro.header_ids import SCHEMA_ID_HEADER
-from fluvial.formats.avro.schema import UnknownSchemaError
-from fluvial.formats.columnar.records import RecordColumns, RowError
+from fluvial.base.formats.avro.header_ids import SCHEMA_ID_HEADER
+from fluvial.base.formats.avro.schema import UnknownSchemaError
+from fluvial.base.formats.columnar.records import RecordColumns, RowError
+from fluvial.base.formats.record_batches import header_values
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.sampling import FORMATS, find_frame
-from fluvial.transport.record_batches import header_values
+from fluvial.stream_apps.declare.external import Format
 
 
 class DetectedFormat:

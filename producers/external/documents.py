@@ -6,9 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.declare.external import KEY, METRIC, UNIT, VALUE, External
-from fluvial.formats.avro.sql_types import TOMBSTONE
-from fluvial.formats.columnar.records import RecordColumns, RowError
+from fluvial.base.formats.avro.sql_types import TOMBSTONE
+from fluvial.base.formats.columnar.records import RecordColumns, RowError
 from fluvial.producers.convert.mapping import PayloadError, PayloadMapping
 from fluvial.producers.external.absent_values import fill_absent
 from fluvial.producers.external.cells import RecordFormat, cells_of_documents, find_value
@@ -24,6 +23,7 @@ from fluvial.producers.external.row_images import Change, Document
 from fluvial.producers.external.tombstones import as_key_fields, find_tombstones, place_key, read_keys
 from fluvial.producers.external.upserts import UpsertReader, may_be_special
 from fluvial.producers.files.record_paths import explode
+from fluvial.stream_apps.declare.external import KEY, METRIC, UNIT, VALUE, External
 
 
 class DocumentReader:

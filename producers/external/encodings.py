@@ -10,14 +10,14 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, date, datetime
 from typing import Any
 
-from fluvial.declare.external import External
-from fluvial.formats.avro.change_fields import DOUBT, Doubt
-from fluvial.formats.avro.sql_types import TIMESTAMPS, TOMBSTONE, SqlType
-from fluvial.formats.columnar.records import RowError
+from fluvial.base.formats.avro.change_fields import DOUBT, Doubt
+from fluvial.base.formats.avro.sql_types import TIMESTAMPS, TOMBSTONE, SqlType
+from fluvial.base.formats.columnar.records import RowError
 from fluvial.producers.external.absent_values import DeclaredDefault
 from fluvial.producers.external.fields import INVALID_FIELD, VALIDATE, FieldMapping
 from fluvial.producers.external.logical_types import DECIMAL, TEXT, EncodedTime, LogicalType, decode_decimal
 from fluvial.producers.external.row_images import Change
+from fluvial.stream_apps.declare.external import External
 
 _BASE64 = re.compile(r"([A-Za-z0-9+/]{4})*[A-Za-z0-9+/]{2}([A-Za-z0-9+/]{2}|[A-Za-z0-9+/]=|==)")
 _NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?")

@@ -7,12 +7,12 @@ rely on the second reading, so it applies, and the user is told.
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.external import External
-from fluvial.formats.columnar.arrow_columns import spans_to_arrow
-from fluvial.formats.columnar.records import Mask
+from fluvial.base.formats.columnar.arrow_columns import spans_to_arrow
+from fluvial.base.formats.columnar.records import Mask
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.external.fields import Documents, FieldMapping
 from fluvial.producers.files.column_formats import find_epoch_units, sample_epoch_shapes
+from fluvial.stream_apps.declare.external import External
 
 
 class EpochUnits:

@@ -13,14 +13,14 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
-from fluvial.declare.topics import SOURCE_SUFFIX, Topic
+from fluvial.base.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, Spans, StringLists
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.erased import erased_list, hash_id
 from fluvial.errors import TransportError
-from fluvial.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, Spans, StringLists
-from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import event_fields
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.erased import erased_list, hash_id
+from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX, Topic
+from fluvial.stream_apps.plan.graph import Catalog
 
 _ENTRY = "source_ids"
 _WHOLE_NUMBER = re.compile(rb"(-?[0-9]+)\.0*")

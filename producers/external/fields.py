@@ -9,16 +9,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.declare.external import HEADERS, KEY, METRIC, OFFSET, PARTITION, TIMESTAMP, UNIT, VALUE, template_parts
-from fluvial.declare.topics import Topic
+from fluvial.base.formats.avro.change_fields import CHANGE_TYPES, UNCHANGED
+from fluvial.base.formats.avro.sql_types import ORIGIN_TYPES, RECORD_TIME
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.columnar.arrow import UTC_MS, spans_to_binary
+from fluvial.base.formats.columnar.arrow_columns import mask_of
+from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null
+from fluvial.base.formats.record_batches import header_values
 from fluvial.errors import PipelineError
-from fluvial.formats.avro.change_fields import CHANGE_TYPES, UNCHANGED
-from fluvial.formats.avro.sql_types import ORIGIN_TYPES, RECORD_TIME
-from fluvial.formats.avro.tables import TableRules
-from fluvial.formats.columnar.arrow import UTC_MS, spans_to_binary
-from fluvial.formats.columnar.arrow_columns import mask_of
-from fluvial.formats.columnar.columns import longs
-from fluvial.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null
 from fluvial.producers.convert.json_scanner import LIST, NESTED_LIST, OBJECT
 from fluvial.producers.convert.sql_columns import convert_field, select_nulls
 from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check_format
@@ -29,7 +28,18 @@ from fluvial.producers.external.envelopes import DELETING_OPERATIONS, WRITING_OP
 from fluvial.producers.external.logical_types import DECIMAL, DECLARED_NAMES, EncodedTime, LogicalType
 from fluvial.producers.files.rejections import InvalidRows, quoted
 from fluvial.producers.gateway.validation import MAX_KEY_BYTES, check_table_rows
-from fluvial.transport.record_batches import header_values
+from fluvial.stream_apps.declare.external import (
+    HEADERS,
+    KEY,
+    METRIC,
+    OFFSET,
+    PARTITION,
+    TIMESTAMP,
+    UNIT,
+    VALUE,
+    template_parts,
+)
+from fluvial.stream_apps.declare.topics import Topic
 
 VALIDATE = "validate"
 MISSING_FIELD, INVALID_FIELD = "MissingField", "InvalidField"

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from typing import Any, Self
 
-from fluvial.declare.external import External
-from fluvial.declare.topics import Topic
-from fluvial.formats.avro.change_fields import CHANGE_TYPES
-from fluvial.formats.avro.sql_types import SQL_DEFAULT, SQL_TABLE, SQL_TYPE
+from fluvial.base.formats.avro.change_fields import CHANGE_TYPES
+from fluvial.base.formats.avro.sql_types import SQL_DEFAULT, SQL_TABLE, SQL_TYPE
+from fluvial.stream_apps.declare.external import External
+from fluvial.stream_apps.declare.topics import Topic
 
 # So many replaced declarations are recognised as outdated.
 RETIRED_DIGESTS = 20

@@ -12,11 +12,9 @@ from typing import Any, Literal
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.external import KEY, TIMESTAMP, External, Format, TimeUnit
-from fluvial.declare.topics import Topic
-from fluvial.formats.avro.sql_types import TIMESTAMPTZ
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import I64, Mask, RecordColumns
+from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.time_parser import SIZES
 from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, parse_zone, times_from_text
@@ -45,7 +43,9 @@ from fluvial.producers.inference.proposals import (
     propose_for_events,
     propose_for_rows,
 )
-from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.declare.external import KEY, TIMESTAMP, External, Format, TimeUnit
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.declare.topics import Topic
 
 Kind = Literal["string", "long", "double", "boolean", "time", "strings", "doubles"]
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.formats.avro.decode_kernel import FRAME
-from fluvial.formats.columnar.records import RecordColumns, RowError, Spans
+from fluvial.base.formats.avro.decode_kernel import FRAME
+from fluvial.base.formats.columnar.records import RecordColumns, RowError, Spans
 from fluvial.producers.convert.json_scanner import MAX_DEPTH, SCALAR, SCANNED, ScanOutput, build_tree, scan_json
 from fluvial.producers.convert.json_values import decode_json
 from fluvial.producers.convert.written_values import WrittenNumber

@@ -8,14 +8,14 @@ from uuid import UUID
 
 import numpy as np
 
+from fluvial.base.formats.avro.decode_kernel import FRAME
+from fluvial.base.formats.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
+from fluvial.base.formats.avro.schema import UnknownSchemaError
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.formats.record_batches import header_values
 from fluvial.errors import SchemaError
-from fluvial.formats.avro.decode_kernel import FRAME
-from fluvial.formats.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
-from fluvial.formats.avro.schema import UnknownSchemaError
-from fluvial.formats.columnar.records import RecordColumns
 from fluvial.producers.external.logical_types import NAMES, find_logical_type
 from fluvial.producers.files.record_paths import MAX_DEPTH, value_at
-from fluvial.transport.record_batches import header_values
 
 # Returns the text of a JSON Schema.
 JsonSchemaSource = Callable[[int | UUID], str]

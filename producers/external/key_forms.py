@@ -13,12 +13,12 @@ from uuid import UUID
 
 import numpy as np
 
-from fluvial.declare.external import KEY
-from fluvial.formats.columnar.records import Mask, RowError
+from fluvial.base.formats.columnar.records import Mask, RowError
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.external.cells import RecordFormat, cell_text
 from fluvial.producers.external.fields import INVALID_FIELD, VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.tombstones import find_tombstones, read_keys
+from fluvial.stream_apps.declare.external import KEY
 
 
 class _Mismatch(NamedTuple):

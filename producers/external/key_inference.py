@@ -3,9 +3,9 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fluvial.declare.external import KEY
 from fluvial.producers.external.cells import cell_text, find_value, is_object
 from fluvial.producers.external.tombstones import as_key_fields
+from fluvial.stream_apps.declare.external import KEY
 
 Texts = Sequence[bytes | None]
 

@@ -4,8 +4,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from fluvial.formats.avro.change_fields import CHANGE_SEQUENCE, CHANGE_TABLE
-from fluvial.formats.avro.sql_types import IS_SNAPSHOT, SOURCE_MS, SOURCE_POSITION
+from fluvial.base.formats.avro.change_fields import CHANGE_SEQUENCE, CHANGE_TABLE
+from fluvial.base.formats.avro.sql_types import IS_SNAPSHOT, SOURCE_MS, SOURCE_POSITION
 from fluvial.producers.convert.mapping import PayloadError
 
 _PREVIOUS_COMMIT = re.compile(r'\["([0-9]{1,20})"')

@@ -9,13 +9,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import partial
 
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.control import ControlTopic
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.errors import CheckpointError
-from fluvial.plan.copy_names import position_topic
 from fluvial.producers.external.history import CopyHistory
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.control import ControlTopic
-from fluvial.transport.publisher import ProducerRecord
+from fluvial.stream_apps.plan.copy_names import position_topic
 
 VERSION = 1
 

@@ -4,9 +4,9 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import MetricFamily
-from fluvial.plan.copy_names import letter_topic
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import MetricFamily
+from fluvial.stream_apps.plan.copy_names import letter_topic
 
 if TYPE_CHECKING:
     from fluvial.producers.external.conversion import Conversion, Converter

@@ -7,15 +7,15 @@ from uuid import UUID
 
 from google.protobuf.message import DecodeError
 
+from fluvial.base.formats.avro.decode_kernel import FRAME
+from fluvial.base.formats.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
+from fluvial.base.formats.avro.schema import UnknownSchemaError
+from fluvial.base.formats.columnar.records import RecordColumns, RowError
+from fluvial.base.formats.record_batches import header_values
 from fluvial.errors import SchemaError
-from fluvial.formats.avro.decode_kernel import FRAME
-from fluvial.formats.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
-from fluvial.formats.avro.schema import UnknownSchemaError
-from fluvial.formats.columnar.records import RecordColumns, RowError
 from fluvial.producers.external.cells import DECODE
 from fluvial.producers.external.protobuf_messages import MessageReader
 from fluvial.producers.external.protobuf_schemas import CompiledSchema, compile_schema, require_compiler
-from fluvial.transport.record_batches import header_values
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ among the encodings. The result depends only on the partition's log, and an audi
 import json
 from collections.abc import Sequence
 
-from fluvial.formats.columnar.records import RecordColumns, RowError
+from fluvial.base.formats.columnar.records import RecordColumns, RowError
 from fluvial.producers.external.fields import INVALID_FIELD, VALIDATE
 from fluvial.producers.external.row_images import LAYOUT, Document, RowLayout
 

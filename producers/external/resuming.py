@@ -4,10 +4,10 @@ import logging
 from collections.abc import Mapping
 from dataclasses import replace
 
+from fluvial.base.transport.gaps import AcceptedGaps, Gap
 from fluvial.errors import FluvialError
 from fluvial.producers.external.history import CopyDeclaration, CopyHistory
 from fluvial.producers.external.positions import Position
-from fluvial.transport.gaps import AcceptedGaps, Gap
 
 log = logging.getLogger(__name__)
 

@@ -4,13 +4,13 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any
 
-from fluvial.declare.external import External
-from fluvial.formats.avro.change_fields import CHANGE_TYPES, DOUBT, UNCHANGED, Doubt
+from fluvial.base.formats.avro.change_fields import CHANGE_TYPES, DOUBT, UNCHANGED, Doubt
 from fluvial.producers.convert.mapping import PayloadError
 from fluvial.producers.external.absent_values import has_path, list_aliases
 from fluvial.producers.external.cells import find_value
 from fluvial.producers.external.fields import FieldMapping
 from fluvial.producers.external.placeholders import is_unavailable
+from fluvial.stream_apps.declare.external import External
 
 Document = dict[str, Any]
 # Where a document has its `RowLayout`.

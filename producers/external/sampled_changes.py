@@ -6,13 +6,13 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.declare.external import SOURCE
-from fluvial.formats.columnar.records import RecordColumns
+from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.producers.external.cells import RecordFormat, find_value
 from fluvial.producers.external.envelopes import read_envelope
 from fluvial.producers.external.json_schemas import is_envelope, without_envelope
 from fluvial.producers.external.row_images import is_envelope_name
 from fluvial.producers.external.tombstones import read_keys
+from fluvial.stream_apps.declare.external import SOURCE
 
 
 @dataclass(frozen=True, slots=True)

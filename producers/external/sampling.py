@@ -6,16 +6,16 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from uuid import UUID
 
-from fluvial.declare.external import Format
+from fluvial.base.formats.avro.decode_kernel import FRAME
+from fluvial.base.formats.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
+from fluvial.base.formats.avro.schema import UnknownSchemaError
+from fluvial.base.formats.columnar.records import RecordColumns, before_offset
+from fluvial.base.formats.record_batches import header_value
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.reading import LogReader, read_batches
 from fluvial.errors import FluvialError, TransportError
-from fluvial.formats.avro.decode_kernel import FRAME
-from fluvial.formats.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
-from fluvial.formats.avro.schema import UnknownSchemaError
-from fluvial.formats.columnar.records import RecordColumns, before_offset
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.reading import LogReader, read_batches
-from fluvial.transport.record_batches import header_value
+from fluvial.stream_apps.declare.external import Format
 
 FETCH_BYTES = 256 << 10
 # The format is that of most of the first values of each batch.

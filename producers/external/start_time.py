@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from fluvial.declare.external import External
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.stream_apps.declare.external import External
 
 
 def find_start_offsets(admin: KafkaAdmin, source: External, ends: Mapping[int, int]) -> dict[int, int] | None:

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from fluvial.formats.columnar.columns import concat_spans
+from fluvial.base.formats.columnar.columns import concat_spans
+from fluvial.base.transport.dead_letters import DeadLetter
 from fluvial.producers.external.conversion import EncodedEvents
-from fluvial.transport.dead_letters import DeadLetter
 
 # Partitions are fetched until their waiting events have this size together.
 BUFFER_BYTES = 16 << 20

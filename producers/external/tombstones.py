@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.declare.external import KEY
-from fluvial.formats.columnar.records import I64, Mask, RecordColumns
+from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns
 from fluvial.producers.external.avro_format import PrimitiveDatum
 from fluvial.producers.external.cells import RecordFormat, find_value
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.json_schemas import without_envelope
+from fluvial.stream_apps.declare.external import KEY
 
 # How Kafka Connect's StringConverter writes a key: Struct{shop=a,id=7}.
 _STRUCT = re.compile(r"Struct\{(\w+=.*)\}", re.DOTALL)

@@ -4,9 +4,8 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from fluvial.declare.external import External
-from fluvial.formats.avro.change_fields import CHANGE_TABLE, DOUBT, Doubt
-from fluvial.formats.avro.sql_types import TOMBSTONE
+from fluvial.base.formats.avro.change_fields import CHANGE_TABLE, DOUBT, Doubt
+from fluvial.base.formats.avro.sql_types import TOMBSTONE
 from fluvial.producers.convert.values import SQL_TRUTH_WORDS
 from fluvial.producers.external.absent_values import fill_absent, has_path
 from fluvial.producers.external.cells import cell_text, find_value
@@ -15,6 +14,7 @@ from fluvial.producers.external.fields import FieldMapping
 from fluvial.producers.external.placeholders import JSON_MARKS
 from fluvial.producers.external.row_images import Document, RowImages, is_envelope_name
 from fluvial.producers.external.tombstones import place_key
+from fluvial.stream_apps.declare.external import External
 
 # What a delete has in the place of a version that the database's log lacks.
 _NO_VERSION = re.compile(rb"0?|(1970-01-01|0000-00-00|0001-01-01)([T ][0:.+Z]*)?")

@@ -15,15 +15,15 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
+from fluvial.base.formats.versions import FEED_CURSOR
+from fluvial.base.transport.control import ControlTopic
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import FluvialError
-from fluvial.formats.versions import FEED_CURSOR
 from fluvial.producers.feeds.messages import ALL_POSTS, UNKNOWN, FeedMessage
 from fluvial.producers.feeds.post_table import as_row
 from fluvial.producers.feeds.sources import FeedBrokenError, FeedSource
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch
 from fluvial.settings import KafkaSettings
-from fluvial.transport.control import ControlTopic
-from fluvial.transport.publisher import ProducerRecord, Publisher
 
 log = logging.getLogger(__name__)
 

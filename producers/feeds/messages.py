@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from html.parser import HTMLParser
 from typing import Any, Literal
 
-from fluvial.formats.parsing.timestamps import EPOCH, ms_from_datetime
+from fluvial.base.formats.parsing.timestamps import EPOCH, ms_from_datetime
 from fluvial.producers.convert.hashtags import hashtags_in_text, normalise_hashtags
 
 Kind = Literal["post", "edit", "deletion", "other", "unreadable", "gap"]

@@ -7,7 +7,7 @@ from fluvial.errors import SettingsError
 from fluvial.producers.convert.privacy import fields_of_topic
 from fluvial.producers.feeds.messages import FeedMessage
 from fluvial.settings import GatewaySettings
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 
 _REQUIRED_COLUMNS = ("post_id", "author_id", "changed", "is_deleted")
 _HINT = "declare it as in docs/reference/sources.md#social-feeds"

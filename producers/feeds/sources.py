@@ -22,9 +22,8 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidHandshake
 from websockets.typing import Subprotocol
 
-from fluvial import __version__
+from fluvial.base.formats.avro.schema import load_schema
 from fluvial.errors import FluvialError
-from fluvial.formats.avro.schema import load_schema
 from fluvial.producers.feeds.messages import (
     GAP_MS,
     POSTS,
@@ -36,6 +35,7 @@ from fluvial.producers.feeds.messages import (
     parse_post,
     parse_wikimedia,
 )
+from fluvial.version import __version__
 
 # A connection without messages for this long is considered dead, even if TCP reports no error.
 SILENCE_SECONDS = 60.0

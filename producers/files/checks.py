@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from fluvial.formats.columnar.records import Column
+from fluvial.base.formats.columnar.records import Column
 from fluvial.producers.convert.times import NO_ZONE
 from fluvial.producers.convert.values import DECIMAL_HINT, decoded_array, is_text
 from fluvial.producers.files.clocks import find_clock

@@ -11,8 +11,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import mask_of, spans_from_arrow
-from fluvial.formats.columnar.records import I64, U8, Mask
+from fluvial.base.formats.columnar.arrow_columns import mask_of, spans_from_arrow
+from fluvial.base.formats.columnar.records import I64, U8, Mask
 from fluvial.producers.convert.time_formats import DAY_FIRST, MONTH_FIRST
 from fluvial.producers.convert.time_parser import EARLIEST_EPOCH, LATEST_EPOCH
 from fluvial.producers.convert.times import UNIT_NAMES

@@ -14,8 +14,8 @@ from statistics import median
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.formats.columnar.hashing import hash_spans
-from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Spans, is_null, take
+from fluvial.base.formats.columnar.hashing import hash_spans
+from fluvial.base.formats.columnar.records import I64, Column, Doubles, Longs, Spans, is_null, take
 from fluvial.producers.convert.time_formats import is_time_of_day
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.convert.values import cell_texts, is_quoted_number

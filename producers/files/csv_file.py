@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.csv as arrow_csv
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.convert.values import bytes_of
 from fluvial.producers.files.csv_layout import DELIMITERS, SAMPLE_ROWS, CsvLayout, infer_layout, other_names

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import numpy as np
 
-from fluvial.formats.avro.sql_types import MICROS
-from fluvial.formats.avro.tables import TableRules
-from fluvial.formats.columnar.hashing import hash_spans
-from fluvial.formats.columnar.records import I64, is_null
+from fluvial.base.formats.avro.sql_types import MICROS
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.columnar.hashing import hash_spans
+from fluvial.base.formats.columnar.records import I64, is_null
 from fluvial.producers.convert.accents import compose, is_composed
 from fluvial.producers.convert.mojibake import find_mojibake, repair_text
 from fluvial.producers.convert.values import bytes_of, cell_texts, decoded_array

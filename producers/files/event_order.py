@@ -15,8 +15,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
-from fluvial.formats.columnar.records import I64, Column, DoubleLists, Doubles, Longs, Spans, StringLists
+from fluvial.base.formats.columnar.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
+from fluvial.base.formats.columnar.records import I64, Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.producers.files.source_files import ImportFileError
 
 RUN_BYTES = 256 << 20

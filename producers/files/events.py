@@ -14,11 +14,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.columnar.arrow_columns import column_to_arrow, mask_of, spans_from_arrow
-from fluvial.formats.columnar.columns import concat_spans, repeat_text, spans_from_strings
-from fluvial.formats.columnar.keys import as_key_text
-from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, is_null, take
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.arrow_columns import column_to_arrow, mask_of, spans_from_arrow
+from fluvial.base.formats.columnar.columns import concat_spans, repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.keys import as_key_text
+from fluvial.base.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, is_null, take
 from fluvial.producers.convert.accents import compose_cells, compose_column
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts

@@ -7,9 +7,9 @@ from difflib import get_close_matches
 
 import pyarrow as pa
 
-from fluvial.formats.avro.tables import TableRules
-from fluvial.formats.columnar.columns import double_lists, string_lists
-from fluvial.formats.columnar.records import Column
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.columnar.columns import double_lists, string_lists
+from fluvial.base.formats.columnar.records import Column
 from fluvial.producers.convert.accents import compose, list_spellings
 from fluvial.producers.convert.sql_columns import convert_field, repeat_default
 from fluvial.producers.convert.time_formats import AUTO

@@ -10,9 +10,10 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.arrow_columns import spans_to_arrow
-from fluvial.formats.columnar.keys import as_key_text
-from fluvial.formats.columnar.records import Column, Doubles, Longs, Spans, take
+from fluvial.base.formats.columnar.arrow_columns import spans_to_arrow
+from fluvial.base.formats.columnar.keys import as_key_text
+from fluvial.base.formats.columnar.records import Column, Doubles, Longs, Spans, take
+from fluvial.base.transport.publisher import Publisher
 from fluvial.producers.files.checks import DataCheck
 from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.event_order import EventSorter
@@ -22,7 +23,6 @@ from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import ReasonCounts, RejectedFile, RejectedLine
 from fluvial.producers.files.source_files import Chunk, SourceFile
 from fluvial.producers.ticks import CompletionTicks, LatestTimes, publish_completion
-from fluvial.transport.publisher import Publisher
 
 _COMPACT_ROWS = 1 << 18
 # How the figures of a series are combined. The names of fields have no spaces.

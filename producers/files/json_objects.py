@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fluvial.compiling import allocating
-from fluvial.formats.columnar.records import I64, U8
+from fluvial.base.compiling import allocating
+from fluvial.base.formats.columnar.records import I64, U8
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import Mask
+from fluvial.base.formats.columnar.records import Mask
 from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.convert.values import is_quoted_number, mixed_array
 from fluvial.producers.convert.written_values import Exactness, WrittenBytes, WrittenNumber

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.records import I64, Mask
 
 MAX_QUOTED = 60
 

@@ -8,8 +8,8 @@ from unicodedata import normalize
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.errors import FluvialError
-from fluvial.formats.columnar.records import I64, Mask
 from fluvial.producers.convert.written_values import Exactness
 from fluvial.producers.files.rejections import RejectedLine
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from fluvial.formats.avro.sql_types import SqlType
+from fluvial.base.formats.avro.sql_types import SqlType
 from fluvial.producers.convert.sql_columns import select_nulls
 from fluvial.producers.convert.sql_scalars import parse_bytea
 from fluvial.producers.convert.values import MIXED, to_texts

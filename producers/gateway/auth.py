@@ -15,8 +15,8 @@ from typing import Any
 import httpx
 import jwt
 
+from fluvial.base.web.keys import ANONYMOUS, Grant, KeyFile
 from fluvial.errors import SettingsError
-from fluvial.serving.web.keys import ANONYMOUS, Grant, KeyFile
 from fluvial.settings import GatewaySettings
 
 log = logging.getLogger(__name__)

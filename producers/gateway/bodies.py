@@ -14,8 +14,8 @@ import pyarrow as pa
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
+from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.errors import FluvialError
-from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.producers.convert.json_values import parse_event_json, parse_json_lines
 from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.combining import EventList

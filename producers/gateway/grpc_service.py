@@ -16,10 +16,12 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health
 from grpc_reflection.v1alpha import reflection
 
-from fluvial.diagnostics.traces import CALLER, TRACEPARENT
+from fluvial.base.diagnostics.traces import CALLER, TRACEPARENT
+from fluvial.base.formats.columnar.columns import spans_from_strings, string_lists
+from fluvial.base.formats.columnar.records import Column, Doubles, Longs
+from fluvial.base.web.keys import Grant
+from fluvial.base.web.loopback import USE_KEYS_HINT, forwarded_request
 from fluvial.errors import FluvialError
-from fluvial.formats.columnar.columns import spans_from_strings, string_lists
-from fluvial.formats.columnar.records import Column, Doubles, Longs
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.bodies import validate_avro
 from fluvial.producers.gateway.combining import EventList
@@ -37,8 +39,6 @@ from fluvial.producers.gateway.ingest import (
 from fluvial.producers.gateway.validation import EventValidator, KeyPrefix, ValidatedBatch, frame_events, frame_head
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
-from fluvial.serving.web.keys import Grant
-from fluvial.serving.web.loopback import USE_KEYS_HINT, forwarded_request
 
 # The minimum size of a batch in a stream's window: even an empty batch has a cost.
 BATCH_BYTES = 256

@@ -20,8 +20,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from fluvial.diagnostics.metrics import READY, ServiceCollector, gauge, new_registry, render
-from fluvial.diagnostics.traces import CALLER, TRACEPARENT
+from fluvial.base.diagnostics.metrics import READY, ServiceCollector, gauge, new_registry, render
+from fluvial.base.diagnostics.traces import CALLER, TRACEPARENT
+from fluvial.base.web.keys import Grant
+from fluvial.pipelines.declare.lookups import TOPIC_PREFIX
 from fluvial.producers.convert.mapping import DeviceMessage, PayloadMapping
 from fluvial.producers.convert.named_fields import SENSOR_ID
 from fluvial.producers.gateway.bodies import (
@@ -53,8 +55,6 @@ from fluvial.producers.gateway.ingest import (
 )
 from fluvial.producers.gateway.metrics import BridgeCounts, ingest_metrics
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.serving.web.keys import Grant
-from fluvial.stream_apps.pipelines.declare.lookups import TOPIC_PREFIX
 
 log = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
-from fluvial.formats.columnar.records import Spans
+from fluvial.base.formats.columnar.records import Spans
+from fluvial.base.transport.outgoing import Record
 from fluvial.producers.gateway.validation import RejectedEvent
-from fluvial.transport.outgoing import Record
 
 # The name of the HTTP header, and of gRPC's metadata.
 IDEMPOTENCY_KEY = "idempotency-key"

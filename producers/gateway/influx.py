@@ -13,7 +13,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from fluvial.diagnostics.traces import CALLER, TRACEPARENT
+from fluvial.base.diagnostics.traces import CALLER, TRACEPARENT
+from fluvial.base.web.keys import Grant
 from fluvial.producers.gateway.bodies import (
     LINE_PROTOCOL_OBJECTS,
     parsed_placed_objects,
@@ -42,7 +43,6 @@ from fluvial.producers.gateway.line_protocol import (
 )
 from fluvial.producers.gateway.notices import shorten
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch
-from fluvial.serving.web.keys import Grant
 
 READING = "fluvial.iot.SensorReading"
 TABLE_HINT = "declare a table with the name of the measurement, or name one as the bucket"

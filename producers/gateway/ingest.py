@@ -20,12 +20,15 @@ from typing import Any, Literal, TypeVar
 
 import numpy as np
 
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import ArrayHistogram
-from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import ArrayHistogram
+from fluvial.base.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
+from fluvial.base.formats.avro.schema import RegistryUnavailableError
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.transport.deliveries import DeliveryError, hash_record
+from fluvial.base.transport.publisher import Publisher, publish_traced
+from fluvial.base.web.keys import Grant, RateLimiter
 from fluvial.errors import FluvialError, PublishError
-from fluvial.formats.avro.schema import RegistryUnavailableError
-from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.producers.gateway.combining import CheckedEvents, EventList, RequestCombiner
 from fluvial.producers.gateway.device_times import LiveMessages
 from fluvial.producers.gateway.idempotency import (
@@ -41,9 +44,6 @@ from fluvial.producers.gateway.notices import HourlyWarnings
 from fluvial.producers.gateway.timeouts import Timeouts
 from fluvial.producers.gateway.validation import EventValidator, RejectedEvent, ValidatedBatch
 from fluvial.producers.gateway.writer_schemas import SchemaNotCachedError
-from fluvial.serving.web.keys import Grant, RateLimiter
-from fluvial.transport.deliveries import DeliveryError, hash_record
-from fluvial.transport.publisher import Publisher, publish_traced
 
 RejectionKind = Literal["busy", "unavailable", "denied", "invalid", "too-large", "unknown-topic", "closing"]
 

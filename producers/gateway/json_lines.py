@@ -10,8 +10,8 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.arrow import spans_to_binary
-from fluvial.formats.columnar.records import F64, I64, Column, DoubleLists, Doubles, Longs, Spans, StringLists
+from fluvial.base.formats.columnar.arrow import spans_to_binary
+from fluvial.base.formats.columnar.records import F64, I64, Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.producers.convert.json_scanner import (
     ARRAY,
     BLANK,

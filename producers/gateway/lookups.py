@@ -2,12 +2,13 @@
 
 from collections.abc import Mapping
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.columnar.records import Column, Spans
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import SchemaSource
+from fluvial.base.formats.columnar.records import Column, Spans
+from fluvial.base.transport.registry import Registry
+from fluvial.pipelines.declare.lookups import VALID_FROM, Lookup
+from fluvial.pipelines.plan.row_schemas import version_schema
 from fluvial.producers.convert.objects import ObjectReader
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.files.rejections import InvalidRows
@@ -15,8 +16,7 @@ from fluvial.producers.gateway.validation import EventValidator, KeyPrefix, Vali
 from fluvial.producers.gateway.writer_schemas import CachedSchemas
 from fluvial.producers.lookup_versions import complete_versions, new_record_keys, version_fields, version_privacy
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.declare.lookups import VALID_FROM, Lookup
-from fluvial.stream_apps.pipelines.plan.row_schemas import version_schema
+from fluvial.stream_apps.plan.graph import Catalog
 
 
 class VersionValidator(EventValidator):

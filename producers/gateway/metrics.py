@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import LabelledCounter, MetricFamily
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import LabelledCounter, MetricFamily
 from fluvial.producers.gateway.ingest import IngestService
 
 
@@ -25,7 +25,7 @@ class BridgeCounts:
 
 
 def ingest_metrics(ingest: IngestService, bridge: BridgeCounts) -> Callable[[], Iterable[MetricFamily]]:
-    """Return the function that collects the current metrics (see `fluvial.diagnostics.metrics.ServiceCollector`)."""
+    """Return the function that collects the current metrics (see `fluvial.base.diagnostics.metrics.ServiceCollector`)."""
 
     def collect() -> Iterable[MetricFamily]:
         yield MetricFamily(metrics.GATEWAY_EVENTS, {labels: float(n) for labels, n in ingest.counts.items()})

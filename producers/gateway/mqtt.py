@@ -27,8 +27,8 @@ from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
+from fluvial.base.formats.versions import MQTT_STATE
 from fluvial.errors import FluvialError, SettingsError
-from fluvial.formats.versions import MQTT_STATE
 from fluvial.producers.convert.mapping import DeviceMessage
 from fluvial.producers.convert.named_fields import keep_measures
 from fluvial.producers.convert.written_values import UnparsedEvent

@@ -18,6 +18,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, TypeVar
 
+from fluvial.base.web.keys import Grant
 from fluvial.producers.convert.unknown_fields import UNKNOWN_FIELD
 from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.idempotency import RequestId
@@ -25,7 +26,6 @@ from fluvial.producers.gateway.ingest import BatchRejectedError, IngestService, 
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch
-from fluvial.serving.web.keys import Grant
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

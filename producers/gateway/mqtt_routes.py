@@ -16,12 +16,12 @@ from typing import Any
 
 import fastavro
 
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.avro.sql_types import MICROS, SQL_TABLE
+from fluvial.base.formats.parsing.timestamps import iso
 from fluvial.errors import SettingsError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.avro.sql_types import MICROS, SQL_TABLE
-from fluvial.formats.parsing.timestamps import iso
 from fluvial.producers.convert.json_values import load_json
 from fluvial.producers.convert.mapping import DeviceMessage, PayloadMapping, metric_names
 from fluvial.producers.convert.named_fields import EVENT_TIME, METRIC, SENSOR_ID, VALUE, read_measure

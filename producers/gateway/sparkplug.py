@@ -16,7 +16,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from fluvial.formats.versions import MQTT_STATE
+from fluvial.base.formats.versions import MQTT_STATE
 from fluvial.producers.convert.written_values import EpochMs, UnparsedEvent
 from fluvial.producers.gateway.mqtt_delivery import MqttMessage
 from fluvial.schemas import sparkplug_pb2 as pb

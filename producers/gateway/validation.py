@@ -12,14 +12,13 @@ from typing import Any
 import numpy as np
 from fastavro.schema import fingerprint, to_parsing_canonical_form
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.avro.sql_types import MICROS, RECORD_TIME, TAKES_TIME_OF_RECEIPT
-from fluvial.formats.avro.tables import TableRules
-from fluvial.formats.columnar.keys import as_key_text
-from fluvial.formats.columnar.records import (
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import SchemaSource
+from fluvial.base.formats.avro.sql_types import MICROS, RECORD_TIME, TAKES_TIME_OF_RECEIPT
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.columnar.keys import as_key_text
+from fluvial.base.formats.columnar.records import (
     EARLIEST_MS,
     I64,
     Column,
@@ -29,7 +28,8 @@ from fluvial.formats.columnar.records import (
     Spans,
     take_columns,
 )
-from fluvial.plan.graph import Catalog
+from fluvial.base.transport.outgoing import Record
+from fluvial.base.transport.registry import Registry
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.named_fields import SEQUENCE, RowBuilder
 from fluvial.producers.convert.objects import ObjectReader
@@ -50,7 +50,7 @@ from fluvial.producers.gateway.json_lines import JsonLinesReader
 from fluvial.producers.gateway.notices import DroppedFieldLog
 from fluvial.producers.gateway.writer_schemas import CachedSchemas, FurtherFieldReporter
 from fluvial.settings import Settings
-from fluvial.transport.outgoing import Record
+from fluvial.stream_apps.plan.graph import Catalog
 
 # What the record keys of a batch must begin with: one text for all of its events, or one for each.
 KeyPrefix = str | Sequence[str]

@@ -7,7 +7,7 @@ from threading import Lock
 from typing import Any
 from uuid import UUID
 
-from fluvial.formats.avro.schema import RegistryUnavailableError, SchemaSource
+from fluvial.base.formats.avro.schema import RegistryUnavailableError, SchemaSource
 from fluvial.producers.convert.named_fields import ReportDropped
 
 REQUEST_SECONDS = 1.0

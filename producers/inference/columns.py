@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.records import F64, I64, Mask
+from fluvial.base.formats.columnar.records import F64, I64, Mask
 
 NULL = -1
 _NUMBER_TYPES = ("DOUBLE", "DECIMAL", "BIGINT", "UBIGINT")

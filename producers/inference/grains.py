@@ -6,7 +6,7 @@ from typing import Literal
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.producers.inference.columns import SampledColumn, count_groups, number_groups
 
 Grain = Literal["minute", "hour", "day", "week", "month", "year"]

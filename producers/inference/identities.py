@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.producers.files.column_names import is_id_name
 from fluvial.producers.inference.columns import SampledColumn, count_groups, number_groups
 from fluvial.producers.inference.vocabulary import MESSAGES, OCCURRENCES, find_subject

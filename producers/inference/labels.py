@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.producers.files import column_names as names
 from fluvial.producers.files.column_names import has_name, is_id_name, is_measure_name, words_of
 from fluvial.producers.inference.columns import SampledColumn, count_groups

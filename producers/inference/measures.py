@@ -6,7 +6,7 @@ from enum import Enum, auto
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.producers.files import column_names as names
 from fluvial.producers.files.column_names import has_name, is_code_name, is_measure_name, may_be_measure
 from fluvial.producers.inference import vocabulary as words

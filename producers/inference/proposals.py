@@ -6,8 +6,8 @@ from enum import Enum, auto
 
 import pyarrow as pa
 
-from fluvial.formats.avro.sql_types import TIMESTAMPTZ
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.base.formats.columnar.records import I64
 from fluvial.producers.files.column_names import QUANTITY_NAME, VALUE, has_name
 from fluvial.producers.inference.columns import SampledColumn, number_groups
 from fluvial.producers.inference.grains import (

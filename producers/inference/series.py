@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.formats.columnar.records import F64, I64
+from fluvial.base.formats.columnar.records import F64, I64
 from fluvial.producers.inference.columns import SampledColumn, number_groups
 
 # Fewer steps can be alike by chance.

@@ -2,7 +2,7 @@
 
 import re
 
-from fluvial.formats.quoting import quote_text
+from fluvial.base.formats.quoting import quote_text
 from fluvial.producers.inference.measures import Measure, MeasureKind
 from fluvial.producers.inference.proposals import FirstView
 from fluvial.producers.table_text import format_name

@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from fluvial.base.cassandra import DRIVER_ERRORS
 from fluvial.sinks.bulk.ring import read_ring
 from fluvial.sinks.bulk.schema import NotLoadedError, TableSchema, read_schema
 from fluvial.sinks.bulk.sstable import SSTable, build_sstable
 from fluvial.sinks.bulk.streaming import stream_sstable
 from fluvial.sinks.rows import InsertPlan, RowBatches
-from fluvial.storage.cassandra import DRIVER_ERRORS
 
 log = logging.getLogger(__name__)
 

@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from cassandra.metadata import Murmur3Token
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.cassandra import prepare_cached
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.sinks.bulk.schema import NotLoadedError
-from fluvial.storage.cassandra import prepare_cached
 
 # The protocol is internal to Cassandra, so only tested releases get streams.
 RELEASES = ("4.1.", "5.0.")

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.compiling import copy_bytes, inlined, kernel, non_negative
-from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.records import I64, Spans
+from fluvial.base.compiling import copy_bytes, inlined, kernel, non_negative
+from fluvial.base.formats.columnar.columns import read_only
+from fluvial.base.formats.columnar.records import I64, Spans
 from fluvial.sinks.bulk.schema import TableSchema
 from fluvial.sinks.row_kernels import UNSET
 from fluvial.sinks.rows import RowBatches

@@ -4,8 +4,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from fluvial.base.cassandra import prepare_cached
 from fluvial.sinks.rows import InsertPlan
-from fluvial.storage.cassandra import prepare_cached
 
 
 class NotLoadedError(Exception):

@@ -10,9 +10,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from fluvial.formats.columnar.arrow_columns import spans_to_arrow
-from fluvial.formats.columnar.columns import repeat_text
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.arrow_columns import spans_to_arrow
+from fluvial.base.formats.columnar.columns import repeat_text
+from fluvial.base.formats.columnar.records import I64
 from fluvial.sinks.bulk.row_format import TimeBase
 from fluvial.sinks.bulk.schema import NotLoadedError, TableSchema
 from fluvial.sinks.bulk.sstable import SSTable, sort_rows

@@ -16,8 +16,8 @@ from cassandra.marshal import uvint_pack
 from cassandra.murmur3 import murmur3
 from numpy.typing import NDArray
 
-from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
-from fluvial.formats.columnar.records import I64, Mask, Spans
+from fluvial.base.formats.columnar.arrow_columns import mask_of, spans_to_arrow
+from fluvial.base.formats.columnar.records import I64, Mask, Spans
 from fluvial.sinks.bulk.row_format import TimeBase, convert_rows
 from fluvial.sinks.bulk.schema import ORDERED_AS, NotLoadedError, TableSchema
 from fluvial.sinks.rows import MAX_KEY_BYTES, RowBatches, composite_keys, fixed_width

@@ -8,13 +8,13 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from fluvial._released import ReleasedModuleImporter
+from fluvial.version import __version__
 
-__version__ = "0.5.0"
 sys.meta_path.insert(0, ReleasedModuleImporter())
 
 # Loaded when first used: a device that only needs the client must not wait for the rest.
 _EXPORTS = {
-    "fluvial.stream_apps.pipelines.aggregates": (
+    "fluvial.pipelines.aggregates": (
         "Aggregate",
         "Count",
         "Distinct",
@@ -37,24 +37,24 @@ _EXPORTS = {
     ),
     "fluvial.client": ("AsyncClient", "Client"),
     "fluvial.library": ("Fluvial", "InvalidEventsError"),
-    "fluvial.serving.query": ("TimeRange",),
-    "fluvial.stream_apps.pipelines.declare.alert_rules": (
+    "fluvial.base.query": ("TimeRange",),
+    "fluvial.pipelines.declare.alert_rules": (
         "AlertRule",
         "RateOfChange",
         "Silence",
         "Threshold",
         "ZScore",
     ),
-    "fluvial.declare.external": ("External",),
-    "fluvial.stream_apps.pipelines.declare.functions": ("Computed", "Events"),
-    "fluvial.stream_apps.pipelines.declare.joins": ("Join",),
-    "fluvial.stream_apps.pipelines.declare.lookups": ("Lookup",),
-    "fluvial.declare.declaration": ("Declaration",),
-    "fluvial.stream_apps.pipelines.declare.pipelines": ("Pipeline", "Rekey"),
-    "fluvial.stream_apps.views.declare.functions": ("function",),
-    "fluvial.declare.tables": ("Table",),
-    "fluvial.declare.topics": ("Topic",),
-    "fluvial.stream_apps.pipelines.declare.windows": ("Calendar", "Hopping", "Latest", "Session", "Tumbling"),
+    "fluvial.stream_apps.declare.external": ("External",),
+    "fluvial.pipelines.declare.functions": ("Computed", "Events"),
+    "fluvial.pipelines.declare.joins": ("Join",),
+    "fluvial.pipelines.declare.lookups": ("Lookup",),
+    "fluvial.stream_apps.declare.declaration": ("Declaration",),
+    "fluvial.pipelines.declare.pipelines": ("Pipeline", "Rekey"),
+    "fluvial.stream_apps.declare.sql.functions": ("function",),
+    "fluvial.stream_apps.declare.tables": ("Table",),
+    "fluvial.stream_apps.declare.topics": ("Topic",),
+    "fluvial.pipelines.declare.windows": ("Calendar", "Hopping", "Latest", "Session", "Tumbling"),
 }
 _MODULE_OF = {name: module for module, names in _EXPORTS.items() for name in names}
 
@@ -106,15 +106,11 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
+    from fluvial.base.query import TimeRange as TimeRange
     from fluvial.client import AsyncClient, Client
-    from fluvial.declare.declaration import Declaration
-    from fluvial.declare.external import External
-    from fluvial.declare.tables import Table
-    from fluvial.declare.topics import Topic
     from fluvial.library import Fluvial as Fluvial
     from fluvial.library import InvalidEventsError as InvalidEventsError
-    from fluvial.serving.query import TimeRange as TimeRange
-    from fluvial.stream_apps.pipelines.aggregates import (
+    from fluvial.pipelines.aggregates import (
         Aggregate,
         Count,
         Distinct,
@@ -135,13 +131,17 @@ if TYPE_CHECKING:
         TimeWeightedMean,
         Top,
     )
-    from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
-    from fluvial.stream_apps.pipelines.declare.functions import Computed, Events
-    from fluvial.stream_apps.pipelines.declare.joins import Join
-    from fluvial.stream_apps.pipelines.declare.lookups import Lookup
-    from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline, Rekey
-    from fluvial.stream_apps.pipelines.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
-    from fluvial.stream_apps.views.declare.functions import function
+    from fluvial.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
+    from fluvial.pipelines.declare.functions import Computed, Events
+    from fluvial.pipelines.declare.joins import Join
+    from fluvial.pipelines.declare.lookups import Lookup
+    from fluvial.pipelines.declare.pipelines import Pipeline, Rekey
+    from fluvial.pipelines.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
+    from fluvial.stream_apps.declare.declaration import Declaration
+    from fluvial.stream_apps.declare.external import External
+    from fluvial.stream_apps.declare.sql.functions import function
+    from fluvial.stream_apps.declare.tables import Table
+    from fluvial.stream_apps.declare.topics import Topic
 
 
 def __getattr__(name: str) -> Any:

@@ -25,10 +25,10 @@ import cramjam
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.base.formats.columnar.hashing import hash_blocks
+from fluvial.base.formats.columnar.record_arrays import mapped
+from fluvial.base.formats.versions import CHECKPOINT, FORMAT_FIELD
 from fluvial.errors import CheckpointError, UnknownFormatError
-from fluvial.formats.columnar.hashing import hash_blocks
-from fluvial.formats.columnar.record_arrays import mapped
-from fluvial.formats.versions import CHECKPOINT, FORMAT_FIELD
 from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS
 from fluvial.stream_apps.checkpoints.snapshots import Blocks
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fluvial.formats.versions import FORMAT_FIELD
+from fluvial.base.formats.versions import FORMAT_FIELD
 from fluvial.stream_apps.checkpoints.snapshots import part_of, with_prefix
 
 # In a component with frozen states: their horizon, and from when each is complete, by the digest of its step.

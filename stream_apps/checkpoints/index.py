@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import NamedTuple
 
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.stream_apps.checkpoints.format import require_known_manifest
 from fluvial.stream_apps.checkpoints.keys import MANIFEST, parse_entry_key
-from fluvial.transport.publisher import ProducerRecord, Publisher
 
 # Missed deletions would take memory for good, so every so many reads of a partition are exact.
 READS_PER_EXACT_READ = 1_000

@@ -11,12 +11,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import numpy as np
 
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import CheckpointError, LostFileError, StorageUnavailableError
 from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
 from fluvial.stream_apps.checkpoints.index import ReadTopic, write_keys
 from fluvial.stream_apps.checkpoints.keys import entry_key
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
-from fluvial.transport.publisher import ProducerRecord, Publisher
 
 # Before compression. It is part of the format.
 PIECE_BYTES = 512 << 10

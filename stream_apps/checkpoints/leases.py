@@ -8,10 +8,10 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import FluvialError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.index import StoredRecord
-from fluvial.transport.publisher import ProducerRecord, Publisher
 
 log = logging.getLogger(__name__)
 

@@ -5,16 +5,16 @@ import hashlib
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 
+from fluvial.base.archive.locations import file_client_at
+from fluvial.base.transport.admin import KafkaAdmin, count_partitions
+from fluvial.base.transport.publisher import Publisher
 from fluvial.settings import Settings
-from fluvial.storage.archive.locations import file_client_at
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.leases import hold_lease
 from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS
 from fluvial.stream_apps.checkpoints.storage import FileStorage, escape_name
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
-from fluvial.transport.admin import KafkaAdmin, count_partitions
-from fluvial.transport.publisher import Publisher
 
 
 def open_checkpoints(settings: Settings) -> CheckpointStore:

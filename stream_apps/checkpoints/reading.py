@@ -13,6 +13,9 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from fluvial.base.transport.admin import count_partitions
+from fluvial.base.transport.client_pool import CLIENT_POOL
+from fluvial.base.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 from fluvial.errors import CheckpointError, TransportError, UnknownFormatError
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.format import (
@@ -30,9 +33,6 @@ from fluvial.stream_apps.checkpoints.links import LINKS, link_key, released_link
 from fluvial.stream_apps.checkpoints.recent_reads import read_partitions
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
 from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS
-from fluvial.transport.admin import count_partitions
-from fluvial.transport.client_pool import CLIENT_POOL
-from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 
 log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ import time
 from collections.abc import Collection, Hashable, Iterator
 from dataclasses import dataclass, field
 
+from fluvial.base.transport.client_pool import TOPIC_POOL
 from fluvial.stream_apps.checkpoints.index import ReadTopic, StoredRecord
-from fluvial.transport.client_pool import TOPIC_POOL
 
 # A larger topic is read anew each time.
 MAX_BYTES = 16 << 20

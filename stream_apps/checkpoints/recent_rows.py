@@ -9,7 +9,7 @@ import pyarrow.ipc
 import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
-from fluvial.formats.columnar.interval_structs import intervals_to_structs
+from fluvial.base.formats.columnar.interval_structs import intervals_to_structs
 
 
 def pack_recent_rows(segments: Iterable[NDArray[np.uint8]]) -> list[bytes]:

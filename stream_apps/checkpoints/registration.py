@@ -7,11 +7,11 @@ there gets the marker. Both files move with the folder, so the URL may change.
 import asyncio
 import json
 
+from fluvial.base.formats.versions import STORAGE_REGISTRATION
+from fluvial.base.transport.publisher import Publisher
 from fluvial.errors import StorageError
-from fluvial.formats.versions import STORAGE_REGISTRATION
 from fluvial.stream_apps.checkpoints.index import ReadTopic, write_keys
 from fluvial.stream_apps.checkpoints.storage import SHARED_HINT, FileStorage
-from fluvial.transport.publisher import Publisher
 
 _KEY_PREFIX = b"@storage|by-"
 _TOKEN_FILE = "_id"  # noqa: S105 -- no secret

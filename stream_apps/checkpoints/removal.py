@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from math import ceil, inf
 
+from fluvial.base.transport.publisher import Publisher
 from fluvial.stream_apps.checkpoints.index import KeyIndex, RecordsByKey, write_keys
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka
 from fluvial.stream_apps.checkpoints.leases import has_expired, is_lease
@@ -20,7 +21,6 @@ from fluvial.stream_apps.checkpoints.links import LinkedNames
 from fluvial.stream_apps.checkpoints.storage import FileStorage, choose_link_partition, locate_partition
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, KnownGroups, select_listed
 from fluvial.stream_apps.checkpoints.view_lists import select_saved
-from fluvial.transport.publisher import Publisher
 
 log = logging.getLogger(__name__)
 

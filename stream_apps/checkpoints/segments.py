@@ -23,6 +23,7 @@ from typing import Any
 
 import numpy as np
 
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import LostFileError, StorageError
 from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.index import KeyIndex
@@ -31,7 +32,6 @@ from fluvial.stream_apps.checkpoints.links import LinkedNames, link_key, list_pr
 from fluvial.stream_apps.checkpoints.snapshots import FileSource, Immutable, RemoteSegment, SegmentGroup, StoredFile
 from fluvial.stream_apps.checkpoints.storage import SHARED_HINT, FileStorage, locate_partition
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, select_listed, select_tables
-from fluvial.transport.publisher import ProducerRecord, Publisher
 
 __all__ = ["SegmentStore", "Uploads", "segment_topic"]
 

@@ -7,15 +7,15 @@ favour of a later record. So if the state has no record from that offset on, the
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
+from fluvial.base.formats.division import read_division_number, remove_division_number
+from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.errors import LostFileError, StorageError
-from fluvial.formats.division import read_division_number, remove_division_number
 from fluvial.settings import Settings
-from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
-from fluvial.transport.deployment import DeploymentRecord
+from fluvial.stream_apps.log.bounds import read_logs
 
 _RESTORE_HINT = "run `fluvial storage restore`, which keeps these rows"
 

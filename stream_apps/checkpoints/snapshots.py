@@ -13,9 +13,9 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.base.formats.columnar.record_arrays import Table, as_records, as_words, mapped
+from fluvial.base.formats.columnar.records import I64
 from fluvial.errors import CheckpointError
-from fluvial.formats.columnar.record_arrays import Table, as_records, as_words, mapped
-from fluvial.formats.columnar.records import I64
 
 BLOCK_BYTES = 128 << 10
 _PAGE, _LINE = 4096, 64

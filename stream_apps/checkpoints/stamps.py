@@ -16,11 +16,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
+from fluvial.base.formats.versions import STORAGE_REGISTRATION
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import OutdatedStorageError, StorageUnavailableError
-from fluvial.formats.versions import STORAGE_REGISTRATION
 from fluvial.stream_apps.checkpoints.index import KeyIndex, OffsetSpans, ReadTopic, StoredRecord
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.transport.publisher import ProducerRecord, Publisher
 
 STAMPS = "_stamps"
 # A stamp is deleted when there is one with a number that is so much higher. Only a current storage gets that far ahead:

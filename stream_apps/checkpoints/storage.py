@@ -17,12 +17,12 @@ import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
+from fluvial.base.archive.directory import DirectoryClient
+from fluvial.base.archive.objects import FileClient, VersioningClient
+from fluvial.base.formats.versions import STORAGE_FOLDER
+from fluvial.base.transport.fencing import require_lease
 from fluvial.errors import LostFileError, StorageUnavailableError
-from fluvial.formats.versions import STORAGE_FOLDER
-from fluvial.storage.archive.directory import DirectoryClient
-from fluvial.storage.archive.objects import FileClient, VersioningClient
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
-from fluvial.transport.fencing import require_lease
 
 MARKER = "_deployment"
 SHARED_HINT = (

@@ -28,10 +28,12 @@ from functools import cache, partial
 from itertools import chain, takewhile
 from typing import Any, NamedTuple, TypeVar
 
-from fluvial.diagnostics import failpoints
-from fluvial.diagnostics.housekeeping import optional_step
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.diagnostics.housekeeping import optional_step
+from fluvial.base.formats.versions import FORMAT_FIELD
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.errors import CheckpointError, FluvialError, OutdatedStorageError, PublishError
-from fluvial.formats.versions import FORMAT_FIELD
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.format import (
     Manifest,
@@ -72,8 +74,6 @@ from fluvial.stream_apps.checkpoints.table_lists import (
     list_tables_of,
     select_tables,
 )
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 
 __all__ = [
     "CheckpointStats",

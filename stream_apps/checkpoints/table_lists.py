@@ -26,8 +26,8 @@ from typing import Any, Self, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.base.formats.versions import CHECKPOINT, FORMAT_FIELD, TABLE_LIST
 from fluvial.errors import LostFileError
-from fluvial.formats.versions import CHECKPOINT, FORMAT_FIELD, TABLE_LIST
 from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
 from fluvial.stream_apps.checkpoints.frozen_states import with_frozen_states
 from fluvial.stream_apps.checkpoints.groups import GROUPS, StoredGroup, locate_group

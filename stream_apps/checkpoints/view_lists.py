@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Collection, Iterable
 from typing import Any
 
-from fluvial.formats.versions import FORMAT_FIELD, VIEW_LIST
+from fluvial.base.formats.versions import FORMAT_FIELD, VIEW_LIST
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 
 VERSIONED_NAME = re.compile(r"(?P<folder>.*)/(?P<version>\d{20})(?P<suffix>\.json|-\w+\.parquet)")

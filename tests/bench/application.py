@@ -26,11 +26,11 @@ from deployments import Deployment, compile_kernels, new_deployment
 from expected_rows import query
 
 from fluvial import Fluvial
-from fluvial.formats.avro.registry import Registry
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
 from fluvial.library.events import encode_table_rows
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.views.audit.reference import RowDifference, compare_rows, list_rows
-from fluvial.transport.publisher import Publisher
+from fluvial.operations.audit.views.reference import RowDifference, compare_rows, list_rows
+from fluvial.stream_apps.plan.loading import load_catalog
 
 DISK_SAMPLE_SECONDS = 1.0
 STEP_SECONDS = 0.5

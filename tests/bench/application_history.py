@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from application_input import ApplicationInput, History, RowsByTable
 
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 
 ROWS_PER_FILE = 500_000
 # 2026-06-01. A fixed end gives the same rows in each run, and traffic of any rate stays behind the clock.

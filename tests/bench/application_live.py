@@ -15,10 +15,10 @@ from application_input import PROBE, RowsByTable
 from deployments import Deployment
 from live_traffic import percentile
 
-from fluvial.plan.graph import Catalog
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.transport.publisher import Publisher
+from fluvial.base.cassandra import connected
+from fluvial.base.transport.publisher import Publisher
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 EVENTS_PER_SECOND = 200
 BATCHES_PER_SECOND = 10

@@ -27,7 +27,7 @@ from processes import MeasuredFailedError, Service
 from rate_search import list_falling_rates, search_rate
 from topic_counters import TopicCounter, follow_topic
 
-from fluvial.stream_apps.views.plan.results import view_schema
+from fluvial.stream_apps.plan.views.results import view_schema
 
 APPLICATION = "social"
 MAX_P99_MS = 5_000

@@ -18,8 +18,8 @@ from application_input import RowsByTable
 from expected_rows import WrongRowsError
 from releases import ENVIRONMENT
 
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 ReadDigests = Callable[[PlannedView], Coroutine[Any, Any, pa.Table]]
 

@@ -18,7 +18,7 @@ from flink_sql import FlinkQuery
 from social_input import SocialInput
 
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 
 APPLICATIONS = ("social", "buildings", "fleet")
 

@@ -24,14 +24,14 @@ from deployments import Deployment, compile_kernels, new_deployment
 from expected_rows import WrongRowsError
 from releases import THIS_RELEASE
 
-from fluvial.declare.topics import READINGS
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.pipelines.replay.arrow_rows import as_columns
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.replay.arrow_rows import as_columns
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.declare.topics import READINGS
 
 WARM_UP_EVENTS_PER_SENSOR = 500
 SETTLING_SECONDS = "seconds to flush and compact afterwards"

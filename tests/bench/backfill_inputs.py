@@ -7,10 +7,10 @@ from datetime import datetime
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.durations import HOUR_MS
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.pipelines.replay.arrow_rows import result_table
 from fluvial.producers.simulation import SimulationRequest, plan_simulation
-from fluvial.stream_apps.pipelines.replay.arrow_rows import result_table
 
 START = "2026-06-01T06:00:00Z"
 # The readings of a sensor in two and three quarter hours.

@@ -15,7 +15,7 @@ from releases import ENVIRONMENT, THIS_RELEASE, Release
 from spans import Span
 from workloads import Input, catalog_of
 
-from fluvial.diagnostics.progress import ProgressStep
+from fluvial.base.diagnostics.progress import ProgressStep
 from fluvial.operations.cluster import ClusterSpec, LocalCluster, ServerStatus
 from fluvial.settings import Settings
 

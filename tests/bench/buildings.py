@@ -20,7 +20,7 @@ from stored_bytes import measure_checkpoints
 
 from fluvial import Fluvial
 from fluvial.serving.freshness import wait_for_views
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 
 INPUT = BuildingsInput()
 QUERY_RUNS = 7

@@ -37,8 +37,8 @@ from nexmark_results import FLINK_CASES, VIEW_CASES
 from releases import ENVIRONMENT, THIS_RELEASE
 from workloads import Input, catalog_of
 
-from fluvial.formats.avro.schema import SCHEMA_DIR
-from fluvial.stream_apps.warm_up import compile_all
+from fluvial.base.formats.avro.schema import SCHEMA_DIR
+from fluvial.services.warm_up import compile_all
 
 HERE = Path(__file__).resolve().parent
 FEW_KEYS, MANY_KEYS, LONG_LOG = Input(), Input(sensors=100_000), Input(length=10)
@@ -233,7 +233,7 @@ def gateway_baseline(bench: Bench) -> Result:
 
 
 def query(bench: Bench) -> Result:
-    """`fluvial.serving.query` from one Cassandra node to Arrow, 17 columns."""
+    """`fluvial.base.query` from one Cassandra node to Arrow, 17 columns."""
     return _measured_call(bench, "query", "queries", "measure_query", bench.cassandra().model_dump_json())
 
 

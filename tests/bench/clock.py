@@ -16,10 +16,10 @@ from deployments import compile_kernels, new_deployment
 from processes import MeasuredFailedError, Service
 
 from fluvial import Declaration, Fluvial
-from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.plan.graph import Catalog
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.nodes.clock_filtering import LOOK_AHEAD_MS
 from fluvial.testing.memory import Deployment, MemoryWorker
 

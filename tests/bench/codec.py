@@ -8,11 +8,11 @@ from collections.abc import Callable
 
 import numpy as np
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas, load_schema
-from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import Column, RecordColumns, Spans
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas, load_schema
+from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.records import Column, RecordColumns, Spans
 
 ROWS = 200_000
 SENSORS = 1_000

@@ -11,8 +11,8 @@ import processes
 from bench import Bench, change_settings, without_bulk_load
 from releases import Release
 
+from fluvial.base.cassandra import connected
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.storage.cassandra import connected
 
 DROP_SECONDS = 120
 

@@ -13,26 +13,26 @@ from buildings_input import BuildingsInput
 from social_input import SocialInput
 
 from fluvial import Declaration
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.columnar.records import RecordColumns
-from fluvial.formats.division import Division
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.formats.division import Division
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.library.events import encode_table_rows
-from fluvial.plan.graph import Catalog
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages.forwarded_marks import read_forwarded_marks
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.runtime.progress import list_progress
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
+from fluvial.stream_apps.worker.encoding import encode_output
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import StageOutput
+from fluvial.stream_apps.worker.stage import PartitionStage
+from fluvial.stream_apps.worker.stage_factory import StageFactory
 from fluvial.testing.memory import Deployment
-from fluvial.transport.deployment import DeploymentRecord
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.partitioner import partition_for
-from fluvial.transport.publisher import ProducerRecord
 
 HISTORY = History(2_000, 1_780_272_000)
 ORIGIN_MARKS = "marks in the tables' topics"

@@ -6,8 +6,8 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from fluvial.serving.query.cells import decoded, execute_raw
-from fluvial.stream_apps.pipelines.replay.arrow_rows import plain_table
+from fluvial.base.query.cells import decoded, execute_raw
+from fluvial.pipelines.replay.arrow_rows import plain_table
 
 # Relative errors of sums in another order, and of quantiles from a sketch.
 SUM_ERROR = 1e-9

@@ -19,11 +19,11 @@ from confluent_kafka.admin import AdminClient
 from nexmark_events import SIDE_INPUT_ROWS
 from processes import MeasuredFailedError, Service, quote_log
 
-from fluvial.formats.avro.registry import Registry
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.registry import Registry
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.transport.connection import librdkafka_config
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 # A fixed heap. See java/JvmUsage.java for the memory that is reported.
 HEAP_OPTIONS = ("-XX:+AlwaysPreTouch", "-XX:-UseAdaptiveSizePolicy", "-XX:SurvivorRatio=6")

@@ -26,11 +26,11 @@ from imports import Measured
 from measured_gateway import EVENT, GRPC_PORT, HTTP_PORT, SCHEMA_ID
 from releases import THIS_RELEASE
 
-from fluvial.formats.avro.schema import load_schema
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
 from fluvial.settings import Settings
-from fluvial.transport.connection import librdkafka_config
 
 BATCH = 500
 PARTITIONS = 4

@@ -18,10 +18,12 @@ import pyarrow.csv
 import pyarrow.parquet
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.arrow_columns import column_to_arrow
-from fluvial.formats.columnar.records import Column
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.arrow_columns import column_to_arrow
+from fluvial.base.formats.columnar.records import Column
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.publisher import Publisher
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest, plan_import
@@ -29,8 +31,6 @@ from fluvial.producers.files.importing import Importer
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.simulation import BLOCK_EVENTS, SimulatedSensors
 from fluvial.settings import Settings
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.publisher import Publisher
 from support.importing import open_source
 
 EVENTS = 1_500_000

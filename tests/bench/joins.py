@@ -16,19 +16,19 @@ from deployments import Deployment, compile_kernels, new_deployment
 from expected_rows import WrongRowsError, describe_differences, query, read_table
 from join_pipelines import ORDERS, PAYMENTS
 
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.columns import doubles, longs, repeat_text
-from fluvial.formats.columnar.keys import as_key_text, record_keys
-from fluvial.formats.columnar.records import I64, Column, Spans, take
-from fluvial.formats.columnar.strings import joined
-from fluvial.plan.graph import Catalog
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text
+from fluvial.base.formats.columnar.keys import as_key_text, record_keys
+from fluvial.base.formats.columnar.records import I64, Column, Spans, take
+from fluvial.base.formats.columnar.strings import joined
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.pipelines.replay.arrow_rows import result_table
 from fluvial.producers.simulation import random_generator
 from fluvial.producers.ticks import partition_tick
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.pipelines.replay.arrow_rows import result_table
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.graph import Catalog
 
 START_MS = 1_780_293_600_000  # 2026-06-01T06:00:00Z
 MS_PER_ORDER, STORES, CHUNK = 10, 100, 100_000

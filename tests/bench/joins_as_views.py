@@ -20,25 +20,25 @@ import pyarrow as pa
 from view_workloads import START_MS, require_equal, sum_hashes
 
 from fluvial import Count, Declaration, Lookup, Pipeline, Sum, Topic, Tumbling
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.columnar.keys import record_keys
-from fluvial.formats.columnar.records import RecordColumns
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.keys import record_keys
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.library.events import encode_table_rows
-from fluvial.plan.graph import Catalog
+from fluvial.pipelines.operators.lookup.enrichment import Lookups
+from fluvial.pipelines.operators.lookup.table import LookupTable
+from fluvial.pipelines.replay.arrow_rows import as_columns, plain_table, result_table
 from fluvial.producers.ticks import partition_tick
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup, blocks_of
-from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput
-from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups
-from fluvial.stream_apps.pipelines.operators.lookup.table import LookupTable
-from fluvial.stream_apps.pipelines.replay.arrow_rows import as_columns, plain_table, result_table
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import SIGN
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
+from fluvial.stream_apps.worker.encoding import encode_output
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, StageOutput
+from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.memory import ANY_TIME_MS, Deployment
-from fluvial.transport.dead_letter_limit import DeadLetterLimit
-from fluvial.transport.messages import PlainRecord, columns_of
 
 MS_PER_EVENT = 10
 BATCH_MS = 30_000 * MS_PER_EVENT

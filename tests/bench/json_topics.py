@@ -19,12 +19,12 @@ from deployments import Deployment, compile_kernels, new_deployment
 from expected_rows import WrongRowsError, describe_differences, query, read_table
 from json_pipelines import ORDERS, SOURCE
 
-from fluvial.formats.columnar.arrow_columns import spans_from_arrow
-from fluvial.plan.copy_names import copier_id
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.publisher import Publisher
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.storage.cassandra import connected
-from fluvial.transport.groups import GroupProgress
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.copy_names import copier_id
 
 PARTITIONS = 4
 POLL_SECONDS = 0.1

@@ -27,8 +27,8 @@ from releases import ROOT, THIS_RELEASE, Release, other_release
 from ways_in import deploy, is_ready, print_ratio
 
 from fluvial import Fluvial
+from fluvial.base.web.keys import KeyFile
 from fluvial.operations.cluster import LocalCluster
-from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import Settings
 
 sys.path.insert(0, str(Path(__file__).parents[1]))

@@ -20,14 +20,14 @@ from deployments import Deployment, compile_kernels, new_deployment
 from live_traffic import CLOSING_SLOT, SLOT_MS, SLOTS_PER_STEP, Step, percentile
 from processes import MeasuredFailedError, Service
 
-from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.declare.topics import READINGS
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.records import I64, Spans
-from fluvial.storage.cassandra import connected
-from fluvial.transport.publisher import Publisher
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.records import I64, Spans
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.stream_apps.declare.topics import READINGS
 
 SAMPLED_SERIES = 300
 SEND_EVERY_MS = 100

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 import numpy as np
 from load import METRICS
 
-from fluvial.declare.durations import MINUTE_MS
-from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import I64, Column, Spans
+from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.records import I64, Column, Spans
+from fluvial.base.formats.durations import MINUTE_MS
 from fluvial.producers.simulation import numbered_names, random_words
 
 SLOT_MS, SLOTS_PER_STEP, CLOSING_SLOT = 10_000, 6, 4

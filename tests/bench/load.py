@@ -10,17 +10,17 @@ from confluent_kafka import KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 from workloads import Input
 
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import Column, Spans
-from fluvial.operations.provision.topics import ensure_topics, topic_specs
-from fluvial.plan.graph import Catalog
-from fluvial.serving.output.json_values import json_rows
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.records import Column, Spans
+from fluvial.base.output.json_values import json_rows
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.provision.topics import ensure_topics, topic_specs
+from fluvial.pipelines.replay.arrow_rows import result_table
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.pipelines.replay.arrow_rows import result_table
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.graph import Catalog
 
 SEED = 1
 CHUNK = 100_000

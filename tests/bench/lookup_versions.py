@@ -5,10 +5,10 @@ import numpy as np
 import pyarrow as pa
 from workloads import SENSORS
 
-from fluvial.plan.graph import Catalog
+from fluvial.pipelines.declare.lookups import DELETED, VALID_FROM
+from fluvial.pipelines.lookups.storing import store_versions
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.declare.lookups import DELETED, VALID_FROM
-from fluvial.stream_apps.pipelines.lookups.storing import store_versions
+from fluvial.stream_apps.plan.graph import Catalog
 
 KEYS, BUILDINGS = 1_000_000, 5_000
 

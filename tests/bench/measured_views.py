@@ -15,11 +15,10 @@ from processes import peak_mb
 
 from fluvial.formats.avro.registry import Registry
 from fluvial.run.lifecycle import run_apps
-from fluvial.run.worker import build_worker
+from fluvial.run.worker import Worker, build_worker
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
-from fluvial.stream_apps.worker import Worker
 from fluvial.transport.groups import GroupProgress
 
 # As in `fluvial.run.together`, which would also load the sink.

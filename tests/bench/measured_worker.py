@@ -14,10 +14,9 @@ from workloads import catalog_of
 
 from fluvial.formats.avro.registry import Registry
 from fluvial.run.lifecycle import run_apps
-from fluvial.run.worker import build_worker
+from fluvial.run.worker import Worker, build_worker
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.worker import Worker
 
 EVERY_SECONDS = 0.01
 

@@ -20,8 +20,8 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from gateway import PARTITIONS, _cpu_seconds, _peak_mb
 from imports import Measured
 
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.settings import Settings
-from fluvial.transport.connection import librdkafka_config
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 

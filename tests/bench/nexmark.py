@@ -23,14 +23,14 @@ from nexmark_flink_queries import FLINK_QUERIES
 from nexmark_queries import QUERIES, TABLES, declare_view
 from releases import ENVIRONMENT
 
-from fluvial.formats.avro.registry import Registry
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
 from fluvial.library.events import encode_table_rows
-from fluvial.plan.graph import Catalog
+from fluvial.services.warm_up import compile_all
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.warm_up import compile_all
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 # Before each measured job, Flink runs the same one on this share of the events.
 WARM_UP_SHARE = 0.25

@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 
 SEED = 1
 ROUNDS_PER_CHUNK = 2_000

@@ -11,16 +11,16 @@ import numpy as np
 import pyarrow as pa
 from expected_rows import SUM_ERROR, WrongRowsError, query
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.arrow_columns import column_to_arrow, spans_to_arrow
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.columnar.arrow_columns import column_to_arrow, spans_to_arrow
+from fluvial.base.transport.deletions import is_deletion
+from fluvial.base.transport.registry import Registry
 from fluvial.settings import Settings
-from fluvial.storage.log.sources import TopicSource
-from fluvial.stream_apps.views.declare.definitions import SqlColumn
-from fluvial.stream_apps.views.plan.database import WINDOW_MACROS
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.results import view_schema
-from fluvial.transport.deletions import is_deletion
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn
+from fluvial.stream_apps.log.sources import TopicSource
+from fluvial.stream_apps.plan.views.database import WINDOW_MACROS
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.results import view_schema
 
 FETCH_BYTES = 8 << 20
 # Result topics have times as epoch ms, and dates as days.

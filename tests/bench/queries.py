@@ -14,14 +14,14 @@ import numpy as np
 import pyarrow as pa
 from sink import DAY_MS, KEYSPACE, Measured, empty_table, minute_rows
 
-from fluvial.formats.columnar.arrow import arrow_array
-from fluvial.serving.query import Query, TimeRange, describe_table, plan, read_batches
-from fluvial.serving.query.plan import buckets_of
+from fluvial.base.formats.columnar.arrow import arrow_array
+from fluvial.base.query import Query, TimeRange, describe_table, plan, read_batches
+from fluvial.base.query.plan import buckets_of
+from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import result_timestamps, row_batches, time_buckets
 from fluvial.sinks.tables import prepare_insert
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
 
 SENSORS = 300
 MINUTES = 1_440
@@ -77,7 +77,7 @@ def _measured(
 
 
 def measure_query(settings: CassandraSettings, repeats: int = 5) -> Measured:
-    """Measure `fluvial.serving.query.read_batches`."""
+    """Measure `fluvial.base.query.read_batches`."""
     return _measured("query", settings, _arrow_rows, repeats)
 
 

@@ -17,24 +17,24 @@ import load
 import numpy as np
 from workloads import Input, catalog_of
 
-from fluvial.declare.durations import MINUTE_MS
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.columns import longs
-from fluvial.formats.columnar.records import Column
-from fluvial.formats.parsing.timestamps import datetime_from_ms
-from fluvial.operations.provision.deployment import provision
-from fluvial.plan.graph import Catalog
-from fluvial.run.lifecycle import run_apps
-from fluvial.run.repair import DeferredLog
-from fluvial.run.sink import build_sink
-from fluvial.run.worker import build_worker
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.formats.columnar.records import Column
+from fluvial.base.formats.durations import MINUTE_MS
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.provision.deployment import provision
+from fluvial.pipelines.tasks.extension import PipelineTasks
+from fluvial.services.lifecycle import run_apps
+from fluvial.services.repair import DeferredLog
+from fluvial.services.sink import build_sink
+from fluvial.services.worker import build_worker
 from fluvial.settings import Settings, load_settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
-from fluvial.stream_apps.worker import Worker
-from fluvial.transport.groups import GroupProgress
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.worker.app import Worker
 
 EVENTS = 10_000_000
 SOURCE = Input()

@@ -16,16 +16,16 @@ from typing import Any
 import numpy as np
 
 from fluvial import Count, Declaration, Hopping, Increase, Pipeline, Session, Sum, Tumbling
-from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.declare.topics import READINGS
-from fluvial.formats.columnar.columns import longs
-from fluvial.formats.columnar.records import Column, RecordColumns, take_columns
-from fluvial.stream_apps.pipelines.repair.offline import run_repairs
-from fluvial.stream_apps.pipelines.repair.slices import Surroundings
-from fluvial.stream_apps.pipelines.replay.drivers.choice import new_driver
-from fluvial.stream_apps.pipelines.replay.drivers.task import ReplayTask
-from fluvial.stream_apps.pipelines.replay.ranges import Lateness, WindowRange
-from fluvial.transport.messages import columns_of
+from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.formats.columnar.records import Column, RecordColumns, take_columns
+from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
+from fluvial.base.transport.messages import columns_of
+from fluvial.pipelines.repair.offline import run_repairs
+from fluvial.pipelines.repair.slices import Surroundings
+from fluvial.pipelines.replay.drivers.choice import new_driver
+from fluvial.pipelines.replay.drivers.task import ReplayTask
+from fluvial.pipelines.replay.ranges import Lateness, WindowRange
+from fluvial.stream_apps.declare.topics import READINGS
 from support.engine import rows_of
 from support.stages import Stages
 

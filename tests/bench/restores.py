@@ -11,7 +11,7 @@ from bench import Bench, Result
 from deployments import empty_servers
 from social_input import SocialInput
 
-from fluvial.operations.snapshots.keeper import open_keeper
+from fluvial.deployment.snapshots.keeper import open_keeper
 
 BACKFILL_RATIO = "restore ÷ backfill, time"
 PAUSE_RATIO = "added delay during a snapshot ÷ usual delay"

@@ -14,7 +14,7 @@ import processes
 import pyarrow as pa
 from view_stages import Stages
 
-from fluvial.declare.durations import HOUR_MS, MINUTE_MS
+from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup, arrays_of, list_segments
 from fluvial.stream_apps.views.storage.workspace import open_workspace

@@ -13,21 +13,21 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from buildings_input import BuildingsInput
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.division import Division
+from fluvial.base.formats.division import Division
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.provision.topics import ensure_topics, topic_specs
 from fluvial.library.publishing import EventPublisher
-from fluvial.operations.provision.topics import ensure_topics, topic_specs
-from fluvial.plan.graph import Catalog
-from fluvial.run.memory import reuse_batch_memory
+from fluvial.services.memory import reuse_batch_memory
 from fluvial.settings import Settings, load_settings
 from fluvial.settings.loading import settings_from
-from fluvial.storage.log.bounds import Log, read_logs
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.routing.merging import Merged
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.routing.reading import MergeReader
-from fluvial.transport.admin import admin_client
-from fluvial.transport.publisher import Publisher
 from support.deployment import configured, separate_deployment
 
 START_US = 1_700_000_000_000_000

@@ -22,28 +22,28 @@ import numpy as np
 import processes
 from confluent_kafka.admin import AdminClient
 
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.columns import doubles, longs, repeat_text
-from fluvial.formats.columnar.records import I64, Column, EventColumns, Spans
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text
+from fluvial.base.formats.columnar.records import I64, Column, EventColumns, Spans
+from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
-from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import plan_topics
+from fluvial.pipelines.operators.windows.in_stage import aggregations_of
+from fluvial.pipelines.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.operators.batch import StageBatch
-from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of
-from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.dead_letter_limit import DeadLetterLimit
-from fluvial.transport.groups import GroupProgress
-from fluvial.transport.partitioner import partition_for
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.plans import plan_topics
+from fluvial.stream_apps.worker.operators.batch import StageBatch
+from fluvial.stream_apps.worker.stage import PartitionStage
 
 FOLDER = Path(__file__).resolve().parents[2] / "build" / "bench-scale"
 CATALOG = Catalog([Declaration((SENSOR_MINUTE, SENSOR_HOUR, SITE_DAY))])

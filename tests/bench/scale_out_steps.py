@@ -14,8 +14,8 @@ from application_live import POLL_SECONDS, open_counters
 from bench import change_settings
 from processes import MeasuredFailedError, Service
 
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.serving.freshness import FreshnessObserver
-from fluvial.transport.admin import KafkaAdmin
 
 # Suspended services must stay in their groups while the events are published.
 SESSION_SECONDS = 60

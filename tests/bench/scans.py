@@ -17,8 +17,8 @@ from deployments import Deployment
 from releases import ROOT, THIS_RELEASE, Release, other_release
 from ways_in import deploy, is_ready, print_ratio
 
+from fluvial.base.web.keys import KeyFile, raw_permission
 from fluvial.operations.cluster import LocalCluster
-from fluvial.serving.web.keys import KeyFile, raw_permission
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 

@@ -6,9 +6,9 @@ import duckdb
 import pyarrow as pa
 from expected_rows import describe_differences, read_table
 
-from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.settings import CassandraSettings
-from fluvial.storage.cassandra import connected
 
 KEY = ("sensor_id", "metric", "window_start")
 _DISTINCT = """

@@ -18,27 +18,27 @@ import numpy as np
 from cassandra.concurrent import execute_concurrent_with_args
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import Column, RecordColumns, Spans
-from fluvial.formats.columnar.strings import one_buffer
-from fluvial.operations.provision.tables import migrations_in, statements
-from fluvial.plan.graph import Catalog
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.records import Column, RecordColumns, Spans
+from fluvial.base.formats.columnar.strings import one_buffer
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.erased import select_records
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.joined_batches import read_records
+from fluvial.base.transport.publisher import Publisher
+from fluvial.deployment.provision.tables import migrations_in, statements
+from fluvial.pipelines.shipped import DECLARATION, SENSOR_MINUTE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import LANES, Sink, SinkTopic
 from fluvial.sinks.rows import result_timestamps, row_batches, time_buckets
 from fluvial.sinks.tables import prepare_insert, result_target
 from fluvial.sinks.waiting_batches import slices_by_key
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.erased import select_records
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.joined_batches import read_records
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.graph import Catalog
 
 KEYSPACE = "fluvial_bench"
 MINUTE_MS = 60_000

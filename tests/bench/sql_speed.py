@@ -17,16 +17,16 @@ import pandas
 from queries import MINUTES, SENSORS, fill_table
 from sink import DAY_MS, KEYSPACE, empty_table
 
-from fluvial.run.api import build_api
+from fluvial.base.query import iso
+from fluvial.base.query.cells import load
+from fluvial.services.api import build_api
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.reader import CassandraReader
 from fluvial.serving.api.statements import StatementRunner
-from fluvial.serving.query import iso
-from fluvial.serving.query.cells import load
 from fluvial.serving.sql import Database, TooMuchToReadError
 from fluvial.settings import Settings, load_settings
 from fluvial.sinks.series_catalogue import rebuild_series
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 
 CHARTS, SCANS = 60, 3
 BEGIN = datetime.fromtimestamp((time.time() * 1000 // DAY_MS - 1) * DAY_MS / 1000, UTC)

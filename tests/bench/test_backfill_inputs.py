@@ -2,7 +2,7 @@ import numpy as np
 import pyarrow as pa
 from backfill_inputs import derive_inputs
 
-from fluvial.declare.durations import HOUR_MS, MINUTE_MS
+from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
 
 
 def test_the_late_input_is_the_long_one_with_a_hundredth_an_hour_late() -> None:

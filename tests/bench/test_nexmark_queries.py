@@ -6,7 +6,7 @@ from nexmark_events import generate_events
 from nexmark_queries import LEFT_OUT, QUERIES, declare_view
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 from support.dataflows import Partitions, assert_same_rows, rows_by_sql
 
 BATCHES = 3

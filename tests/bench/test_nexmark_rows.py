@@ -5,7 +5,7 @@ from nexmark_flink_queries import FLINK_QUERIES, NOT_IN_FLINK
 from nexmark_queries import QUERIES
 from nexmark_rows import compute_digests, require_same_rows
 
-from fluvial.stream_apps.views.declare.definitions import SqlColumn
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn
 
 COLUMNS = (SqlColumn("name", "VARCHAR"), SqlColumn("mean", "DOUBLE"))
 ROWS = "('a', 1.0), ('a', 2.0), ('b', 3.0)"

@@ -11,8 +11,8 @@ from application_input import PROBE
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.settings import KafkaSettings
-from fluvial.transport.connection import librdkafka_config
 
 # The magic byte and the id of the schema.
 FRAME_BYTES = 5

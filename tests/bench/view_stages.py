@@ -13,22 +13,22 @@ import pyarrow as pa
 from bench import Result
 from view_workloads import CHUNK, WORKLOADS, Log, require_equal, sum_hashes
 
-from fluvial.declare.declaration import Declaration
-from fluvial.formats.columnar.records import RecordColumns
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.library.events import encode_table_rows
-from fluvial.plan.graph import Catalog
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import EncodedRecords, StageOutput
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import SIGN
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.stream_apps.views.storage.workspace import open_workspace
+from fluvial.stream_apps.worker.encoding import encode_output
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords, StageOutput
+from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.memory import ANY_TIME_MS, Deployment
-from fluvial.transport.dead_letter_limit import DeadLetterLimit
-from fluvial.transport.messages import PlainRecord, columns_of
 
 # What one of four partitions gets between two refreshes, at 2,000 changes per second. Late events come singly.
 CHANGES_PER_REFRESH = 500

@@ -23,13 +23,13 @@ from releases import ENVIRONMENT
 from spans import Span
 from view_workloads import START_MS, TABLES, WORKLOADS, Log, require_equal, sum_hashes
 
-from fluvial.formats.avro.registry import Registry
+from fluvial.base.cassandra import connected
+from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
 from fluvial.library.events import encode_table_rows
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.views.plan.planned import derive_layout
-from fluvial.transport.admin import partition_counts
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.views.planned import derive_layout
 
 LIVE_SECONDS = 15
 # No divisor of a second, so that the records are not in step with the timers of the services.

@@ -13,10 +13,10 @@ from live import START_SECONDS, SensorRows
 from live_traffic import key_of, percentile
 from processes import MeasuredFailedError, Service
 
-from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.declare.topics import READINGS
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
 from fluvial.operations.cluster.state import PortPicker
-from fluvial.storage.cassandra import connected
+from fluvial.stream_apps.declare.topics import READINGS
 
 WARM_UP_READINGS, READINGS_MEASURED = 10, 100
 POLL_SECONDS = 0.005

@@ -32,9 +32,9 @@ from edit_loop import separate_settings
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from releases import ROOT, THIS_RELEASE, Release, other_release
 
+from fluvial.base.web.keys import KeyFile
 from fluvial.operations.cluster import LocalCluster
 from fluvial.schemas import ingest_pb2, ingest_pb2_grpc
-from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import Settings
 
 sys.path.insert(0, str(Path(__file__).parents[1]))

@@ -9,7 +9,7 @@ from confluent_kafka.admin import AdminClient
 from deployments import Deployment, compile_kernels, new_deployment
 from processes import POLL_SECONDS, READING, STALL_SECONDS, MeasuredFailedError, Service
 
-from fluvial.transport.connection import librdkafka_config
+from fluvial.base.transport.connection import librdkafka_config
 
 STARTS = 3
 # Four minutes of readings, so that windows close.

@@ -4,9 +4,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from fluvial.declare.declaration import Declaration
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.pipelines.aggregates import (
+from fluvial.pipelines.aggregates import (
     Count,
     Increase,
     Last,
@@ -17,10 +15,12 @@ from fluvial.stream_apps.pipelines.aggregates import (
     StdDev,
     TimeWeightedMean,
 )
-from fluvial.stream_apps.pipelines.declare.lookups import Lookup
-from fluvial.stream_apps.pipelines.declare.pipelines import Computed
-from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
+from fluvial.pipelines.declare.lookups import Lookup
+from fluvial.pipelines.declare.pipelines import Computed
+from fluvial.pipelines.declare.windows import Hopping, Session
+from fluvial.pipelines.shipped import SENSOR_MINUTE
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
 
 _MEASURES = replace(SENSOR_MINUTE, event="bench.Measures", source="bench.measures")
 _SIX = {

@@ -20,13 +20,13 @@ from cassandra.protocol import BatchMessage, ErrorMessage, ProtocolHandler, Resu
 from cassandra.query import BatchStatement, BatchType
 from cassandra.segment import Segment, SegmentCodec
 
-from fluvial.declare.tables import Table
+from fluvial.base.cassandra import _Connection
 from fluvial.sinks.bursts import BatchRequest, BurstSender
 from fluvial.sinks.flow_control import FailureAction, action_for
 from fluvial.sinks.packed_batches import PackedBatch, PackedBatchMessage, PackedProtocol, PackedRows
 from fluvial.sinks.rows import RowBatches, row_batches
 from fluvial.sinks.tables import result_target
-from fluvial.storage.cassandra import _Connection
+from fluvial.stream_apps.declare.tables import Table
 from support.sink_rows import SMALL, columns_of, read_batches
 
 QUORUM = cassandra.ConsistencyLevel.LOCAL_QUORUM

@@ -22,14 +22,15 @@ from faust.transport import consumer as faust_consumer
 from faust.transport.drivers import aiokafka as faust_driver
 from faust.transport.drivers import by_url
 
+from fluvial.base.formats import record_batches
+from fluvial.base.transport import consumer
+from fluvial.base.transport import consumer as driver
+from fluvial.base.transport.admin import RETENTION_MS, correct_committed_offsets
+from fluvial.base.transport.app import BatchApp, BatchTopic, batch_app
+from fluvial.base.transport.consumer import AckOnResume
+from fluvial.base.transport.fetch import FetchedBatch, compile_kernels, enable_batches
+from fluvial.base.transport.thread import ConsumerThread
 from fluvial.settings import KafkaSettings
-from fluvial.transport import consumer, record_batches
-from fluvial.transport import consumer as driver
-from fluvial.transport.admin import RETENTION_MS, correct_committed_offsets
-from fluvial.transport.app import BatchApp, BatchTopic, batch_app
-from fluvial.transport.consumer import AckOnResume
-from fluvial.transport.fetch import FetchedBatch, compile_kernels, enable_batches
-from fluvial.transport.thread import ConsumerThread
 from support.record_batches import Rec, build, marker
 
 

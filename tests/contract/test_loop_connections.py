@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from fluvial.storage.cassandra import connected, loop_connections
-from fluvial.storage.cassandra.loop_connections import find_loop_connections
-from fluvial.stream_apps.views.key_lookups.statements import LoopSession, Select
+from fluvial.base.cassandra import connected, loop_connections
+from fluvial.base.cassandra.loop_connections import find_loop_connections
+from fluvial.base.query.key_lookups.statements import LoopSession, Select
 from support.cql_nodes import HOSTS, cql_nodes
 
 SELECT = "SELECT value FROM k.t"

@@ -9,8 +9,8 @@ from aiokafka.cluster import ClusterMetadata
 from aiokafka.protocol.metadata import MetadataRequest_v4
 from confluent_kafka import KafkaError
 
-from fluvial.transport.metadata_requests import BURST_REQUESTS, PAUSE_SECONDS, correct_metadata_requests
-from fluvial.transport.reading import LogReader
+from fluvial.base.transport.metadata_requests import BURST_REQUESTS, PAUSE_SECONDS, correct_metadata_requests
+from fluvial.base.transport.reading import LogReader
 from support.mock_kafka import mock_kafka
 
 

@@ -1,4 +1,4 @@
-"""Internals of numba and llvmlite that `fluvial.compiling` relies on: an upgrade that changes one fails here."""
+"""Internals of numba and llvmlite that `fluvial.base.compiling` relies on: an upgrade that changes one fails here."""
 
 import subprocess
 import sys
@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from numba.core.cpu import CPUTargetOptions
 
-from fluvial import compiling
-from fluvial.compiling import (
+from fluvial.base import compiling
+from fluvial.base.compiling import (
     copy_bytes,
     items_at,
     kernel,
@@ -56,7 +56,7 @@ def test_dispatcher_saves_to_and_loads_from_the_given_folders(monkeypatch: pytes
 
 PROGRAM_WITH_KERNEL = """
 import pathlib, sys
-from fluvial.compiling import allocating, kernel_cache
+from fluvial.base.compiling import allocating, kernel_cache
 
 kernel_cache.current_folder = lambda: pathlib.Path(__file__).parent
 

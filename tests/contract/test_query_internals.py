@@ -8,7 +8,7 @@ from cassandra.cluster import ResponseFuture, Session
 from cassandra.cqltypes import LongType, UTF8Type
 from cassandra.protocol import ProtocolHandler, ResultMessage
 
-from fluvial.serving.query.cells import RawPage, RawProtocol, RawResultMessage
+from fluvial.base.query.cells import RawPage, RawProtocol, RawResultMessage
 
 ROWS, NO_METADATA, MORE_PAGES = 2, 4, 2
 METADATA = [("ks", "t", "a", LongType), ("ks", "t", "b", UTF8Type)]

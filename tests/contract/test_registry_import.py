@@ -5,9 +5,9 @@ import sys
 
 PROGRAM = """
 import sys
-from fluvial import own_process
+from fluvial.base import own_process
 own_process.started_ns = 1
-import fluvial.formats.avro.registry_import
+import fluvial.base.transport.registry_import
 assert not any(name.startswith("authlib") for name in sys.modules)
 
 from confluent_kafka.schema_registry._sync.schema_registry_client import OAuth2Client

@@ -2,9 +2,9 @@
 
 import inspect
 
+from fluvial.base.transport.app import BatchTopic, batch_app
+from fluvial.base.transport.consumer import Consumer
 from fluvial.settings import KafkaSettings
-from fluvial.transport.app import BatchTopic, batch_app
-from fluvial.transport.consumer import Consumer
 
 
 def test_flow_control_shows_a_running_rebalance() -> None:

@@ -7,7 +7,7 @@ import pytest
 import uvicorn
 from uvicorn.server import ServerState
 
-from fluvial.serving.web.http_server import limited_protocol
+from fluvial.base.web.http_server import limited_protocol
 
 HEADERS = b"POST / HTTP/1.1\r\nhost: test\r\ncontent-length: 2\r\n\r\n"
 

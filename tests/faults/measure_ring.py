@@ -12,9 +12,9 @@ import time
 import zlib
 from pathlib import Path
 
+from fluvial.base.cassandra import connected
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.settings import CassandraSettings
-from fluvial.storage.cassandra import connected
 
 FACTORS = (1, 2, 3)
 

@@ -14,15 +14,15 @@ import pytest
 from confluent_kafka import IsolationLevel, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
-from fluvial.diagnostics import failpoints
-from fluvial.formats.avro.schema import load_schema, read_datum
-from fluvial.plan.copy_names import position_topic
-from fluvial.plan.graph import DEAD_LETTER
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.formats.avro.schema import load_schema, read_datum
+from fluvial.base.transport.election import Election
 from fluvial.producers.external import copier
 from fluvial.producers.external.positions import read_position
-from fluvial.run.external import open_copiers
+from fluvial.services.external import open_copiers
 from fluvial.settings import Settings
-from fluvial.transport.election import Election
+from fluvial.stream_apps.plan.copy_names import position_topic
+from fluvial.stream_apps.plan.graph import DEAD_LETTER
 from support.commands import Commands, environment
 from support.external import NOON
 from support.other_systems import CopyDeployment, SourceTopic, copy_deployment, source_topic

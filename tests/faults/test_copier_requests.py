@@ -10,7 +10,7 @@ import pytest
 from fluvial.producers.external import copier
 from fluvial.producers.external.positions import read_position
 from fluvial.producers.external.tasks import first_of
-from fluvial.run.external import open_copiers
+from fluvial.services.external import open_copiers
 from fluvial.settings import Settings
 from support.external import NOON
 from support.kafka_proxy import ADD_PARTITIONS_TO_TXN, END_TXN, PRODUCE, KafkaProxy, Request

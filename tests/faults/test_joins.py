@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Producer
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.pipelines.oracle.comparison import TableReader
-from fluvial.transport.connection import librdkafka_config
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.registry import Registry
+from fluvial.pipelines.oracle.comparison import TableReader
 from support import joins
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment

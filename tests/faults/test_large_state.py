@@ -6,13 +6,13 @@ import time
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from fluvial.operations.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.publisher import Publisher
+from fluvial.deployment.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
+from fluvial.pipelines.operators.windows.in_stage import aggregations_of
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.publisher import Publisher
 from support import large_stages
 
 pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.trial]

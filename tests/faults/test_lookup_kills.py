@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.diagnostics import failpoints
+from fluvial.base.diagnostics import failpoints
 from fluvial.settings import Settings
 from support.deployment import separate_deployment
 from support.lookups import DeployedLookup

@@ -6,9 +6,9 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import NewTopic
 
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.groups import GroupProgress
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.groups import GroupProgress
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.extended]

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient
 
+from fluvial.base.transport import producer
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.reading import LogReader
 from fluvial.errors import PublishError
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.operations.cluster.servers.kafka import KafkaBroker
 from fluvial.settings import KafkaSettings
-from fluvial.transport import producer
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.publisher import ProducerRecord, Publisher
-from fluvial.transport.reading import LogReader
 from support.transport import app_for, eventually, fresh_topic, group_id, produce, running
 
 pytestmark = [

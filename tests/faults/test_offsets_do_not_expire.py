@@ -10,12 +10,12 @@ from aiokafka import TopicPartition as Assigned
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 
+from fluvial.base.transport.app import BatchApp
+from fluvial.base.transport.connection import aiokafka_config, librdkafka_config
+from fluvial.base.transport.gaps import MissingOffsetsError
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.operations.cluster.servers.kafka import KafkaBroker
 from fluvial.settings import KafkaSettings
-from fluvial.transport.app import BatchApp
-from fluvial.transport.connection import aiokafka_config, librdkafka_config
-from fluvial.transport.gaps import MissingOffsetsError
 from support.transport import app_for, committed, eventually, failure_of, fresh_topic, group_id, produce, running
 
 pytestmark = [

@@ -6,11 +6,11 @@ from datetime import UTC
 
 import pytest
 
+from fluvial.base.cassandra import connected
 from fluvial.operations.cluster import LocalCluster
+from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.settings import CassandraSettings, KafkaSettings
 from fluvial.sinks.tables import result_target
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.running_sink import MINUTE_MS, Row, encoded, minute_columns, publish, running_sink, shipped_tables
 from support.transport import committed, eventually, fresh_topic
 

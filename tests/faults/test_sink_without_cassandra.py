@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.settings import CassandraSettings, KafkaSettings
 from fluvial.sinks.tables import result_target
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.oracle_tables import read_table
 from support.proxy import Proxy
 from support.running_sink import MINUTE_MS, Row, encoded, minute_columns, publish, running_sink, shipped_tables

@@ -11,13 +11,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import Spans
+from fluvial.base.transport.app import BatchApp
+from fluvial.base.transport.publisher import Publisher
 from fluvial.errors import PublishError
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import Spans
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import KafkaSettings
-from fluvial.transport.app import BatchApp
-from fluvial.transport.publisher import Publisher
 from support import ask_positions
 from support.batch_worker import exit_status, log_of, worker
 from support.messages import read_to_end

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from faust.types import TP
 
+from fluvial.base.transport.app import BatchApp
 from fluvial.settings import KafkaSettings
-from fluvial.transport.app import BatchApp
 from support.transport import app_for, committed, eventually, fresh_topic, group_id, produce, running
 
 pytestmark = [

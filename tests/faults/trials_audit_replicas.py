@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 from cassandra.query import SimpleStatement
 
-from fluvial.diagnostics.progress import no_report
+from fluvial.base.cassandra import connected
+from fluvial.base.diagnostics.progress import no_report
 from fluvial.errors import AuditError
 from fluvial.operations.audit.auditor import Audit, Auditor
 from fluvial.operations.audit.options import RowAuditOptions
 from fluvial.operations.audit.pipeline_tables import views
 from fluvial.operations.cluster import LocalCluster
+from fluvial.pipelines.oracle.comparison import NODE_LOCAL
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.pipelines.oracle.comparison import NODE_LOCAL
 from support.deployment import BASE, MINUTE, Deployment, deployment, sample_records
 
 pytestmark = [

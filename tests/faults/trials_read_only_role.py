@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 from cassandra import Unauthorized
 
+from fluvial.base.cassandra import CassandraError, connected
+from fluvial.deployment.monitoring.servers import table_sizes
 from fluvial.operations.cluster import artifacts
 from fluvial.operations.cluster.java import find_java
 from fluvial.operations.cluster.servers.cassandra import CassandraNode
 from fluvial.operations.cluster.state import PortPicker
-from fluvial.operations.monitoring.servers import table_sizes
-from fluvial.run.api import build_api
+from fluvial.services.api import build_api
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.reader import CassandraReader, reading_settings
 from fluvial.settings import ApiSettings, CassandraSettings
-from fluvial.storage.cassandra import CassandraError, connected
 from support.api import api_client
 from support.running_sink import shipped_tables
 

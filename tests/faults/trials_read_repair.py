@@ -4,9 +4,9 @@ import pytest
 from cassandra import ConsistencyLevel
 from cassandra.query import SimpleStatement
 
-from fluvial.operations.provision.tables import ensure_keyspace
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.pipelines.oracle.comparison import NODE_LOCAL
+from fluvial.base.cassandra import connected
+from fluvial.deployment.provision.tables import ensure_keyspace
+from fluvial.pipelines.oracle.comparison import NODE_LOCAL
 from support.oracle_tables import read_table
 from support.servers import unique_keyspace
 

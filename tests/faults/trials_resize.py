@@ -15,17 +15,17 @@ from pathlib import Path
 import pytest
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Producer
 
-from fluvial.formats.avro.registry import Registry
+from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.connection import librdkafka_producer_config
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.messages import PlainRecord
+from fluvial.base.transport.ranges import read_range
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes.deployed import read_deployed
+from fluvial.deployment.changes.reach import now_ms
+from fluvial.operations.audit.views.reference import list_rows
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
-from fluvial.operations.rebuild.deployed import read_deployed
-from fluvial.operations.rebuild.reach import now_ms
-from fluvial.stream_apps.views.audit.reference import list_rows
 from fluvial.testing.inputs import encode_rows
-from fluvial.transport.admin import partition_counts
-from fluvial.transport.connection import librdkafka_producer_config
-from fluvial.transport.deployment import read_deployment
-from fluvial.transport.messages import PlainRecord
-from fluvial.transport.ranges import read_range
 from support.forked import Process
 from support.resized_shop import (
     ERASED_CUSTOMER,

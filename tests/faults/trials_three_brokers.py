@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from fluvial.base.transport.admin import MANY_TOPICS, KafkaAdmin, verify_topics
 from fluvial.errors import TransportError
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import MANY_TOPICS, KafkaAdmin, verify_topics
 from support.transport import produce
 from support.trials.report import SEED, Outcome
 from support.trials.requests import LeaderOnlyWriter, Writer, compare_log

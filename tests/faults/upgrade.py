@@ -10,8 +10,8 @@ import pyarrow as pa
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 
+from fluvial.base.transport.admin import admin_client
 from fluvial.settings import Settings
-from fluvial.transport.admin import admin_client
 from support.old_releases import RELEASE_0_4, RELEASE_0_5
 from support.trials import tolls
 from support.trials.convergence import Size

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.operations.audit.ledger import read_ledger
+from fluvial.deployment.ledger.balance import read_ledger
+from fluvial.pipelines.shipped import SITE_DAY
 from fluvial.settings import Settings
-from fluvial.stream_apps.shipped import SITE_DAY
 from support.commands import Commands, environment
 from support.deployment import BASE, MINUTE, configured, declare, deployment, reading_record
 from support.oracle_tables import read_table

@@ -5,9 +5,9 @@ import json
 import pyarrow.csv
 import pytest
 
-from fluvial.operations.audit.ledger import read_ledger
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.base.cassandra import connected
+from fluvial.deployment.ledger.balance import read_ledger
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment, stop
 from support.deployment import configured, separate_deployment
 from support.real_data import microclimate

@@ -15,15 +15,15 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from fluvial.declare.alerts import ALERTS_TOPIC
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
+from fluvial.base.formats.record_batches import TICK_HEADER
+from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.registry import Registry
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.transport.admin import partition_counts
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.publisher import ProducerRecord, Publisher
-from fluvial.transport.record_batches import TICK_HEADER
+from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from support.commands import Commands, environment
 from support.http_server import Handler, http_server
 from support.servers import drop_keyspace, unique_keyspace
@@ -39,9 +39,9 @@ MINUTES = 20
 DECLARATION_TEMPLATE = """
 from dataclasses import replace
 from pathlib import Path
-from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold
-from fluvial.declare.declaration import Declaration
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
+from fluvial.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.pipelines.shipped import SENSOR_MINUTE
 
 NAME = {name!r}
 PIPELINE = replace(SENSOR_MINUTE, source=NAME + ".readings", table=replace(SENSOR_MINUTE.table, name=NAME))

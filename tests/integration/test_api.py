@@ -18,19 +18,19 @@ import numpy as np
 import pyarrow.ipc
 import pytest
 
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.run.api import build_api
+from fluvial.base.cassandra import connect, connected
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.web.keys import KeyFile
+from fluvial.pipelines.shipped import SENSOR_MINUTE
+from fluvial.services.api import build_api
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.live import LiveHub
 from fluvial.serving.api.live_topics import ResultTopics
 from fluvial.serving.api.reader import CassandraReader
-from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import ApiSettings, CassandraSettings, KafkaSettings, RegistrySettings
 from fluvial.sinks.rows import row_batches
 from fluvial.sinks.tables import prepare_insert, result_target
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.storage.cassandra import connect, connected
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.api import api_client
 from support.markdown import Command, steps
 from support.ports import PORTS

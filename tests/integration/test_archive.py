@@ -13,18 +13,18 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from fluvial.settings import KafkaSettings
-from fluvial.storage.archive.archiver import Archiver, FileRolling
-from fluvial.storage.archive.reader import (
+from fluvial.base.archive.archiver import Archiver, FileRolling
+from fluvial.base.archive.reader import (
     ArchiveError,
     archived_bounds,
     archived_files,
     archived_partitions,
     read_archive,
 )
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.gaps import AcceptedGaps
-from fluvial.transport.record_batches import all_headers
+from fluvial.base.formats.record_batches import all_headers
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.gaps import AcceptedGaps
+from fluvial.settings import KafkaSettings
 from support.programs import FLUVIAL
 from support.transport import ends, eventually, fresh_topic, produce, transaction
 

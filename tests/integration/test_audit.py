@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.cli import main
+from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.operations.audit import auditor
-from fluvial.operations.audit.ledger import read_ledger
 from fluvial.settings import Settings
-from fluvial.transport.publisher import ProducerRecord
 from support.deployment import BASE, MINUTE, Deployment, deployment, reading_record, sample_records
 
 pytestmark = [

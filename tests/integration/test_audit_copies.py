@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 from confluent_kafka import TopicPartition
 
+from fluvial.base.diagnostics.progress import no_report
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.transport.registry import Registry
 from fluvial.cli.audit import _audit_as_json, _audit_as_text
-from fluvial.diagnostics.progress import no_report
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
 from fluvial.operations.audit.auditor import Audit
 from fluvial.operations.audit.copies import AuditedCopy, audit_copies
 from fluvial.operations.audit.copy_comparison import CopyOutcome
-from fluvial.plan.copy_names import position_topic
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.producers.external.positions import read_positions
-from fluvial.run.external import open_copiers
+from fluvial.services.external import open_copiers
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.copy_names import position_topic
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.deployment import configured
 from support.external import NOON_MS, schema_with
 from support.other_systems import CopyDeployment, copy_deployment, source_topic

@@ -7,9 +7,9 @@ import duckdb
 from confluent_kafka import Producer
 
 from fluvial import Fluvial
-from fluvial.operations.monitoring.paused_views import read_paused_views
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.deployment.monitoring.paused_views import read_paused_views
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.transport.connection import librdkafka_config
 from support.deployment import configured
 from support.metrics_port import free_port
 from support.task_watch import TaskWatch
@@ -19,7 +19,7 @@ from support.waiting import until
 
 PIPELINE = """
 from fluvial import Count, Declaration, Pipeline, Tumbling
-from fluvial.declare.topics import READINGS
+from fluvial.stream_apps.declare.topics import READINGS
 
 counts = Pipeline(READINGS, key="sensor_id", window=Tumbling(60_000), aggregates={"readings": Count()}, table="counts")
 DECLARATION = Declaration((counts,))

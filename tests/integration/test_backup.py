@@ -10,13 +10,13 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from fluvial.operations.files import table_progress
-from fluvial.operations.snapshots.capture import capture_snapshot
-from fluvial.storage.log.bounds import read_logs
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.deployment.snapshots.capture import capture_snapshot
+from fluvial.operations.backups import table_progress
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.connection import librdkafka_config
+from fluvial.stream_apps.log.bounds import read_logs
 from support.commands import Commands
 from support.deployment import configured
 from support.view_deployments import deployed_views

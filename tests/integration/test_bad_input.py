@@ -7,7 +7,7 @@ import shlex
 import httpx
 from confluent_kafka import Producer
 
-from fluvial.transport.connection import librdkafka_config
+from fluvial.base.transport.connection import librdkafka_config
 from support.commands import stop
 from support.metrics_port import free_port
 from support.transport import fresh_topic

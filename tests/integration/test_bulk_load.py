@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 from cassandra.query import SimpleStatement
 
-from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.operations.cluster import ClusterSpec
+from fluvial.pipelines.oracle.comparison import NODE_LOCAL
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.pipelines.oracle.comparison import NODE_LOCAL
 from support.bulk_loads import ROWS, create_random_table
 from support.servers import disposable_cluster, unique_keyspace
 

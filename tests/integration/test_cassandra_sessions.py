@@ -11,9 +11,9 @@ from cassandra.policies import FallthroughRetryPolicy, RetryPolicy, TokenAwarePo
 from cassandra.protocol import ConfigurationException
 from cassandra.query import SimpleStatement
 
-from fluvial.operations.provision.tables import ensure_keyspace
+from fluvial.base.cassandra import CassandraError, connect, connected
+from fluvial.deployment.provision.tables import ensure_keyspace
 from fluvial.settings import CassandraSettings
-from fluvial.storage.cassandra import CassandraError, connect, connected
 from support.servers import unique_keyspace
 from support.waiting import until
 

@@ -11,19 +11,19 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import NewPartitions
 
-from fluvial.diagnostics import failpoints
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
-from fluvial.formats.parsing.timestamps import iso_from_ms
-from fluvial.operations.provision.topics import delete_topics
+from fluvial.base.cassandra import connected
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.provision.topics import delete_topics
 from fluvial.producers.ticks import keyed_tick, partition_tick
-from fluvial.run.sink import build_sink
+from fluvial.services.sink import build_sink
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import admin_client
-from fluvial.transport.connection import librdkafka_config
+from fluvial.stream_apps.log.bounds import read_logs
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import CommandOutput, Commands, environment
 from support.deployment import MINUTE, READING, configured, separate_deployment
 from support.oracle_tables import read_table

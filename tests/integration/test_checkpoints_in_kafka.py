@@ -7,16 +7,16 @@ import numpy as np
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from fluvial.diagnostics import failpoints
-from fluvial.operations.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.publisher import Publisher
+from fluvial.deployment.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.worker.stage import PartitionStage
 from support import large_stages
 
 pytestmark = pytest.mark.integration

@@ -8,11 +8,11 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fluvial.diagnostics import failpoints
-from fluvial.operations.provision import lease
-from fluvial.operations.provision.topics import TopicSpec, ensure_topics
-from fluvial.transport.admin import KafkaAdmin, admin_client
-from fluvial.transport.deployment import deployment_topic, open_worker_records, read_deployment
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.transport.admin import KafkaAdmin, admin_client
+from fluvial.base.transport.deployment import deployment_topic, open_worker_records, read_deployment
+from fluvial.deployment.provision import lease
+from fluvial.deployment.provision.topics import TopicSpec, ensure_topics
 from support.deployment import separate_deployment
 from support.view_deployments import deployed_views
 from support.waiting import until

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from fluvial.transport.groups import MAX_METADATA_BYTES, CommittedOffsets
+from fluvial.base.transport.groups import MAX_METADATA_BYTES, CommittedOffsets
 from support.transport import app_for, eventually, fresh_topic, group_id, produce, running
 
 pytestmark = [
@@ -15,7 +15,7 @@ pytestmark = [
 
 
 async def test_metadata_shrinks_to_the_limit_of_the_brokers(kafka, monkeypatch):
-    monkeypatch.setattr("fluvial.transport.consumer.MAX_METADATA_BYTES", 4 * MAX_METADATA_BYTES)
+    monkeypatch.setattr("fluvial.base.transport.consumer.MAX_METADATA_BYTES", 4 * MAX_METADATA_BYTES)
     group = group_id()
     with fresh_topic(kafka, 2) as topic, closing(CommittedOffsets(kafka, group)) as committed:
         produce(kafka, topic, [b"1", b"2"])

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.cli import main
 from fluvial.settings import KafkaSettings
-from fluvial.transport.publisher import ProducerRecord
 from support.deployment import Deployment, isolated_pipeline, reading, reading_schema
 from support.messages import read_to_end
 from support.waiting import until

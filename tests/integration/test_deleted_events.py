@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.base.transport.admin import KafkaAdmin
 from support.commands import stop
 from support.deployment import configured
 from support.old_releases import IMPORT_MAIN, RELEASE_0_4, build_command, extract_release, started_release

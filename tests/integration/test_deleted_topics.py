@@ -4,8 +4,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fluvial.operations.provision.topics import delete_topics
-from fluvial.transport.admin import admin_client, existing_topics
+from fluvial.base.transport.admin import admin_client, existing_topics
+from fluvial.deployment.provision.topics import delete_topics
 from support.view_deployments import deployed_views
 from support.waiting import until
 

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.plan.plans import plan_topics
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.oracle.batch import batch_rows
+from fluvial.pipelines.oracle.comparison import as_table, identity
+from fluvial.pipelines.oracle.oracle import OracleResult, Row, run
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.oracle.batch import batch_rows
-from fluvial.stream_apps.pipelines.oracle.comparison import as_table, identity
-from fluvial.stream_apps.pipelines.oracle.oracle import OracleResult, Row, run
-from fluvial.transport.groups import GroupProgress
+from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.plans import plan_topics
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.kafka_oracle import partitions_of, read_partition, registry

@@ -12,11 +12,11 @@ import pytest
 import typer
 from confluent_kafka import Producer
 
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.cli import build_app
-from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.serving.api.app import document
-from fluvial.transport.connection import librdkafka_config
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.metrics_port import free_port, get

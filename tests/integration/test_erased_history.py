@@ -9,11 +9,11 @@ import pyarrow.parquet as pq
 import pytest
 from confluent_kafka import TopicPartition
 
-from fluvial.storage.log.bounds import read_logs
+from fluvial.base.transport.admin import admin_client
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, read_topic
 from fluvial.stream_apps.checkpoints.segments import segment_topic
-from fluvial.transport.admin import admin_client
+from fluvial.stream_apps.log.bounds import read_logs
 from support.browsing import served_api
 from support.commands import Commands, environment
 from support.deployment import configured

@@ -14,15 +14,15 @@ from cassandra import ReadFailure
 from cassandra.query import BatchStatement, BatchType
 from confluent_kafka import Producer
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.registry import Registry
 from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.transport.admin import admin_client
-from fluvial.transport.connection import librdkafka_config
 from support.commands import Commands, environment
 from support.deployment import READING, configured
 from support.messages import read_to_end

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 from confluent_kafka import TopicPartition
 
-from fluvial.diagnostics import failpoints
-from fluvial.operations.provision.topics import delete_topics
-from fluvial.plan.copy_names import copier_id, position_topic
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.messages import write_records
+from fluvial.base.transport.transactions import TransactionalPublisher
+from fluvial.deployment.provision.topics import delete_topics
 from fluvial.producers.external.positions import read_position
 from fluvial.settings import Settings
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.messages import write_records
-from fluvial.transport.transactions import TransactionalPublisher
+from fluvial.stream_apps.plan.copy_names import copier_id, position_topic
 from support.commands import CommandOutput, Commands, environment
 from support.deployment import configured, separate_deployment
 from support.external import NOON_MS, schema_with
@@ -249,7 +249,7 @@ def test_a_copier_that_takes_over_does_not_fail_the_change(
     shop.send([9])
     shop.run()
     shop.declare(where={"status": "real"})
-    monkeypatch.setattr("fluvial.run.recopying.read_position", read_position_and_get_fenced)
+    monkeypatch.setattr("fluvial.operations.apply.recopying.read_position", read_position_and_get_fenced)
     shop.run("apply", "--yes", *options)
     assert shop.rows("orders") == [(9, orders)]
     assert shop.plan() == {}

@@ -16,16 +16,16 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.schema_registry import Schema, SchemaReference, SchemaRegistryClient
 from google.protobuf import message_factory
 
-from fluvial.diagnostics.progress import no_report
+from fluvial.base.cassandra import connected
+from fluvial.base.diagnostics.progress import no_report
+from fluvial.base.formats.avro.schema import frame
+from fluvial.base.transport.gaps import AcceptedGaps
+from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.errors import FluvialError
-from fluvial.formats.avro.schema import frame
-from fluvial.operations.audit.ledger import read_ledger
 from fluvial.producers.external import copier
-from fluvial.run.external import open_copiers
+from fluvial.services.external import open_copiers
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.gaps import AcceptedGaps
+from fluvial.stream_apps.plan.loading import load_catalog
 from support import sql
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment

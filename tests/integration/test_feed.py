@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from fluvial.formats.avro.schema import SCHEMA_DIR
-from fluvial.operations.provision.deployment import provision
+from fluvial.base.formats.avro.schema import SCHEMA_DIR
+from fluvial.deployment.provision.deployment import provision
+from fluvial.pipelines.oracle.from_kafka import decode_message, read_messages
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
 from support.feed_servers import FeedFault, jetstream_server, recorded_commits
 from support.kafka_oracle import reader_schema, registry

@@ -10,10 +10,10 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from fluvial.base.cassandra import connected
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.transport.admin import KafkaAdmin
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.markdown import File, steps

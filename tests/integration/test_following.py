@@ -5,8 +5,8 @@ from contextlib import closing
 import httpx
 import pytest
 
-from fluvial.run.following import NotAppliedError, require_rebuilt
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.services.following import NotAppliedError, require_rebuilt
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.deployment import configured
 from support.gateway_process import GatewayProcess
 from support.ports import PORTS

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.operations.provision.topics import delete_topics
+from fluvial.base.transport.admin import admin_client
+from fluvial.deployment.provision.topics import delete_topics
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from fluvial.transport.admin import admin_client
 from support.commands import Commands
 from support.deployment import configured
 from support.view_deployments import deployed_views

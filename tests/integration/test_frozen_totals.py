@@ -8,15 +8,15 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.operations.rebuild.deployed import delete_checkpoints
-from fluvial.operations.snapshots.keeper import open_keeper
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.transport.publisher import Publisher
+from fluvial.deployment.changes.deployed import delete_checkpoints
+from fluvial.deployment.snapshots.keeper import open_keeper
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
+from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.marks import mark_record
-from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
-from fluvial.transport.publisher import Publisher
 from support.deployment import configured
 from support.view_deployments import deployed_views
 

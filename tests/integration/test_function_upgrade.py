@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fluvial.stream_apps.views.declare import function_digests
+from fluvial.stream_apps.declare.sql import function_digests
 from support.horizons import set_horizon
 from support.view_deployments import deployed_views
 

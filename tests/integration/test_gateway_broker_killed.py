@@ -10,12 +10,12 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.publisher import Publisher
 from fluvial.operations.cluster import LocalCluster
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
 from fluvial.settings import KafkaSettings
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.publisher import Publisher
 from support.gateway_endpoints import Endpoints, endpoints
 from support.gateway_ingest import NOW_MS
 from support.logged_sensors import READINGS as TOPIC

@@ -15,11 +15,11 @@ import httpx
 import psutil
 import pytest
 
-from fluvial.operations.provision.deployment import provision
+from fluvial.deployment.provision.deployment import provision
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.gateway_ingest import NOW_MS
 from support.gateway_process import GatewayProcess
 from support.logged_sensors import READINGS as TOPIC

@@ -17,10 +17,10 @@ import fastavro
 import httpx
 import pytest
 
-from fluvial.formats.avro.schema import load_schema
-from fluvial.operations.provision.deployment import provision
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.deployment.provision.deployment import provision
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.gateway_process import GatewayProcess
 from support.logged_sensors import READINGS as TOPIC
 from support.logged_sensors import LoggedSensors

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import paho.mqtt.client as paho
 import pytest
 
-from fluvial.operations.provision.deployment import provision
+from fluvial.deployment.provision.deployment import provision
 from fluvial.schemas import sparkplug_pb2 as pb
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.gateway_process import GatewayProcess
 from support.logged_sensors import LoggedSensors
 from support.mosquitto import Mosquitto

@@ -11,12 +11,12 @@ import httpx
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from fluvial.operations.provision.deployment import provision
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.deployment.provision.deployment import provision
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.connection import librdkafka_config
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.gateway_process import GatewayProcess
 from support.mosquitto import PROGRAM, Mosquitto
 from support.transport import ends

@@ -6,9 +6,9 @@ import pytest
 from confluent_kafka import ShareConsumer
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.group_kinds import SHARE_PROTOCOL
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.group_kinds import SHARE_PROTOCOL
 from support.other_systems import source_topic
 from support.waiting import until
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fluvial.storage.cassandra import future_timestamps
+from fluvial.base.cassandra import future_timestamps
 from support.commands import Commands
 from support.view_deployments import deployed_views
 

@@ -13,20 +13,20 @@ from typing import Any
 
 import pytest
 
-from fluvial.declare.declaration import Declaration
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.transport.registry import Registry
+from fluvial.operations.imports.importing import ImportSummary, import_files, import_plan
+from fluvial.pipelines.oracle.oracle import Record, run
+from fluvial.pipelines.shipped import AUTHOR_SESSIONS, SENSOR_HOUR, SENSOR_MINUTE
 from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.producers.event_topics import completing_pipelines, event_topic
 from fluvial.producers.files.conflicts import MergedSeriesError
 from fluvial.producers.files.import_plan import ImportRequest
-from fluvial.run.importing import ImportSummary, import_files, import_plan
 from fluvial.settings import GatewaySettings, KafkaSettings, RegistrySettings, Settings
-from fluvial.stream_apps.pipelines.oracle.oracle import Record, run
-from fluvial.stream_apps.shipped import AUTHOR_SESSIONS, SENSOR_HOUR, SENSOR_MINUTE
-from fluvial.transport.partitioner import partition_for
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
 from support.importing import DATA, EDITS, MICROCLIMATE, POST, READING, UPLINKS, open_source
 from support.kafka_oracle import partitions_of, read_partition
 from support.kafka_oracle import registry as schemas_by_id

@@ -11,14 +11,14 @@ import pytest
 from confluent_kafka import TopicPartition
 
 from fluvial import Fluvial
+from fluvial.base.transport.admin import admin_client
 from fluvial.cli.status_view import pipeline_as_text
-from fluvial.operations.monitoring.pipeline import PipelineObserver
-from fluvial.operations.provision.topics import delete_topics
-from fluvial.operations.rebuild import ChangeError
-from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
-from fluvial.transport.admin import admin_client
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.monitoring.incomplete import find_incomplete_views
+from fluvial.deployment.monitoring.pipeline import PipelineObserver
+from fluvial.deployment.provision.topics import delete_topics
+from fluvial.stream_apps.log.bounds import read_logs
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import stop
 from support.other_systems import source_topic
 from support.view_deployments import ViewDeployment, deployed_views

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from uv import find_uv_bin
 
-from fluvial.compiling.kernel_cache import current_folder
+from fluvial.base.compiling.kernel_cache import current_folder
 from fluvial.settings import Settings
 from support.commands import environment
 from support.deployment import separate_deployment

@@ -14,23 +14,23 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration, Fluvial
-from fluvial.formats.quoting import part_text, quote_name, quote_text
-from fluvial.operations.provision.tables import change_schema
-from fluvial.plan.graph import Catalog
-from fluvial.run.api import build_api
+from fluvial.base.formats.quoting import part_text, quote_name, quote_text
+from fluvial.base.query import describe_table, key_text, plan, read
+from fluvial.base.query.key_lookups.views import ViewLookup
+from fluvial.base.results.layout import NULL_KEY, ViewLayout
+from fluvial.base.results.plain_keys import find_plain_cells
+from fluvial.base.results.rows import store_keys
+from fluvial.deployment.provision.tables import change_schema
+from fluvial.services.api import build_api
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.reader import CassandraReader
 from fluvial.serving.api.statements import StatementRunner
-from fluvial.serving.query import describe_table, key_text, plan, read
 from fluvial.serving.sql import Database, Options, Permissions
+from fluvial.serving.sql.views.lookup_text import _RESERVED_WORDS
 from fluvial.settings import ApiSettings, Settings
 from fluvial.sinks.series_catalogue import rebuild_series
-from fluvial.stream_apps.views.key_lookups.views import ViewLookup
-from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.querying.lookup_text import _RESERVED_WORDS
-from fluvial.stream_apps.views.results.layout import NULL_KEY, ViewLayout
-from fluvial.stream_apps.views.results.plain_keys import find_plain_cells
-from fluvial.stream_apps.views.results.rows import store_keys
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.database import open_database
 from support.api import api_client
 from support.mysql import connect, fetch, serving_api
 from support.seeds import split_seeds

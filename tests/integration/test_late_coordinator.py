@@ -3,8 +3,8 @@
 import pytest
 from confluent_kafka import KafkaError
 
-from fluvial.transport.admin import KafkaAdmin, KafkaRequestError
-from fluvial.transport.group_members import MISSING_GROUP
+from fluvial.base.transport.admin import KafkaAdmin, KafkaRequestError
+from fluvial.base.transport.group_members import MISSING_GROUP
 from support.kafka_proxy import FIND_COORDINATOR, KafkaProxy
 
 pytestmark = pytest.mark.integration

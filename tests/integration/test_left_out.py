@@ -8,11 +8,11 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 
-from fluvial.operations.audit.ledger import read_ledger
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.messages import write_records
+from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_topic
-from fluvial.transport.admin import admin_client
-from fluvial.transport.messages import write_records
 from support.deployment import configured
 from support.view_deployments import ViewDeployment, deployed_views
 

@@ -11,8 +11,8 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Fluvial
-from fluvial.diagnostics import failpoints
-from fluvial.operations.rebuild.deployed import read_deployed
+from fluvial.base.diagnostics import failpoints
+from fluvial.deployment.changes.deployed import read_deployed
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until

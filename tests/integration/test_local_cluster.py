@@ -13,12 +13,12 @@ from cassandra import OperationTimedOut, Timeout, Unavailable
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.formats.avro.registry import Registry
+from fluvial.base.cassandra import CassandraError, connected
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.monitoring.servers import KafkaStatus, NotAnswering, kafka_status, read_status
 from fluvial.operations.cluster import ClusterSpec, LocalCluster, artifacts
 from fluvial.operations.cluster.java import ClassArchive, find_java
-from fluvial.operations.monitoring.servers import KafkaStatus, NotAnswering, kafka_status, read_status
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
-from fluvial.storage.cassandra import CassandraError, connected
 from support.commands import Commands
 from support.unreachable import closed_port
 from support.waiting import until

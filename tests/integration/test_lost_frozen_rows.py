@@ -8,9 +8,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial.errors import FluvialError
-from fluvial.operations.monitoring.doctor import list_problems
-from fluvial.operations.monitoring.doctor.state import check_saved_rows
-from fluvial.stream_apps.views.rebuild import refill
+from fluvial.operations.apply.views import refill
+from fluvial.operations.doctor import list_problems
+from fluvial.operations.doctor.state import check_saved_rows
 from fluvial.stream_apps.views.saved import saving
 from fluvial.stream_apps.views.scheduling import expiry_pacing as pacing
 from support.deployment import configured

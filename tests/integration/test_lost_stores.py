@@ -12,21 +12,21 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewPartitions
 from fastavro import parse_schema, schemaless_reader
 
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.schema import SCHEMA_DIR
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.erased import store_erased
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.provision.tables import statements
+from fluvial.deployment.stores import losses, watch
+from fluvial.deployment.stores.losses import StoreLostError, find_losses
+from fluvial.deployment.stores.marks import read_marks, write_marks
 from fluvial.errors import CheckpointError
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import SCHEMA_DIR
-from fluvial.operations.provision.tables import statements
-from fluvial.operations.stores import losses, watch
-from fluvial.operations.stores.losses import StoreLostError, find_losses
-from fluvial.operations.stores.marks import read_marks, write_marks
-from fluvial.run.sink import build_sink
-from fluvial.run.worker import build_worker
+from fluvial.services.sink import build_sink
+from fluvial.services.worker import build_worker
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from fluvial.transport.admin import admin_client
-from fluvial.transport.erased import store_erased
-from fluvial.transport.publisher import ProducerRecord
 from support.deployment import BASE, MINUTE, Deployment, configured, create_topics, deployment, reading
 from support.messages import read_to_end
 from support.transport import committed, eventually, running

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.operations.monitoring.pipeline import PipelineObserver
+from fluvial.deployment.monitoring.pipeline import PipelineObserver
 from fluvial.settings import Settings
 from support.commands import Commands, environment
 from support.deployment import Deployment, deployment, sample_records
@@ -107,7 +107,7 @@ def test_observed_pipeline_agrees_with_its_services(deployed: Deployment) -> Non
 
 
 def test_doctor_reports_only_differences_from_the_declaration(deployed: Deployment, tmp_path: Path) -> None:
-    from fluvial.operations.monitoring.doctor import examine
+    from fluvial.operations.doctor import examine
 
     findings = examine(deployed.settings, deployed.catalog, tmp_path)
     # Other tests may have created shared topics with another number of partitions.
@@ -126,7 +126,7 @@ def test_doctor_reports_only_differences_from_the_declaration(deployed: Deployme
 
 
 def test_unreachable_servers_are_findings(deployed: Deployment) -> None:
-    from fluvial.operations.monitoring.doctor import examine
+    from fluvial.operations.doctor import examine
 
     port = free_port()
     unreachable = deployed.settings.model_copy(

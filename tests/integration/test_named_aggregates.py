@@ -11,16 +11,16 @@ from typing import Any
 import pyarrow.dataset
 import pytest
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
-from fluvial.run.api import build_api
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.formats.record_batches import TICK_HEADER
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.services.api import build_api
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.reader import CassandraReader
 from fluvial.settings import ApiSettings, Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.publisher import ProducerRecord, Publisher
-from fluvial.transport.record_batches import TICK_HEADER
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.api import api_client
 from support.commands import Commands, environment
 from support.deployment import READING, configured

@@ -9,13 +9,13 @@ import pytest
 from confluent_kafka import Producer
 
 from fluvial import Fluvial
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.registry import Registry
 from fluvial.serving.freshness import FreshnessObserver
 from fluvial.stream_apps.views.routing import reading
 from fluvial.stream_apps.views.scheduling import open_transactions
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.connection import librdkafka_config
 from support.view_deployments import deployed_views
 from support.waiting import until
 

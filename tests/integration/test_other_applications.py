@@ -13,20 +13,20 @@ import pytest
 from aiokafka import AIOKafkaConsumer, TopicPartition
 
 from fluvial import Fluvial
-from fluvial.declare.durations import DAY_MS
+from fluvial.base.formats.columnar.records import EARLIEST_MS
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.formats.record_batches import TICK_HEADER
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.connection import aiokafka_config
+from fluvial.base.transport.groups import CommittedOffsets
+from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, read_range
+from fluvial.deployment.monitoring.servers import kafka_status
 from fluvial.errors import TransportError
-from fluvial.formats.columnar.records import EARLIEST_MS
-from fluvial.operations.monitoring.servers import kafka_status
 from fluvial.producers.ticks import event_clock
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, MARK_KEY, REFRESH_HEADER
 from fluvial.stream_apps.views.scheduling import trimming
 from fluvial.stream_apps.views.scheduling.copier_watch import MAX_LAG_MS
 from fluvial.stream_apps.views.scheduling.trimming import trim_topics
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.connection import aiokafka_config
-from fluvial.transport.groups import CommittedOffsets
-from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, read_range
-from fluvial.transport.record_batches import TICK_HEADER
 from support.deployment import configured
 from support.other_systems import source_topic
 from support.transport import change_topic_setting

@@ -26,7 +26,7 @@ SELECT truck, typical FROM speeds JOIN trucks USING (truck) WHERE typical > max_
 # One of its batches needs a second of CPU time, which takes much longer than a stall may.
 EXPENSIVE_RUN = """
 import runpy, time
-from fluvial.stream_apps.batches.path import BatchPath
+from fluvial.stream_apps.worker.batches.path import BatchPath
 parse = BatchPath.parse
 def parse_slowly(path, batch):
     records = parse(path, batch)

@@ -6,14 +6,14 @@ from collections.abc import Iterable
 import pytest
 
 from fluvial import Calendar, Declaration, Pipeline, Sum, Tumbling
-from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.formats.avro.registry import Registry
-from fluvial.operations.provision.deployment import provision
-from fluvial.plan.graph import Catalog
-from fluvial.run.together import run_until_caught_up
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.provision.deployment import provision
+from fluvial.services.together import run_until_caught_up
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.stream_apps.plan.graph import Catalog
 from support.deployment import READING, configured, reading, separate_deployment
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::DeprecationWarning")]

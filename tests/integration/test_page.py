@@ -14,14 +14,14 @@ import numpy as np
 import pytest
 from playwright.sync_api import Browser, expect
 
+from fluvial.base.cassandra import connected
+from fluvial.base.web.keys import KeyFile
+from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.serving.page import CONTENT_SECURITY_POLICY
-from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
 from fluvial.sinks.rows import row_batches
 from fluvial.sinks.tables import prepare_insert, result_target
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.chromium import chromium
 from support.ports import PORTS
 from support.programs import FLUVIAL

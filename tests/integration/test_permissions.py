@@ -24,21 +24,21 @@ import httpx
 import pytest
 from confluent_kafka.admin import AclBindingFilter, AdminClient, NewPartitions, ResourceType
 
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.transport.admin import KafkaAdmin, KafkaRequestError, admin_client, partition_counts
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.messages import write_records
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.ledger.balance import read_ledger
+from fluvial.deployment.provision.table_grants import list_grants
 from fluvial.errors import ProvisioningError, TransportError
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.operations.audit.ledger import read_ledger
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.operations.cluster.artifacts import read_lock, resolve
 from fluvial.operations.cluster.java import find_java
-from fluvial.operations.provision.table_grants import list_grants
 from fluvial.settings import RegistrySettings, Settings, load_settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import KafkaAdmin, KafkaRequestError, admin_client, partition_counts
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.messages import write_records
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands
 from support.ports import PORTS
 from support.secured_edits import SecuredOffice
@@ -56,8 +56,8 @@ PREFIX = "team-a."
 READINGS = f"{PREFIX}iot.readings"
 RULES = """
 from pathlib import Path
-from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Threshold
-from fluvial.declare.declaration import Declaration
+from fluvial.pipelines.declare.alert_rules import AlertRule, Threshold
+from fluvial.stream_apps.declare.declaration import Declaration
 
 DECLARATION = Declaration((), Path(__file__).parent, alerts=(AlertRule("hot", "sensor_minute", Threshold(above=90.0), "mean"),))
 """

@@ -5,7 +5,7 @@ import re
 import httpx
 import pytest
 
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.base.transport.admin import KafkaAdmin
 from support.commands import stop
 from support.metrics_port import free_port
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views

@@ -10,13 +10,13 @@ import fastavro
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.partitioner import murmur2, partition_for
+from fluvial.deployment.provision.topics import TopicSpec, delete_topics, ensure_topics
 from fluvial.operations.cluster.artifacts import read_lock, resolve
 from fluvial.operations.cluster.java import find_java
-from fluvial.operations.provision.topics import TopicSpec, delete_topics, ensure_topics
-from fluvial.transport.admin import admin_client
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.partitioner import murmur2, partition_for
 from support.markdown import File, steps
 from support.waiting import until
 

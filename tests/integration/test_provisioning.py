@@ -10,22 +10,22 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.schema_registry import SchemaRegistryClient
 
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.durations import MINUTE_MS
-from fluvial.declare.tables import Table
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.schema import UnknownSchemaError
+from fluvial.base.formats.durations import MINUTE_MS
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.erased import ERASED_TOPIC
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.provision import Finding, ProvisioningReport
+from fluvial.deployment.provision.deployment import provision
+from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.errors import SchemaError
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import UnknownSchemaError
-from fluvial.operations.provision import Finding, ProvisioningReport
-from fluvial.operations.provision.deployment import provision
-from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
-from fluvial.plan.graph import Catalog
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.declare.windows import Tumbling
 from fluvial.settings import RegistrySettings, Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.declare.windows import Tumbling
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.erased import ERASED_TOPIC
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.plan.graph import Catalog
 from support.servers import drop_keyspace
 from support.transport import change_topic_setting
 

@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 from confluent_kafka import Consumer, Message, TopicPartition
 
+from fluvial.base.formats.columnar.records import Spans
+from fluvial.base.formats.record_batches import CODECS
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.transport.publisher import Delivery, ProducerRecord, Publisher
+from fluvial.base.transport.transactions import TransactionalPublisher
 from fluvial.errors import PublishError
-from fluvial.formats.columnar.records import Spans
 from fluvial.producers.ticks import partition_tick
 from fluvial.settings import KafkaSettings
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.partitioner import partition_for
-from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
-from fluvial.transport.record_batches import CODECS
-from fluvial.transport.transactions import TransactionalPublisher
 from support.kafka_proxy import END_TXN, KafkaProxy, Request
 from support.messages import read_to_end
 from support.transport import ends, eventually, fresh_topic

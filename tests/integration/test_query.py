@@ -12,16 +12,16 @@ import pyarrow.parquet
 import pytest
 from typer.testing import CliRunner, Result
 
+from fluvial.base.cassandra import connect, connected
+from fluvial.base.formats.columnar.columns import doubles
+from fluvial.base.formats.columnar.records import Column
 from fluvial.cli import build_app
 from fluvial.errors import FluvialError
-from fluvial.formats.columnar.columns import doubles
-from fluvial.formats.columnar.records import Column
+from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import row_batches
 from fluvial.sinks.tables import prepare_insert, result_target
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.storage.cassandra import connect, connected
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.running_sink import minute_columns, shipped_tables
 
 pytestmark = pytest.mark.integration

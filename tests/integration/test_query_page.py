@@ -10,16 +10,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fluvial.formats.columnar.columns import longs, repeat_text
-from fluvial.formats.columnar.records import Column
-from fluvial.serving.query import series
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.columnar.columns import longs, repeat_text
+from fluvial.base.formats.columnar.records import Column
+from fluvial.base.query import series
+from fluvial.pipelines.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import row_batches
 from fluvial.sinks.series_catalogue import rebuild_series
 from fluvial.sinks.tables import prepare_insert, result_target
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from support.commands import Commands
 from support.markdown import File, steps
 from support.running_sink import minute_columns, shipped_tables

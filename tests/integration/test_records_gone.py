@@ -8,20 +8,20 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
-from fluvial.declare.durations import MINUTE_MS
-from fluvial.diagnostics.progress import ProgressStep
+from fluvial.base.diagnostics.progress import ProgressStep
+from fluvial.base.formats.durations import MINUTE_MS
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.gaps import AcceptedGaps, MissingOffsetsError
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes.deployed import delete_checkpoints
+from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.errors import CheckpointError
-from fluvial.formats.avro.registry import Registry
-from fluvial.operations.audit.ledger import read_ledger
-from fluvial.operations.rebuild.deployed import delete_checkpoints
-from fluvial.run.together import run_until_caught_up
-from fluvial.run.worker import build_worker
+from fluvial.pipelines.shipped import SENSOR_MINUTE
+from fluvial.services.together import run_until_caught_up
+from fluvial.services.worker import build_worker
 from fluvial.settings import CassandraSettings, KafkaSettings, Settings
 from fluvial.sinks.tables import result_target
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.gaps import AcceptedGaps, MissingOffsetsError
-from fluvial.transport.publisher import ProducerRecord
 from support.commands import Commands, environment
 from support.deployment import Deployment, deployment, isolated_pipeline, reading, sample_records
 from support.metrics_port import Scrape, free_port, get, scrape
@@ -66,7 +66,7 @@ def test_worker_reports_deleted_records_and_skips_them_if_configured(kafka: Kafk
         delete_before(kafka, isolated.topic, 47)
 
         fluvial = commands(isolated, tmp_path)
-        error = fluvial.run("worker", code=1).err
+        error = fluvial.services("worker", code=1).err
         assert f"cannot read {isolated.topic}[0] from offset 30: the log has the offsets 47 to 59;" in error
         assert "17 offsets were deleted unread; the first remaining record is from 20" in error
         assert f"fluvial worker --from-available {isolated.topic}:0@30; windows that lack events" in error
@@ -81,7 +81,7 @@ def test_worker_reports_deleted_records_and_skips_them_if_configured(kafka: Kafk
         isolated.publish(readings(60, 10))
         line = isolated.process()
         assert (line.records, line.skipped, line.covered, line.adds_up) == (53, 17, 70, True)
-        assert "SKIPPED" in fluvial.run("ledger").out
+        assert "SKIPPED" in fluvial.services("ledger").out
 
 
 def test_recreated_topic_requires_a_higher_generation(kafka: KafkaSettings, tmp_path: Path) -> None:

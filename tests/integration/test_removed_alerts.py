@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import httpx
 import pytest
 
-from fluvial.diagnostics import failpoints
+from fluvial.base.diagnostics import failpoints
 from support.browsing import served_api
 from support.commands import Commands, environment
 from support.http_server import Handler, http_server
@@ -74,7 +74,7 @@ def test_alerts_of_a_removed_view_resolve(cluster_settings, tmp_path):
 
 PIPELINES = """
 from fluvial import AlertRule, Count, Declaration, Pipeline, Threshold, Tumbling
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
+from fluvial.pipelines.shipped import SENSOR_MINUTE
 
 MINUTES = Pipeline(
     source=SENSOR_MINUTE.source, key="sensor_id", window=Tumbling(60_000), aggregates={{"n": Count()}}, table="minutes"

@@ -10,18 +10,18 @@ from typing import Any
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 
-from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
-from fluvial.formats.parsing.timestamps import iso_from_ms
-from fluvial.operations.audit.ledger import read_ledger
-from fluvial.operations.provision.deployment import provision
-from fluvial.run.together import run_until_caught_up
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.ledger.balance import read_ledger
+from fluvial.deployment.provision.deployment import provision
+from fluvial.services.together import run_until_caught_up
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import admin_client
-from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.oracle_tables import read_table
@@ -36,7 +36,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from fluvial import Count, Declaration, Mean, Pipeline, Session, Sum, Tumbling
-from fluvial.declare.topics import READINGS
+from fluvial.stream_apps.declare.topics import READINGS
 
 HOURS = Pipeline(
     READINGS, key="sensor_id", window=Tumbling(timedelta(hours=1)), table="hours",

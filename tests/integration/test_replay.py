@@ -9,24 +9,24 @@ from typing import Any
 
 import pytest
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter, load_schema
-from fluvial.operations.provision.deployment import provision
-from fluvial.plan.graph import Catalog
-from fluvial.run.together import run_until_caught_up
+from fluvial.base.archive.reader import archived_partitions, read_archive
+from fluvial.base.formats.avro.schema import DatumWriter, load_schema
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.provision.deployment import provision
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
+from fluvial.pipelines.oracle.comparison import identity
+from fluvial.pipelines.oracle.oracle import Row
+from fluvial.pipelines.replay import forgetting, groups
+from fluvial.pipelines.replay.plan import ReplayRequest
+from fluvial.pipelines.replay.run import ReplayRun, ReplaySummary
+from fluvial.services.together import run_until_caught_up
 from fluvial.settings import Settings
-from fluvial.storage.archive.reader import archived_partitions, read_archive
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
-from fluvial.stream_apps.pipelines.oracle.comparison import identity
-from fluvial.stream_apps.pipelines.oracle.oracle import Row
-from fluvial.stream_apps.pipelines.replay import forgetting, groups
-from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
-from fluvial.stream_apps.pipelines.replay.run import ReplayRun, ReplaySummary
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
 from support.deployment import configured
 from support.kafka_oracle import registry, run_oracle
@@ -43,9 +43,9 @@ PROVENANCE = {"generation", "source_partition", "source_offset", "writetime"}
 DECLARATION = """
 from dataclasses import replace
 from pathlib import Path
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.tables import Table
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.tables import Table
+from fluvial.pipelines.shipped import SENSOR_MINUTE
 
 def of(name, days=0):
     return replace(SENSOR_MINUTE, source="{name}.readings", table=Table(name, SENSOR_MINUTE.key, retention_days=days))
@@ -211,7 +211,7 @@ def test_replay_includes_late_events_and_changes_no_other_rows(
     assert deployment.table() == before
     # From here on like a large replay: in groups of partitions, with the rows in a file.
     for limit in ("groups.GROUP_OFFSETS", "spool.SPOOL_BYTES", "table_scan.BATCH_ROWS"):
-        monkeypatch.setattr(f"fluvial.stream_apps.pipelines.replay.{limit}", 1)
+        monkeypatch.setattr(f"fluvial.pipelines.replay.{limit}", 1)
     summary = deployment.replay(begin=begin, end=end)
     assert summary.in_table is True
     assert (summary.tally, summary.counts) == (dry.tally, dry.counts)

@@ -11,13 +11,13 @@ from dataclasses import replace
 
 import pytest
 
-from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime
 from fluvial.operations.erase import Erasure
 from fluvial.operations.erase import run as erasure_run
+from fluvial.pipelines.replay.writing import RowWriter
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.storage.log.replays import ReplayRecords
-from fluvial.stream_apps.pipelines.replay.writing import RowWriter
+from fluvial.stream_apps.log.replays import ReplayRecords
 from support.commands import Commands, environment
 from support.deployment import BASE, MINUTE, Deployment, configured, deployment, reading_record
 from support.waiting import until

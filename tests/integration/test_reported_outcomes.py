@@ -6,10 +6,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from fluvial.base.transport.groups import GroupProgress, Patience
+from fluvial.base.transport.messages import write_records
 from fluvial.errors import StaleViewError
 from fluvial.serving.freshness import wait_for_views
-from fluvial.transport.groups import GroupProgress, Patience
-from fluvial.transport.messages import write_records
 from support.horizons import set_horizon
 from support.view_deployments import deployed_views
 

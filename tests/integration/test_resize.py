@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from fluvial.base.transport.admin import existing_topics
+from fluvial.base.transport.deployment import read_deployment
 from fluvial.settings import Settings
-from fluvial.storage.log.bounds import read_logs
-from fluvial.transport.admin import existing_topics
-from fluvial.transport.deployment import read_deployment
+from fluvial.stream_apps.log.bounds import read_logs
 from support.view_deployments import DEFAULT_PARTITIONS, ViewDeployment, deployed_views
 from support.waiting import until
 

@@ -6,10 +6,10 @@ from unittest import mock
 import pytest
 from confluent_kafka.admin import NewPartitions, NewTopic
 
-from fluvial.transport import admin, ranges
-from fluvial.transport.admin import KafkaAdmin, admin_client
-from fluvial.transport.client_pool import CLIENT_POOL
-from fluvial.transport.messages import write_records
+from fluvial.base.transport import admin, ranges
+from fluvial.base.transport.admin import KafkaAdmin, admin_client
+from fluvial.base.transport.client_pool import CLIENT_POOL
+from fluvial.base.transport.messages import write_records
 from support.waiting import until
 
 pytestmark = pytest.mark.integration

@@ -5,15 +5,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from fluvial.operations.provision.topics import delete_topics
-from fluvial.operations.snapshots.capture import capture_snapshot
+from fluvial.base.transport.admin import admin_client, count_partitions
+from fluvial.base.transport.deployment import deployment_topic
+from fluvial.deployment.provision.topics import delete_topics
+from fluvial.deployment.snapshots.capture import capture_snapshot
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.views.nodes import ID
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
-from fluvial.stream_apps.views.plan.nodes import ID
-from fluvial.transport.admin import admin_client, count_partitions
-from fluvial.transport.deployment import deployment_topic
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until

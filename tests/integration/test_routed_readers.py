@@ -5,19 +5,19 @@ from contextlib import closing
 
 import pytest
 
-from fluvial.diagnostics import failpoints
-from fluvial.operations.monitoring.doctor import examine
-from fluvial.operations.monitoring.pipeline import PipelineObserver
-from fluvial.operations.monitoring.servers import kafka_status
-from fluvial.operations.stores.losses import find_losses
-from fluvial.run.following import require_stored
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.messages import write_records
+from fluvial.deployment.monitoring.pipeline import PipelineObserver
+from fluvial.deployment.monitoring.servers import kafka_status
+from fluvial.deployment.stores.losses import find_losses
+from fluvial.operations.apply.moving.mover import StateMover
+from fluvial.operations.doctor import examine
+from fluvial.services.following import require_stored
 from fluvial.serving.freshness import FreshnessObserver, now_ms
-from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
-from fluvial.stream_apps.views.moving.mover import StateMover
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.deployment import read_deployment
-from fluvial.transport.messages import write_records
 from support.commands import Commands
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until

@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 
 from fluvial import Declaration, Fluvial
-from fluvial.formats.division import Division
-from fluvial.operations.provision.divisions import choose_first_division, settle_division
+from fluvial.base.formats.division import Division
+from fluvial.base.transport.admin import count_partitions
+from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.base.transport.format_header import FORMAT_HEADER
+from fluvial.base.transport.ranges import read_range
+from fluvial.deployment.provision.divisions import choose_first_division, settle_division
 from fluvial.settings import Settings
-from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.log.bounds import read_logs
+from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
-from fluvial.transport.admin import count_partitions
-from fluvial.transport.deployment import DeploymentRecord, read_deployment
-from fluvial.transport.format_header import FORMAT_HEADER
-from fluvial.transport.ranges import read_range
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.rooms import NOON, ROOM_MINUTE, SCHEMA

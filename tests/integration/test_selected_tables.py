@@ -10,10 +10,10 @@ from confluent_kafka import OFFSET_END, TopicPartition
 from playwright.sync_api import expect
 
 from fluvial import Fluvial
+from fluvial.base.transport.admin import admin_client
 from fluvial.errors import LostFileError
 from fluvial.serving.sql import Database
 from fluvial.stream_apps.views.deployment.table_reader import DeletedRecordsError
-from fluvial.transport.admin import admin_client
 from support import mysql
 from support.chromium import chromium
 from support.deployment import configured

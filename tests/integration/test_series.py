@@ -11,19 +11,19 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.columnar.columns import longs, spans_from_strings
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime, parse_time
+from fluvial.base.query import Position, TimeRange, describe_table, non_empty_tables, plan, series
+from fluvial.base.query.reader import read, read_latest
+from fluvial.base.query.tables import SHARDS, all_series
 from fluvial.cli import build_app
-from fluvial.formats.columnar.columns import longs, spans_from_strings
-from fluvial.formats.parsing.timestamps import ms_from_datetime, parse_time
-from fluvial.serving.query import Position, TimeRange, describe_table, non_empty_tables, plan, series
-from fluvial.serving.query.reader import read, read_latest
-from fluvial.serving.query.tables import SHARDS, all_series
+from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.settings import CassandraSettings, KafkaSettings, Settings
 from fluvial.sinks.bulk.loader import SMALL_STREAM_ROWS, BulkLoader
 from fluvial.sinks.rows import InsertPlan
 from fluvial.sinks.series_catalogue import delete_series, open_catalogue, rebuild_series
 from fluvial.sinks.tables import result_target
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.commands import Commands, environment
 from support.running_sink import encoded, minute_columns, publish, running_sink, shipped_tables
 from support.transport import fresh_topic

@@ -7,13 +7,13 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
-from fluvial.operations.rebuild.deployed import delete_checkpoints
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.deployment.changes.deployed import delete_checkpoints
+from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
-from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints
 from fluvial.stream_apps.views.runtime.view_operator import split_runners
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
-from fluvial.transport.deployment import read_deployment
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 
@@ -115,6 +115,6 @@ def test_reader_falls_back_to_its_own_copy_and_continues_a_slow_view(cluster_set
         views.catch_up("--pipelines", "sales")
         assert "compute view counts again, because it is paused or left out" in run("plan", "--rebuild", "sizes").out
         # Without that flag, its checkpoint is that of a slow view.
-        with mock.patch("fluvial.operations.rebuild.running_views.IS_LEFT_OUT", "unused"):
+        with mock.patch("fluvial.operations.apply.planning.running_views.IS_LEFT_OUT", "unused"):
             assert SHARES in run("apply", "--rebuild", "sizes").out
         assert (views.differences(), count_copies(views)) == ({}, 1)

@@ -6,14 +6,14 @@ import time
 import pytest
 
 from fluvial import AlertRule, Declaration, Max, Pipeline, Session, Threshold, Tumbling
-from fluvial.declare.durations import DAY_MS
-from fluvial.formats.avro.registry import Registry
-from fluvial.operations.provision.deployment import provision
-from fluvial.plan.graph import Catalog
-from fluvial.run.together import run_together
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.provision.deployment import provision
+from fluvial.services.together import run_together
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.stream_apps.plan.graph import Catalog
 from support.deployment import READING, configured, reading, separate_deployment
 from support.transport import eventually
 

@@ -10,13 +10,13 @@ from dataclasses import replace
 
 import pytest
 
-from fluvial.plan.graph import Catalog
+from fluvial.base.transport.publisher import Publisher
+from fluvial.pipelines.shipped import DECLARATION
 from fluvial.producers.simulation import SimulationProgress, SimulationRequest, plan_simulation
 from fluvial.producers.ticks import Ticker
-from fluvial.run.simulation import simulate
+from fluvial.services.simulation import simulate
 from fluvial.settings import KafkaSettings, RegistrySettings, Settings
-from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.graph import Catalog
 from support.kafka_oracle import read_partition
 from support.kafka_oracle import registry as schemas_by_id
 from support.transport import ends, fresh_topic

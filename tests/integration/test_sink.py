@@ -13,20 +13,20 @@ import numpy as np
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.declare.tables import Table
+from fluvial.base.cassandra import close, connect, connected
+from fluvial.base.formats.avro.schema import DatumWriter, load_schema
+from fluvial.base.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimits
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import SinkError
-from fluvial.formats.avro.schema import DatumWriter, load_schema
-from fluvial.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
-from fluvial.run.sink import DeadLetterWriter
+from fluvial.pipelines.shipped import HASHTAG_MINUTE, NETWORK_MINUTE, SENSOR_MINUTE, TRENDING_HOUR
+from fluvial.services.sink import DeadLetterWriter
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import prepare_insert, readings_target, result_target
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.storage.cassandra import close, connect, connected
-from fluvial.stream_apps.shipped import HASHTAG_MINUTE, NETWORK_MINUTE, SENSOR_MINUTE, TRENDING_HOUR
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.dead_letter_limit import DeadLetterLimits
-from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.stream_apps.declare.tables import Table
 from support.oracle_tables import read_table
 from support.running_sink import (
     MINUTE_MS,

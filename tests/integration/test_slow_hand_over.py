@@ -11,10 +11,10 @@ import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.run.worker import build_worker
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.registry import Registry
+from fluvial.services.worker import build_worker
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.transport.connection import librdkafka_config
 from support.deployment import configured
 from support.transport import committed, eventually, failure_of, running
 from support.view_deployments import deployed_views
@@ -31,8 +31,8 @@ CREATE MATERIALIZED VIEW sizes AS SELECT pieces % 5 AS size, count(*) AS sales F
 """
 STUCK_WORKER = """
 import runpy, threading
-from fluvial.run import lifecycle
-from fluvial.stream_apps.batches.path import BatchPath
+from fluvial.services import lifecycle
+from fluvial.stream_apps.worker.batches.path import BatchPath
 lifecycle.EXIT_SECONDS = 1
 BatchPath._run_stage = lambda *_: threading.Event().wait()
 runpy.run_module("fluvial", run_name="__main__")

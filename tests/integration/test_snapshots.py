@@ -11,14 +11,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from fluvial.base.transport.admin import admin_client, existing_topics
+from fluvial.base.transport.messages import write_records
+from fluvial.deployment.provision.topics import delete_topics
+from fluvial.deployment.snapshots import capture, keeper
 from fluvial.errors import StorageError
 from fluvial.operations.cluster import ClusterSpec
-from fluvial.operations.provision.topics import delete_topics
-from fluvial.operations.snapshots import capture, keeper
-from fluvial.run.snapshot_tasks import SnapshotTasks
+from fluvial.services.snapshot_tasks import SnapshotTasks
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
-from fluvial.transport.admin import admin_client, existing_topics
-from fluvial.transport.messages import write_records
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.fake_registry import fake_registry

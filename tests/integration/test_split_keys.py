@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from confluent_kafka import Producer
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
-from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.registry import Registry
 from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import admin_client
-from fluvial.transport.connection import librdkafka_config
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
 from support.deployment import MINUTE, READING, configured
 from support.oracle_tables import read_table

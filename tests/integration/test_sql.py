@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fluvial.serving.query import QueryError
-from fluvial.serving.query.tables import SHARDS
+from fluvial.base.cassandra import connected
+from fluvial.base.query import QueryError
+from fluvial.base.query.tables import SHARDS
 from fluvial.serving.sql import Database, TooMuchToReadError
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
 from support.servers import unique_keyspace
 from support.sql_tables import (
     TABLES,

@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.transport.connection import bootstrap_servers
+from fluvial.base.transport.connection import bootstrap_servers
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

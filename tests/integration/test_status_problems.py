@@ -4,10 +4,10 @@ import json
 
 from confluent_kafka import Producer
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
-from fluvial.transport.admin import admin_client
-from fluvial.transport.connection import librdkafka_config
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.registry import Registry
 from support.commands import stop
 from support.deployment import configured
 from support.transport import fresh_topic

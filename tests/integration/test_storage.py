@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 
+from fluvial.base.transport.admin import admin_client
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.table_lists import read_list
-from fluvial.transport.admin import admin_client
 from support.commands import Commands
 from support.deployment import configured
 from support.many_files import use_small_groups

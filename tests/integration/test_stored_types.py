@@ -10,8 +10,8 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Fluvial
-from fluvial.formats.avro.intervals import parse_interval
-from fluvial.operations.rebuild.deployed import delete_checkpoints
+from fluvial.base.formats.avro.intervals import parse_interval
+from fluvial.deployment.changes.deployed import delete_checkpoints
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
 from support.deployment import configured
 from support.extreme_values import FLAT_VALUES, NESTED_VALUES, TWICE_NESTED_VALUES, choose_value

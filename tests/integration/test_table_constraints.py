@@ -3,9 +3,9 @@
 import pytest
 from confluent_kafka import Producer
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
-from fluvial.transport.connection import librdkafka_config
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.registry import Registry
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

@@ -9,20 +9,20 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fluvial import Fluvial
-from fluvial.declare.durations import DAY_MS
-from fluvial.diagnostics import failpoints
-from fluvial.formats.avro.registry import Registry
-from fluvial.operations.monitoring.doctor import list_problems
-from fluvial.operations.provision.lease import hold_command_lease
-from fluvial.operations.rebuild import ChangeError, UnfinishedError
-from fluvial.operations.rebuild.plan import plan_changes
-from fluvial.run.applying import Application
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes import ChangeError, UnfinishedError
+from fluvial.deployment.provision.lease import hold_command_lease
+from fluvial.operations.apply.planning.plan import plan_changes
+from fluvial.operations.apply.run import Application
+from fluvial.operations.doctor import list_problems
+from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.marks import mark_record
-from fluvial.transport.groups import GroupProgress
-from fluvial.transport.publisher import Publisher
 from support.commands import Commands, environment
 from support.deployment import configured
 from support.other_systems import source_topic

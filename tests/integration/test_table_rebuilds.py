@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.diagnostics import failpoints
-from fluvial.formats.avro.registry import Registry
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.transport.admin import admin_client, partition_counts
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes.deployed import delete_checkpoints
+from fluvial.deployment.provision.topics import delete_topics
 from fluvial.library.events import encode_table_rows
-from fluvial.operations.provision.topics import delete_topics
-from fluvial.operations.rebuild.deployed import delete_checkpoints
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
-from fluvial.stream_apps.views.plan.table_schemas import table_schema
-from fluvial.transport.admin import admin_client, partition_counts
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from support.commands import Commands, environment
 from support.other_systems import source_topic
 from support.view_deployments import ViewDeployment, deployed_views

@@ -5,7 +5,7 @@ import time
 import pytest
 from confluent_kafka import TopicPartition
 
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.base.transport.admin import KafkaAdmin
 from support.view_deployments import deployed_views
 from support.waiting import until
 
@@ -49,6 +49,6 @@ def test_a_rebuild_reads_rows_that_are_older_than_the_retention_of_events(cluste
         [deletion] = admin.client.delete_records([TopicPartition(views.settings.kafka.topic("buyers"), 0, 1)]).values()
         deletion.result(30)
         next_month_ms = int(time.time() + 30 * 86_400) * 1000
-        monkeypatch.setattr("fluvial.operations.rebuild.reach.now_ms", lambda: next_month_ms)
+        monkeypatch.setattr("fluvial.deployment.changes.reach.now_ms", lambda: next_month_ms)
         views.commands.run("apply", "--incomplete", "--yes")
         assert views.differences() == {}

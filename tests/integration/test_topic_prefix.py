@@ -5,11 +5,11 @@ import uuid
 import pytest
 from confluent_kafka.admin import NewTopic
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.operations.dead_letters.letters import DeadLetterLog
-from fluvial.operations.monitoring.servers import read_status
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.dead_letters.letters import DeadLetterLog
+from fluvial.deployment.monitoring.servers import read_status
 from fluvial.settings import Settings
-from fluvial.transport.admin import admin_client
 from support.deployment import READING, configured
 from support.waiting import until
 

@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.storage.log.bounds import read_logs
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.views.scheduling.trimming import trim_topics
 from support.deployment import configured
 from support.view_deployments import deployed_views

@@ -8,16 +8,16 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from fluvial.diagnostics.traces import Tracer
-from fluvial.formats.avro.registry import Registry
+from fluvial.base.diagnostics.traces import Tracer
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.base.web.keys import Grant
 from fluvial.producers.gateway.ingest import IngestService
 from fluvial.producers.gateway.validation import event_validators
-from fluvial.run.lifecycle import run_apps
-from fluvial.run.sink import build_sink
-from fluvial.run.worker import build_worker
-from fluvial.serving.web.keys import Grant
+from fluvial.services.lifecycle import run_apps
+from fluvial.services.sink import build_sink
+from fluvial.services.worker import build_worker
 from fluvial.settings import Settings
-from fluvial.transport.publisher import Publisher
 from support.deployment import BASE, MINUTE, Deployment, deployment
 
 pytestmark = pytest.mark.integration

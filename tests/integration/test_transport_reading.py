@@ -10,9 +10,9 @@ import pytest
 from aiokafka.errors import KafkaTimeoutError
 from faust.types import TP
 
+from fluvial.base.transport import fetch_pace
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.settings import KafkaSettings
-from fluvial.transport import fetch_pace
-from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.transport import (
     app_for,
     committed,
@@ -198,7 +198,7 @@ async def test_busy_app_gets_fewer_batches_of_continuous_traffic(
     kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pace_of_busy_process = partial(fetch_pace.FetchPace, cpu_clock=time.monotonic)
-    monkeypatch.setattr("fluvial.transport.thread.FetchPace", pace_of_busy_process)
+    monkeypatch.setattr("fluvial.base.transport.thread.FetchPace", pace_of_busy_process)
     with fresh_topic(kafka) as topic:
         app, spans_ms = app_for(kafka, topic, group_id()), list[int]()
 
@@ -219,7 +219,7 @@ async def test_long_fetch_of_an_idle_app_ends_at_the_first_record(
     kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     idle_wait_ms = 25_000
-    monkeypatch.setattr("fluvial.transport.thread.IDLE_WAIT_MS", idle_wait_ms)
+    monkeypatch.setattr("fluvial.base.transport.thread.IDLE_WAIT_MS", idle_wait_ms)
     with fresh_topic(kafka) as topic:
         produce(kafka, topic, [b"first"])
         app = app_for(kafka, topic, group_id())

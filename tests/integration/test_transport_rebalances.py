@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from faust.types import TP
 
+from fluvial.base.transport.app import BatchApp
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.app import BatchApp
 from support.transport import app_for, eventually, failure_of, fresh_topic, group_id, produce, running
 
 pytestmark = [

@@ -8,13 +8,13 @@ from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from faust.types import TP
 
+from fluvial.base.transport.app import BatchTopic, batch_app
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.gaps import AcceptedGaps, Gap, GapPolicy, MissingOffsetsError, StartPosition
 from fluvial.errors import ProvisioningError, TransportError
-from fluvial.run.lifecycle import run_apps
+from fluvial.services.lifecycle import run_apps
 from fluvial.settings import KafkaSettings
-from fluvial.transport.app import BatchTopic, batch_app
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, MissingOffsetsError, StartPosition
 from support.transport import app_for, committed, ends, eventually, failure_of, fresh_topic, group_id, produce, running
 
 pytestmark = [

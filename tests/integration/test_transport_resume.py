@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from fluvial.base.transport.app import BatchApp, batch_app
 from fluvial.settings import KafkaSettings
-from fluvial.transport.app import BatchApp, batch_app
 from support.transport import app_for, committed, eventually, fresh_topic, group_id, produce, rows, running
 
 pytestmark = [

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient
 
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.settings import Settings
-from fluvial.transport.connection import librdkafka_config
 from support.markdown import File, steps
 from support.servers import drop_keyspace, unique_keyspace
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from fluvial.base.cassandra import connected
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.waiting import until

@@ -11,15 +11,15 @@ from functools import partial
 import pyarrow as pa
 import pytest
 
-from fluvial.operations.rebuild.deployed import delete_checkpoints
-from fluvial.storage.cassandra import connected
+from fluvial.base.cassandra import connected
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.messages import write_records
+from fluvial.deployment.changes.deployed import delete_checkpoints
 from fluvial.stream_apps.checkpoints.format import Manifest, pack_manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic, manifest_key
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
-from fluvial.transport.deployment import read_deployment
-from fluvial.transport.groups import GroupProgress
-from fluvial.transport.messages import write_records
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.horizons import set_horizon

@@ -11,16 +11,16 @@ from datetime import UTC, datetime, timedelta
 import duckdb
 import pytest
 
-from fluvial.diagnostics import failpoints
-from fluvial.operations.monitoring.pipeline import PipelineObserver
-from fluvial.operations.provision.deployment import provision
-from fluvial.operations.provision.topics import delete_topics
-from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
-from fluvial.run.following import require_rebuilt
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.transport.admin import KafkaAdmin, existing_topics
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.deployment.changes.deployed import delete_checkpoints, read_deployed
+from fluvial.deployment.monitoring.pipeline import PipelineObserver
+from fluvial.deployment.provision.deployment import provision
+from fluvial.deployment.provision.topics import delete_topics
+from fluvial.services.following import require_rebuilt
+from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_running_catalog, record_digests
-from fluvial.transport.admin import KafkaAdmin, existing_topics
-from fluvial.transport.deployment import read_deployment
 from support.commands import Commands, environment
 from support.view_deployments import DEFAULT_PARTITIONS, ViewDeployment, deployed_views
 from support.waiting import until
@@ -121,7 +121,7 @@ def test_a_view_with_an_unknown_plan_is_rebuilt(cluster_settings, tmp_path, monk
         shop = Shop(views)
         shop.sell(SALES)
         with monkeypatch.context() as earlier_version:
-            earlier_version.setattr("fluvial.stream_apps.views.plan.versions.summarize", lambda builder, node: node)
+            earlier_version.setattr("fluvial.stream_apps.plan.views.versions.summarize", lambda builder, node: node)
             views.catch_up()
         shop.expire("sales")
         shop.sell([("b", "rum", 16)])
@@ -199,7 +199,7 @@ def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(clu
         provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, earlier_catalog)
         shop.sell(SALES)
         with monkeypatch.context() as earlier_release:
-            earlier_release.setattr("fluvial.run.worker.settle_versions", lambda *arguments: earlier_catalog)
+            earlier_release.setattr("fluvial.services.worker.settle_versions", lambda *arguments: earlier_catalog)
             views.catch_up()
         assert shop.plan() == {}
         for topics_without_checkpoints in ([], list(view.original.topics.values())):

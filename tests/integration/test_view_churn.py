@@ -8,14 +8,14 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.declare.durations import HOUR_MS
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.results.rows import store_rows
 from fluvial.sinks.deletions import deletion_batches
 from fluvial.sinks.rows import row_batches
 from fluvial.sinks.tables import declared_target, prepare_insert
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.views.messages.result_records import cells_to_records
-from fluvial.stream_apps.views.results.rows import store_rows
 from support.bulk_loads import stream_row_deletions
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until

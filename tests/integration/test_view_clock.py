@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import NewTopic
 
-from fluvial.transport.admin import admin_client
+from fluvial.base.transport.admin import admin_client
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 

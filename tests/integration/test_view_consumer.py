@@ -12,8 +12,8 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.schema_registry import SchemaRegistryClient
 
-from fluvial.storage.duckdb_connections import connect_duckdb
-from fluvial.transport.connection import bootstrap_servers
+from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.base.transport.connection import bootstrap_servers
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

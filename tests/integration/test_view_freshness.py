@@ -13,7 +13,7 @@ import pytest
 
 from fluvial import Fluvial
 from fluvial.errors import StaleViewError
-from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.deployment import configured
 from support.ports import PORTS

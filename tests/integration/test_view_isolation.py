@@ -10,9 +10,9 @@ import duckdb
 import pytest
 
 from fluvial import Fluvial
-from fluvial.operations.monitoring.paused_views import read_paused_views
-from fluvial.stream_apps.isolation import suspended as frozen
+from fluvial.deployment.monitoring.paused_views import read_paused_views
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.isolation import suspended as frozen
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 

@@ -9,16 +9,16 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
-from fluvial.formats.quoting import part_text
-from fluvial.operations.provision.tables import TableDefinitions, ensure_table
-from fluvial.plan.graph import Catalog
-from fluvial.serving.query import QueryError, TimeRange, describe_table, plan, read, read_latest, read_pages, series
+from fluvial.base.formats.quoting import part_text
+from fluvial.base.query import QueryError, TimeRange, describe_table, plan, read, read_latest, read_pages, series
+from fluvial.base.query.views import partitions
+from fluvial.base.results.layout import NULL_KEY
+from fluvial.deployment.provision.tables import TableDefinitions, ensure_table
 from fluvial.serving.sql import Database, StatementError, TooMuchToReadError
 from fluvial.settings import Settings
 from fluvial.sinks.series_catalogue import rebuild_series
-from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.read import partitions
-from fluvial.stream_apps.views.results.layout import NULL_KEY
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.database import open_database
 from support.stored_views import CountingStore, keyspace_with_catalogue, store_view
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -114,7 +114,7 @@ def read_page_by_page(session, query, limit):
 @pytest.mark.trial
 @pytest.mark.parametrize("name", VIEWS)
 def test_queries_and_their_pages_have_the_order_and_the_rows_of_sql(session, reference, monkeypatch, name):
-    monkeypatch.setattr("fluvial.stream_apps.views.read.queries.PAGE_ROWS", 45)
+    monkeypatch.setattr("fluvial.base.query.views.queries.PAGE_ROWS", 45)
     rng = random.Random(name)
     table = describe_table(session, session.keyspace, name)
     key_names = [column for column, _ in table.key]
@@ -159,9 +159,9 @@ def test_latest_rows_of_a_view_whose_table_is_not_sorted_by_time(session, refere
 
 
 def test_rows_that_exceed_the_memory_are_sorted_in_files(session, reference, monkeypatch):
-    monkeypatch.setattr("fluvial.stream_apps.views.read.queries.PAGE_ROWS", 25)
-    monkeypatch.setattr("fluvial.stream_apps.views.read.queries.BATCH_ROWS", 25)
-    monkeypatch.setattr("fluvial.stream_apps.views.read.sorting.MAX_HELD_BYTES", 10_000)
+    monkeypatch.setattr("fluvial.base.query.views.queries.PAGE_ROWS", 25)
+    monkeypatch.setattr("fluvial.base.query.views.queries.BATCH_ROWS", 25)
+    monkeypatch.setattr("fluvial.base.query.views.sorting.MAX_HELD_BYTES", 10_000)
     rows = read(session, plan(describe_table(session, session.keyspace, "daily"), []))
     assert print_rows(reference, rows) == print_rows(reference, "FROM daily ORDER BY score, n")
 
@@ -175,7 +175,7 @@ def test_the_first_rows_of_a_sorted_table_are_read_without_the_others(session, r
     decoded_rows = []
     decode = partitions._decode
     monkeypatch.setattr(partitions, "_decode", count_and_decode)
-    monkeypatch.setattr("fluvial.stream_apps.views.read.queries.PAGE_ROWS", 10)
+    monkeypatch.setattr("fluvial.base.query.views.queries.PAGE_ROWS", 10)
     table = describe_table(session, session.keyspace, name)
     [first_row] = reference.sql(f"FROM {name} LIMIT 1").to_arrow_table().to_pylist()
     query = plan(table, [[part_text(first_row[column]) for column, _ in table.key]], limit=3)
@@ -205,7 +205,7 @@ def test_the_first_rows_of_a_sorted_table_are_read_without_the_others(session, r
     ],
 )
 def test_sql_has_the_order_of_the_view(database, reference, monkeypatch, statement, order):
-    monkeypatch.setattr("fluvial.stream_apps.views.querying.sql._FIRST_ROWS", 4)
+    monkeypatch.setattr("fluvial.serving.sql.views.sql._FIRST_ROWS", 4)
     name = statement.partition("FROM ")[2].split()[0]
     expected = statement.replace(f"FROM {name}", f"FROM (FROM {name} ORDER BY {order})")
     assert print_rows(reference, database.query(statement)) == print_rows(reference, expected)

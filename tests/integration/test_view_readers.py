@@ -7,16 +7,16 @@ from datetime import UTC, datetime
 import pyarrow as pa
 import pytest
 
-from fluvial.formats.quoting import quote_name
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.quoting import quote_name
+from fluvial.base.output.tabular import write
+from fluvial.base.query import QueryError, TimeRange, describe_table, plan, read, read_latest, read_pages, series
+from fluvial.base.results.layout import ROW, ViewLayout
 from fluvial.serving.api import formats
-from fluvial.serving.output.tabular import write
-from fluvial.serving.query import QueryError, TimeRange, describe_table, plan, read, read_latest, read_pages, series
 from fluvial.serving.sql import Database, Options, Permissions, StatementError, TooMuchToReadError
 from fluvial.settings import Settings
 from fluvial.sinks.series_catalogue import rebuild_series
-from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.results.layout import ROW, ViewLayout
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.database import open_database
 from support.stored_views import CountingStore, keyspace_with_catalogue, store_view
 from support.view_values import VALUES
 
@@ -147,7 +147,7 @@ LEAP_DAY = TimeRange(datetime(2024, 2, 28, 22, tzinfo=UTC), datetime(2024, 3, 1,
     ],
 )
 def test_pages_of_a_query_have_each_row_once(session, reference, monkeypatch, name, keys, span, where, order):
-    monkeypatch.setattr("fluvial.stream_apps.views.read.queries.PAGE_ROWS", 20)
+    monkeypatch.setattr("fluvial.base.query.views.queries.PAGE_ROWS", 20)
     table = describe_table(session, session.keyspace, name)
     order = order if table.time else None
     rows = read(session, plan(table, keys, span, columns=[*dict(table.columns), ROW], order=order))

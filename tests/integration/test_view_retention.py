@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fluvial.operations.monitoring.stored_tables import summarize_tables
+from fluvial.deployment.monitoring.stored_tables import summarize_tables
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 

@@ -11,18 +11,18 @@ from types import SimpleNamespace
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial.formats.quoting import quote_name
+from fluvial.base.formats.quoting import quote_name
+from fluvial.base.query import key_text, series
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.serving.api.reader import CassandraReader
-from fluvial.serving.query import key_text, series
 from fluvial.serving.sql import Database, Options, Permissions
+from fluvial.serving.sql.views import key_search, saved_scans, view_reader, workloads
+from fluvial.serving.sql.views.key_index import KeyIndex
 from fluvial.stream_apps.checkpoints.opening import open_storage
-from fluvial.stream_apps.views.querying import key_search, saved_scans, view_reader, workloads
-from fluvial.stream_apps.views.querying.key_index import KeyIndex
 from fluvial.stream_apps.views.saved import current, saving, schedule
 from fluvial.stream_apps.views.saved.current import CurrentRows
 from fluvial.stream_apps.views.saved.folder import list_required_views
 from fluvial.stream_apps.views.scheduling import expiry_pacing
-from fluvial.transport.admin import KafkaAdmin
 from support.deployment import configured
 from support.view_deployments import deployed_views
 from support.view_values import VALUES

@@ -6,11 +6,11 @@ import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from fluvial.operations.provision.topics import delete_topics
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.deployment.provision.topics import delete_topics
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.segments import segment_topic
-from fluvial.transport.connection import librdkafka_config
 from support.deployment import configured
 from support.view_deployments import deployed_views
 

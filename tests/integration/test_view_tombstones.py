@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from cassandra import ReadFailure, WriteTimeout
 
-from fluvial.declare.tables import Table
+from fluvial.base.query import describe_table, known_keys, plan, read, read_latest, read_pages, series
 from fluvial.serving.api.reader import SelectSession
-from fluvial.serving.query import describe_table, known_keys, plan, read, read_latest, read_pages, series
 from fluvial.sinks.tables import prepare_insert
+from fluvial.stream_apps.declare.tables import Table
 from support import mysql
 from support.bulk_loads import stream_row_deletions
 from support.deployment import configured

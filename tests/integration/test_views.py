@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fluvial import Fluvial
-from fluvial.operations.monitoring.pipeline import PipelineObserver
-from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.deployment.monitoring.pipeline import PipelineObserver
+from fluvial.stream_apps.plan.views.database import open_database
 from support.deployment import configured
 from support.metrics_port import free_port, scrape, undocumented_metrics
 from support.view_deployments import deployed_views

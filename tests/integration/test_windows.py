@@ -11,16 +11,16 @@ from typing import Any
 
 import pytest
 
-from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
-from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.registry import Registry
 from fluvial.serving.api.reader import CassandraReader
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import admin_client
-from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.api import ROWS, served
 from support.commands import Commands, environment
 from support.deployment import READING, configured

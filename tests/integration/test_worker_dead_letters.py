@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fluvial.formats.avro.schema import load_schema, read_datum
+from fluvial.base.formats.avro.schema import load_schema, read_datum
+from fluvial.base.transport.erased import store_erased
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.settings import KafkaSettings
-from fluvial.transport.erased import store_erased
-from fluvial.transport.publisher import ProducerRecord
 from support.deployment import Deployment, isolated_pipeline, reading
 from support.messages import read_to_end
 

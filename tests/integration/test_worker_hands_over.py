@@ -7,18 +7,18 @@ from typing import Any
 
 import pytest
 
-from fluvial.declare.durations import MINUTE_MS
-from fluvial.formats.avro.registry import Registry
-from fluvial.operations.audit.ledger import read_ledger
-from fluvial.run.worker import build_worker
+from fluvial.base.formats.durations import MINUTE_MS
+from fluvial.base.transport.app import FetchOptions
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.ledger.balance import read_ledger
+from fluvial.services.worker import build_worker
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.batches.path import BatchPath
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.worker import Worker
-from fluvial.transport.app import FetchOptions
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.stream_apps.worker.app import Worker
+from fluvial.stream_apps.worker.batches.path import BatchPath
+from fluvial.stream_apps.worker.stage import PartitionStage
 from support.deployment import Deployment, isolated_pipeline, reading
 from support.transport import change_topic_setting, committed, eventually, running
 
@@ -102,7 +102,7 @@ async def test_worker_continues_if_kafka_rejects_its_checkpoints(
     def limit_checkpoints(largest: int) -> None:
         change_topic_setting(kafka, checkpoint_topic(group), "max.message.bytes", str(largest))
 
-    monkeypatch.setattr("fluvial.diagnostics.housekeeping.REPEAT_WARNING_SECONDS", 0.0)
+    monkeypatch.setattr("fluvial.base.diagnostics.housekeeping.REPEAT_WARNING_SECONDS", 0.0)
     with isolated_pipeline(kafka, tmp_path) as isolated, Registry(isolated.settings.registry) as registry:
         group = isolated.settings.worker.group
         settings = isolated.settings.worker.model_copy(update={"checkpoint_seconds": 0.2})

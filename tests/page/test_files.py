@@ -9,7 +9,7 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from fluvial.serving.output.tabular import escape_formulas
+from fluvial.base.output.tabular import escape_formulas
 from fluvial.serving.page import CONTENT_SECURITY_POLICY, INDEX, STATIC
 from support.chromium import OpenedPage
 

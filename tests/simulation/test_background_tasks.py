@@ -5,11 +5,11 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
-from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.operations.rebuild.plan import plan_changes
-from fluvial.run.applying import Application
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.planning.plan import plan_changes
+from fluvial.operations.apply.run import Application
 from fluvial.testing.memory import Deployment
-from fluvial.transport.deployment import read_deployment
 from support.dataflows import START, random_records
 from support.simulated import blocking
 from support.simulated.sql_deployments import SqlDeployment

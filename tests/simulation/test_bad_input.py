@@ -5,16 +5,16 @@ from dataclasses import replace
 
 import pytest
 
-from fluvial.formats.avro.schema import read_datum
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.operations.rebuild.changes import PlanOptions
+from fluvial.base.formats.avro.schema import read_datum
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.transport.commit_notes import read_notes
+from fluvial.base.transport.messages import PlainRecord
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.transport.passed_ranges import PassedRange, store_passed_ranges
+from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.testing.inputs import encode_rows
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import PARTITIONS, Fault
-from fluvial.transport.commit_notes import read_notes
-from fluvial.transport.messages import PlainRecord
-from fluvial.transport.partitioner import partition_for
-from fluvial.transport.passed_ranges import PassedRange, store_passed_ranges
 from support.deployment import configured
 from support.seeds import mark_as_trials
 from support.simulated.expiring_shop import CUSTOMERS, TABLES, ExpiringShop, declare_views

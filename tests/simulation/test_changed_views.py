@@ -6,15 +6,15 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
-from fluvial.operations.provision.alterations import TableChange
-from fluvial.operations.rebuild import ChangeError
-from fluvial.operations.rebuild.changes import Change, PlanOptions
-from fluvial.operations.rebuild.plan import plan_changes
-from fluvial.run.applying import Application
-from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.provision.alterations import TableChange
+from fluvial.operations.apply.planning.changes import Change, PlanOptions
+from fluvial.operations.apply.planning.plan import plan_changes
+from fluvial.operations.apply.run import Application
+from fluvial.operations.apply.views.expired_input import ExpiredInput
+from fluvial.operations.apply.views.view_history import ViewHistory
+from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.stream_apps.views.messages import expiry_marks
-from fluvial.stream_apps.views.rebuild.expired_input import ExpiredInput
-from fluvial.stream_apps.views.rebuild.view_history import ViewHistory
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.view_checks import decode_rows

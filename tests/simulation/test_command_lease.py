@@ -6,17 +6,17 @@ from functools import partial
 
 import pytest
 
+from fluvial.base.transport.command_lease import find_running_command
+from fluvial.base.transport.deployment import deployment_topic
 from fluvial.cli import change, erase, init, storage
+from fluvial.deployment.provision import lease
 from fluvial.errors import LeaseHeldError, LeaseLostError
+from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.erase.deletion import EventDeletion
-from fluvial.operations.provision import lease
-from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.settings import merge_settings
-from fluvial.stream_apps.loading import try_user_code
+from fluvial.stream_apps.plan.loading import try_user_code
 from fluvial.testing.loop import Process, current_process
 from fluvial.testing.simulation import WORKERS_GROUP
-from fluvial.transport.command_lease import find_running_command
-from fluvial.transport.deployment import deployment_topic
 from support.simulated import blocking
 from support.simulated.resizes import Resizes
 

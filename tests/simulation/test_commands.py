@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from fluvial.stream_apps import stage_state
-from fluvial.transport.gaps import GapPolicy
+from fluvial.base.transport.gaps import GapPolicy
+from fluvial.stream_apps.worker import stage_state
 from support.seeds import mark_as_trials, split_seeds
 from support.simulated import blocking
 from support.simulated.operations import OperatedDeployment

@@ -5,9 +5,9 @@ from unittest import mock
 
 import pytest
 
-from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.operations.rebuild.plan import plan_changes
-from fluvial.run.applying import Application
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.planning.plan import plan_changes
+from fluvial.operations.apply.run import Application
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing

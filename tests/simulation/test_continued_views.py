@@ -5,16 +5,18 @@ from unittest import mock
 
 import pytest
 
-from fluvial.operations.files.backup import Backup, open_backup
-from fluvial.operations.files.restore import open_own_storage
-from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.operations.rebuild.plan import plan_changes
-from fluvial.operations.rebuild.restoring import Restore
-from fluvial.operations.snapshots.capture import load_checkpoints
-from fluvial.operations.snapshots.folder import SnapshotFolder
-from fluvial.operations.snapshots.model import list_stored_files
-from fluvial.operations.stores.losses import StoreLostError
-from fluvial.run.applying import Application
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.gaps import MissingOffsetsError
+from fluvial.deployment.snapshots.capture import load_checkpoints
+from fluvial.deployment.snapshots.folder import SnapshotFolder
+from fluvial.deployment.snapshots.model import list_stored_files
+from fluvial.deployment.stores.losses import StoreLostError
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.planning.plan import plan_changes
+from fluvial.operations.apply.planning.restoring import Restore
+from fluvial.operations.apply.run import Application
+from fluvial.operations.backups.backup import Backup, open_backup
+from fluvial.operations.backups.restore import open_own_storage
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.table_lists import read_list
 from fluvial.stream_apps.views.messages import expiry_marks
@@ -23,8 +25,6 @@ from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.stream_apps.views.storage import segments
 from fluvial.testing.loop import NO_PROCESS, current_process
 from fluvial.testing.simulation import CHECKPOINTS
-from fluvial.transport.deployment import read_deployment
-from fluvial.transport.gaps import MissingOffsetsError
 from support.seeds import mark_as_trials
 from support.simulated.expiring_shop import (
     CUSTOMERS,

@@ -5,8 +5,8 @@ import random
 import pytest
 
 from fluvial.errors import ViewMemoryError
-from fluvial.stream_apps.isolation import stopwatch
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.isolation import stopwatch
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from fluvial.operations.rebuild.plan import plan_changes
-from fluvial.run.applying import Application
-from fluvial.stream_apps.views.audit.reference import compare_rows
+from fluvial.operations.apply.planning.plan import plan_changes
+from fluvial.operations.apply.run import Application
+from fluvial.operations.audit.views.reference import compare_rows
 from support.simulated.shop import write_sql
 from support.simulated.view_operations import OperatedViews, UpgradedViews, declare
 

@@ -9,19 +9,19 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.diagnostics.progress import no_report
+from fluvial.base.diagnostics.progress import no_report
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.operations.erase.run import Erasure
-from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.run.erasing import wait_for_views
+from fluvial.operations.erase.waiting import wait_for_views
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
-from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
 from fluvial.stream_apps.views.saved import task
 from fluvial.stream_apps.views.saved.folder import ViewFolder
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing as pacing
 from fluvial.testing.view_checks import decode_rows
-from fluvial.transport.deployment import read_deployment
 from support.expiring import START_MS
 from support.simulated.sql_deployments import SqlDeployment
 from support.simulated.stored_tables import _draw_plan

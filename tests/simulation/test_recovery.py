@@ -5,14 +5,14 @@ from unittest import mock
 
 import pytest
 
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.cli import change, storage
-from fluvial.declare.durations import DAY_MS
+from fluvial.deployment.provision.deployment import provision
+from fluvial.deployment.provision.divisions import settle_division
+from fluvial.deployment.snapshots import capture
+from fluvial.deployment.snapshots.keeper import open_keeper
+from fluvial.operations.apply.planning import early_tasks
 from fluvial.operations.erase.deletion import EventDeletion
-from fluvial.operations.provision.deployment import provision
-from fluvial.operations.provision.divisions import settle_division
-from fluvial.operations.rebuild import early_tasks
-from fluvial.operations.snapshots import capture
-from fluvial.operations.snapshots.keeper import open_keeper
 from fluvial.stream_apps.views.routing.positions import set_router_start
 from support.deletions import select_events
 from support.deployment import configured

@@ -7,9 +7,9 @@ import pytest
 
 from fluvial.cli import change
 from fluvial.errors import MoveError
-from fluvial.operations.resize.former_tasks import FormerTasks
-from fluvial.run import resizing
-from fluvial.stream_apps.views.moving.mover import StateMover
+from fluvial.operations.apply.moving.mover import StateMover
+from fluvial.operations.apply.resize import run as resizing
+from fluvial.operations.apply.resize.former_tasks import FormerTasks
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.testing.kafka import Log
 from fluvial.testing.simulation import WORKERS_GROUP

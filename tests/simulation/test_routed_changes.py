@@ -7,12 +7,12 @@ from unittest import mock
 
 import pytest
 
+from fluvial.base.transport.gaps import MissingOffsetsError
+from fluvial.deployment.stores.losses import StoreLostError
 from fluvial.errors import CheckpointError, FluvialError
-from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.operations.rebuild.plan import plan_changes
-from fluvial.operations.stores.losses import StoreLostError
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.testing.kafka import Log
-from fluvial.transport.gaps import MissingOffsetsError
 from support.seeds import choose_for_ci, mark_as_trials
 from support.simulated.shop import write_sql
 from support.simulated.sql_deployments import ViolationError

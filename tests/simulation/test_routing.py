@@ -5,15 +5,15 @@ from functools import partial
 
 import pytest
 
+from fluvial.base.formats.packs import Pack
+from fluvial.base.transport.gaps import AcceptedGaps, MissingOffsetsError
+from fluvial.base.transport.messages import PlainRecord
 from fluvial.errors import FluvialError
-from fluvial.formats.packs import Pack
-from fluvial.run.worker import build_worker
+from fluvial.services.worker import build_worker
 from fluvial.stream_apps.views.messages.expiry_marks import TIME_HEADER
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.testing.kafka import Log
-from fluvial.transport.gaps import AcceptedGaps, MissingOffsetsError
-from fluvial.transport.messages import PlainRecord
 from support.seeds import mark_as_trials
 from support.simulated import deployments
 from support.simulated.view_operations import OperatedViews

@@ -6,14 +6,14 @@ from unittest import mock
 
 import pytest
 
-from fluvial.operations.files.restore import open_own_storage
-from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.operations.rebuild.plan import plan_changes
-from fluvial.operations.rebuild.protection import protect_change
-from fluvial.operations.rebuild.restoring import Restore
-from fluvial.operations.snapshots.folder import SnapshotFolder
-from fluvial.operations.stores.losses import StoreLostError
-from fluvial.run.applying import Application
+from fluvial.deployment.snapshots.folder import SnapshotFolder
+from fluvial.deployment.stores.losses import StoreLostError
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.planning.plan import plan_changes
+from fluvial.operations.apply.planning.protection import protect_change
+from fluvial.operations.apply.planning.restoring import Restore
+from fluvial.operations.apply.run import Application
+from fluvial.operations.backups.restore import open_own_storage
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.checkpoints.table_lists import read_list
 from fluvial.stream_apps.views.scheduling import expiry_pacing

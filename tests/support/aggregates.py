@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from fluvial import Aggregate, FieldValue, OrderedAggregate, Topic
-from fluvial.stream_apps.pipelines.oracle.oracle import Record
+from fluvial.pipelines.oracle.oracle import Record
 
 
 @dataclass(frozen=True)

@@ -5,16 +5,16 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from fluvial.base.transport.messages import columns_of
+from fluvial.pipelines.declare.alert_rules import AlertRule, Condition, RateOfChange, Threshold, ZScore
+from fluvial.pipelines.engine.windows import Aggregation
+from fluvial.pipelines.operators.alerts.operator import AlertOperator
+from fluvial.pipelines.operators.gate import OutputGate
+from fluvial.pipelines.oracle.alerts import AlertChange
+from fluvial.pipelines.oracle.oracle import Record
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
-from fluvial.stream_apps.operators.protocol import Flow, StageOutput
-from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Condition, RateOfChange, Threshold, ZScore
-from fluvial.stream_apps.pipelines.engine.windows import Aggregation
-from fluvial.stream_apps.pipelines.operators.alerts.operator import AlertOperator
-from fluvial.stream_apps.pipelines.operators.gate import OutputGate
-from fluvial.stream_apps.pipelines.oracle.alerts import AlertChange
-from fluvial.stream_apps.pipelines.oracle.oracle import Record
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.transport.messages import columns_of
+from fluvial.stream_apps.worker.operators.protocol import Flow, StageOutput
 from support.engine import batch_of, rows_of
 from support.silence_oracle import SilenceRecord
 

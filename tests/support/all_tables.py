@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
+from fluvial.pipelines.declare.pipelines import Pipeline
 from support.sql import Row, differences, query
 
 # The shop reads the topics of other systems and joins them, which have trials of their own.

@@ -13,18 +13,18 @@ import httpx
 import pyarrow as pa
 from starlette.types import ASGIApp, Message
 
-from fluvial.diagnostics.metrics import new_registry
-from fluvial.formats.columnar.arrow import UTC_MS
+from fluvial.base.diagnostics.metrics import new_registry
+from fluvial.base.formats.columnar.arrow import UTC_MS
+from fluvial.base.query import Page, Position, Query, QueryTable, TimeRange, key_text, resolve
+from fluvial.base.query.plan import NoAnswerError
+from fluvial.base.query.reader import schema_of
+from fluvial.base.web.keys import ANONYMOUS_READER, Grant
 from fluvial.serving.api.access import NOTHING_BY_ID, AccessControl, SeriesById
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.capacity import Capacity
 from fluvial.serving.api.context import Api, ApiMetrics
 from fluvial.serving.api.live import LiveHub
 from fluvial.serving.api.parameters import CursorSigner, Limits
-from fluvial.serving.query import Page, Position, Query, QueryTable, TimeRange, key_text, resolve
-from fluvial.serving.query.plan import NoAnswerError
-from fluvial.serving.query.reader import schema_of
-from fluvial.serving.web.keys import ANONYMOUS_READER, Grant
 
 BEGIN = datetime(2026, 3, 1, 12, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)

@@ -4,9 +4,9 @@ import contextlib
 import sys
 from pathlib import Path
 
+from fluvial.base.transport.groups import GroupProgress
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.groups import GroupProgress
 
 
 def main(brokers: str, group: str, topic: str, stop_file: str) -> None:

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import faust
 
+from fluvial.base.transport.app import BatchTopic, batch_app
 from fluvial.settings import KafkaSettings
-from fluvial.transport.app import BatchTopic, batch_app
 
 
 def main(brokers: str, topic: str, group: str, file: str, mode: str) -> None:

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, Longs, RecordColumns, Spans, StringLists
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import Column, DoubleLists, Doubles, Longs, RecordColumns, Spans, StringLists
 
 
 def framed(schema_id: int, datum: bytes) -> bytes:

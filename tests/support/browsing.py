@@ -10,9 +10,9 @@ from pathlib import Path
 import httpx
 from playwright.sync_api import Page, expect, sync_playwright
 
-from fluvial.run.api import run_api
+from fluvial.services.api import run_api
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.chromium import ARGUMENTS, CHROMIUM
 from support.deployment import configured
 from support.page_layout import overflow_px

@@ -9,8 +9,7 @@ import numpy as np
 import pyarrow as pa
 from cassandra.metadata import Murmur3Token
 
-from fluvial.declare.tables import Table
-from fluvial.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
+from fluvial.base.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
 from fluvial.sinks.bulk import sstable
 from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.bulk.ring import read_ring
@@ -19,6 +18,7 @@ from fluvial.sinks.bulk.schema import ORDERED_AS, STORED_TYPES, read_schema
 from fluvial.sinks.bulk.streaming import stream_sstable
 from fluvial.sinks.rows import InsertPlan, RowBatches, RowTimestamps, row_batches
 from fluvial.sinks.tables import prepare_insert
+from fluvial.stream_apps.declare.tables import Table
 
 ROWS = 3_000
 INTEGER_BITS = {"bigint": 64, "int": 32, "smallint": 16, "tinyint": 8, "timestamp": 44, "date": 18}

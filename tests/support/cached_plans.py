@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from fluvial import own_process
+from fluvial.base import own_process
 
 _STARTED_NS = time.time_ns()
 

@@ -4,8 +4,8 @@ import asyncio
 from collections import Counter
 from functools import partial
 
+from fluvial.base.archive.objects import StoredObject
 from fluvial.settings import KafkaSettings
-from fluvial.storage.archive.objects import StoredObject
 from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.snapshots import Immutable

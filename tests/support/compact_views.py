@@ -10,9 +10,9 @@ import duckdb
 import pyarrow as pa
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.plan.database import WINDOW_MACROS
-from fluvial.stream_apps.views.results.python_values import list_values
+from fluvial.base.results.python_values import list_values
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.database import WINDOW_MACROS
 
 START = datetime(2026, 6, 1, tzinfo=UTC)
 LAST_HOUR = 100

@@ -13,7 +13,12 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial import Declaration
-from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
+from fluvial.operations.audit.views.reference import ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable, View
+from fluvial.stream_apps.plan.views.database import open_database
+from fluvial.stream_apps.plan.views.function_registry import install_functions
+from fluvial.stream_apps.plan.views.nodes import ID, SHUFFLE, SIGN, ViewScan
+from fluvial.stream_apps.plan.views.planner import plan_view
 from fluvial.stream_apps.views.dataflow.dataflow import (
     Dataflow,
     RefreshRequest,
@@ -21,13 +26,8 @@ from fluvial.stream_apps.views.dataflow.dataflow import (
     serialize_for_scan,
 )
 from fluvial.stream_apps.views.dataflow.inbox import TABLE
-from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.messages.shuffle import partition_changes
-from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.plan.function_registry import install_functions
-from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN, ViewScan
-from fluvial.stream_apps.views.plan.planner import plan_view
 from fluvial.stream_apps.views.runtime.table_updates import erase_rows, open_table
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace, carrier_type

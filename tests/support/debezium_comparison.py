@@ -4,7 +4,7 @@ import json
 from datetime import UTC, datetime
 from decimal import Decimal
 
-from fluvial.formats.avro.change_fields import Doubt
+from fluvial.base.formats.avro.change_fields import Doubt
 from fluvial.testing import ExternalRecord
 from support.change_data import without_schema
 from support.external_tables import declare_external, follow

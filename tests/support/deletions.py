@@ -2,8 +2,8 @@
 
 import pyarrow as pa
 
-from fluvial.stream_apps.views.erase.deleted_events import DeletedEvents
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION
+from fluvial.operations.erase.views.deleted_events import DeletedEvents
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION
 from support.dataflows import reference_database
 
 

@@ -11,39 +11,39 @@ from typing import Any
 
 from confluent_kafka.admin import AdminClient
 
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.tables import Table
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
-from fluvial.formats.columnar.records import RowError
-from fluvial.operations.audit.ledger import LedgerLine, read_ledger
-from fluvial.operations.dead_letters.inspection import records_of
-from fluvial.operations.dead_letters.letters import RecordId, StoredDeadLetter
-from fluvial.operations.provision.tables import (
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
+from fluvial.base.formats.columnar.records import RowError
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.dead_letters import dead_letters
+from fluvial.base.transport.erased import ERASED_TOPIC
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.dead_letters.inspection import records_of
+from fluvial.deployment.dead_letters.letters import RecordId, StoredDeadLetter
+from fluvial.deployment.ledger.balance import LedgerLine, read_ledger
+from fluvial.deployment.provision.tables import (
     TableDefinitions,
     ensure_keyspace,
     ensure_table,
     migrations_in,
     statements,
 )
-from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, ensure_topics, topic_specs
-from fluvial.plan.graph import DEAD_LETTER, Catalog
-from fluvial.run.lifecycle import run_apps
-from fluvial.run.together import run_until_caught_up
-from fluvial.run.worker import build_worker
+from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, ensure_topics, topic_specs
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.declare.windows import Session
+from fluvial.pipelines.plan.result_table import table_spec
+from fluvial.pipelines.replay.plan import ReplayRequest
+from fluvial.pipelines.replay.run import ReplayRun
+from fluvial.pipelines.shipped import SENSOR_MINUTE
+from fluvial.services.lifecycle import run_apps
+from fluvial.services.together import run_until_caught_up
+from fluvial.services.worker import build_worker
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.declare.windows import Session
-from fluvial.stream_apps.pipelines.plan.result_table import table_spec
-from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
-from fluvial.stream_apps.pipelines.replay.run import ReplayRun
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.dead_letters import dead_letters
-from fluvial.transport.erased import ERASED_TOPIC
-from fluvial.transport.groups import GroupProgress
-from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
 from support.commands import variables
 from support.fake_registry import FakeRegistry, fake_registry
 from support.messages import read_to_end

@@ -5,13 +5,13 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
+from fluvial.base.formats.columnar.records import Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
+from fluvial.pipelines.engine.windows import Aggregation
+from fluvial.pipelines.operators.functions import apply_functions
+from fluvial.pipelines.oracle.oracle import Record
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, PARTITION_TICK, StageBatch
-from fluvial.stream_apps.pipelines.engine.windows import Aggregation
-from fluvial.stream_apps.pipelines.operators.functions import apply_functions
-from fluvial.stream_apps.pipelines.oracle.oracle import Record
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.worker.operators.batch import EVENT, KEYED_TICK, PARTITION_TICK, StageBatch
 
 KINDS = {"event": EVENT, "tick": PARTITION_TICK, "keyed_tick": KEYED_TICK}
 

@@ -2,15 +2,15 @@
 
 from collections import defaultdict
 
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import EncodedRecords
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.messages.marks import refresh_mark
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.runtime.progress import list_progress
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
-from fluvial.transport.messages import PlainRecord, columns_of
 
 BROKER_TIME_MS = 1_900_000_000_000
 

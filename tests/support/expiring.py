@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 from itertools import count
 
 from fluvial.errors import PipelineError
-from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_STEPS, select_frozen_state
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.memory import MemoryWorker

@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from fluvial import External, Topic
-from fluvial.formats.avro.schema import DatumReader
-from fluvial.formats.columnar.records import RecordColumns
+from fluvial.base.formats.avro.schema import DatumReader
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.transport.messages import PlainRecord, columns_of
 
 TIME = {"type": "long", "logicalType": "timestamp-millis"}
 NOON, NOON_MS = "2026-03-01T12:00:00Z", 1_772_366_400_000

@@ -7,17 +7,17 @@ from typing import NamedTuple
 import numpy as np
 
 from fluvial import Declaration
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.transport.messages import PlainRecord
+from fluvial.operations.audit.views.reference import ViewReference
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.stream_apps.views.audit.reference import ViewReference
-from fluvial.stream_apps.views.plan.nodes import SIGN
-from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.plan.views.nodes import SIGN
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.testing import ExternalRecord
-from fluvial.transport.messages import PlainRecord
 from support.dataflows import reference_database, shared_workspace
 from support.external import source_records
 

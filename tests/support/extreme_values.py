@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from fluvial.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
 from support.table_rows import SCALARS
 
 _SPECIAL_FLOATS = [float("nan"), float("inf"), float("-inf"), -0.0]

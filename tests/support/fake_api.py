@@ -15,11 +15,11 @@ from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from fluvial import AlertRule, Declaration, Threshold
+from fluvial.base.query import key_text
 from fluvial.serving.api.declaration import describe_declaration
 from fluvial.serving.page import HEADERS, INDEX, STATIC
-from fluvial.serving.query import key_text
 from fluvial.settings import settings_from
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.fake_rows import DAY, HOUR, NEWEST, TABLES, alert_rows, iso, pipeline_view, rows_of, series_of, time_of
 from support.http_server import Handler, http_server
 

@@ -3,9 +3,9 @@
 import asyncio
 from collections.abc import Callable
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas, load_schema, read_datum
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas, load_schema, read_datum
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.feeds.connector import FeedConnector
 from fluvial.producers.feeds.sources import FeedSource

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from unittest import mock
 
-from fluvial.storage.archive.directory import DirectoryClient
+from fluvial.base.archive.directory import DirectoryClient
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, RemoteSegment, StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.views.storage import block_index, cache, segments

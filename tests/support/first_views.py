@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fluvial import Declaration
+from fluvial.base.transport.messages import PlainRecord
 from fluvial.cli.infer import sql_text
 from fluvial.producers.external.inference import Suggestion, suggest
 from fluvial.producers.external.json_format import JsonFormat
@@ -15,8 +16,7 @@ from fluvial.producers.files.suggest.tables import infer_table
 from fluvial.producers.inference.proposals import FirstView
 from fluvial.producers.inference.view_text import format_view
 from fluvial.producers.table_text import format_table
-from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.transport.messages import PlainRecord
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from support.external import NOON_MS, source_records
 from support.importing import open_source
 from support.table_imports import write_records

@@ -44,9 +44,9 @@ KERNEL_MODULES = (
 def preload() -> None:
     """Import the services, and load the machine code that most of them use."""
     from fluvial.cli import build_app
-    from fluvial.plan.graph import Catalog
-    from fluvial.stream_apps.shipped import DECLARATION
-    from fluvial.stream_apps.warm_up import compile_declared
+    from fluvial.pipelines.shipped import DECLARATION
+    from fluvial.services.warm_up import compile_declared
+    from fluvial.stream_apps.plan.graph import Catalog
 
     build_app()
     for name in PRELOADED_MODULES:

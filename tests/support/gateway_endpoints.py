@@ -10,12 +10,12 @@ from typing import Any
 import grpc
 import uvicorn
 
+from fluvial.base.web.http_server import HttpServer
+from fluvial.base.web.keys import Grant
 from fluvial.producers.gateway.grpc_service import grpc_server, set_serving
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.ingest import IngestService
-from fluvial.run.gateway import _bind
-from fluvial.serving.web.http_server import HttpServer
-from fluvial.serving.web.keys import Grant
+from fluvial.services.gateway import _bind
 from fluvial.settings import GatewaySettings
 from support.gateway_ingest import HeldPublisher, ingest_service
 

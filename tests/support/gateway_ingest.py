@@ -9,11 +9,13 @@ from typing import Any
 import fastavro
 import httpx
 
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import SchemaSource, StaticSchemas, load_schema
+from fluvial.base.formats.columnar.records import Spans
+from fluvial.base.transport.outgoing import Record
+from fluvial.base.web.keys import Grant
 from fluvial.errors import PublishError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import SchemaSource, StaticSchemas, load_schema
-from fluvial.formats.columnar.records import Spans
 from fluvial.producers.convert.mapping import DeviceMessage, PayloadMapping
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.gateway.device_times import LiveMessages, Receipt
@@ -22,8 +24,6 @@ from fluvial.producers.gateway.ingest import IngestService
 from fluvial.producers.gateway.mqtt_routes import MqttRoute, read_message
 from fluvial.producers.gateway.notices import HourlyWarnings
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.serving.web.keys import Grant
-from fluvial.transport.outgoing import Record
 
 NOW_MS = 1_800_000_000_000
 READINGS, POSTS = "iot.readings", "social.posts"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import httpx
 
-from fluvial.serving.web.keys import KeyFile
+from fluvial.base.web.keys import KeyFile
 from fluvial.settings import Settings
 from support.commands import environment
 from support.forked import Process, start_process

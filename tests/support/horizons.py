@@ -3,12 +3,12 @@
 import asyncio
 from datetime import timedelta
 
+from fluvial.base.transport.admin import count_partitions
+from fluvial.base.transport.publisher import Publisher
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.forwarded_marks import via_router
 from fluvial.stream_apps.views.messages.marks import mark_record
-from fluvial.transport.admin import count_partitions
-from fluvial.transport.publisher import Publisher
 from support.view_deployments import ViewDeployment
 
 

@@ -12,12 +12,12 @@ from unittest import mock
 import pytest
 import typer
 
+from fluvial.base.formats.columnar.records import Column
 from fluvial.cli.import_ import register
 from fluvial.errors import FluvialError
-from fluvial.formats.columnar.records import Column
+from fluvial.operations.imports import importing
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.files.importing import SeriesCounter
-from fluvial.run import importing
 from support.importing import rows
 
 T0, T1, T2 = (f"2024-05-01T10:0{minute}:00Z" for minute in range(3))

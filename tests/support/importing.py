@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.records import Column, Longs, Spans, StringLists
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.records import Column, Longs, Spans, StringLists
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.files.events import EventRows, build_events
 from fluvial.producers.files.formats import ReadOptions, open_sources

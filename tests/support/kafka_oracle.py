@@ -11,7 +11,7 @@ from uuid import UUID
 
 from confluent_kafka import Consumer
 
-from fluvial.stream_apps.pipelines.oracle.from_kafka import (
+from fluvial.pipelines.oracle.from_kafka import (
     RegistryUnreachableError,
     Schema,
     SchemaById,
@@ -19,8 +19,8 @@ from fluvial.stream_apps.pipelines.oracle.from_kafka import (
     parse,
     read_messages,
 )
-from fluvial.stream_apps.pipelines.oracle.oracle import OracleResult, Record, run
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.oracle.oracle import OracleResult, Record, run
+from fluvial.pipelines.plan.planned import PlannedPipeline
 
 
 def run_oracle(

@@ -4,13 +4,13 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import EventColumns
-from fluvial.plan.plans import plan_topics
-from fluvial.stream_apps.operators.batch import StageBatch
-from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.records import EventColumns
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.pipelines.operators.windows.in_stage import aggregations_of
+from fluvial.stream_apps.plan.plans import plan_topics
+from fluvial.stream_apps.worker.operators.batch import StageBatch
+from fluvial.stream_apps.worker.stage import PartitionStage
 from support.shipped import SENSOR_MINUTE
 
 BEGIN_MS = 1_760_000_000_000

@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from fluvial.formats.avro.schema import SCHEMA_DIR
+from fluvial.base.formats.avro.schema import SCHEMA_DIR
+from fluvial.pipelines.oracle.from_kafka import decode_message, read_messages
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages
 from support.kafka_oracle import reader_schema, registry
 from support.transport import ends
 

@@ -13,9 +13,8 @@ from typing import Any, Literal, TypeVar
 import numpy as np
 from hypothesis import strategies as st
 
-from fluvial.declare.durations import HOUR_MS
-from fluvial.declare.tables import Table
-from fluvial.stream_apps.pipelines.aggregates import (
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.pipelines.aggregates import (
     Count,
     Distinct,
     First,
@@ -32,12 +31,13 @@ from fluvial.stream_apps.pipelines.aggregates import (
     TimeWeightedMean,
     Top,
 )
-from fluvial.stream_apps.pipelines.declare.functions import Computed, EventFunction
-from fluvial.stream_apps.pipelines.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY
-from fluvial.stream_apps.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling, Window
-from fluvial.stream_apps.pipelines.oracle.oracle import Record
-from fluvial.stream_apps.pipelines.oracle.windows import covering
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.pipelines.declare.functions import Computed, EventFunction
+from fluvial.pipelines.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY
+from fluvial.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling, Window
+from fluvial.pipelines.oracle.oracle import Record
+from fluvial.pipelines.oracle.windows import covering
+from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.declare.tables import Table
 from support.aggregates import LeastExcess, Rises, Second, WeightedMean
 
 MAX_AHEAD_MS = 300_000

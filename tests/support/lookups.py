@@ -9,14 +9,14 @@ from typing import Any
 import pyarrow as pa
 
 from fluvial import Declaration, Lookup, Topic
-from fluvial.declare.durations import MINUTE_MS
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.durations import MINUTE_MS
+from fluvial.pipelines.operators.lookup.enrichment import mark_record
+from fluvial.pipelines.operators.windows.in_stage import lacks_versions
+from fluvial.pipelines.oracle.comparison import TableReader
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.pipelines.operators.lookup.enrichment import mark_record
-from fluvial.stream_apps.pipelines.operators.windows.in_stage import lacks_versions
-from fluvial.stream_apps.pipelines.oracle.comparison import TableReader
+from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.testing.memory import _primary_key, _rows, append_versions, lookups_in_memory
 from support import sql
 from support.commands import Commands, environment

@@ -8,7 +8,7 @@ import pyarrow as pa
 from fluvial.stream_apps.checkpoints.list_writer import LIST_SECONDS
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile, part_of, with_prefix
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable, format_version, write_list
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import run_list, sections
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import compute_statistics

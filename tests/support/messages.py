@@ -4,8 +4,8 @@ from contextlib import closing
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, TopicPartition
 
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.settings import KafkaSettings
-from fluvial.transport.connection import librdkafka_config
 
 
 def read_to_end(

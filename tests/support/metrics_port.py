@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from fluvial.diagnostics.metrics import BY_NAME
+from fluvial.base.diagnostics.metrics import BY_NAME
 from support.ports import PORTS
 
 _SUFFIXES = ("_bucket", "_sum", "_count")

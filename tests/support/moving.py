@@ -6,27 +6,27 @@ from itertools import pairwise
 
 import pyarrow as pa
 
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.division import Division
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.division import Division
+from fluvial.base.results.layout import PARTITION
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.operations.apply.moving.mover import StateMover
+from fluvial.operations.apply.moving.settling import Settler
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, describe_types
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.moving.mover import StateMover
-from fluvial.stream_apps.views.moving.settling import Settler
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.results.layout import PARTITION
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.storage.hashing import fingerprint_rows
+from fluvial.stream_apps.worker.stage_factory import StageFactory
 from fluvial.testing.memory import Deployment
-from fluvial.transport.deployment import DeploymentRecord
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.partitioner import partition_for
-from fluvial.transport.publisher import ProducerRecord
 from support.dataflows import assert_same_rows, compute_rows, open_reference
 from support.view_runs import BROKER_TIME_MS, naming
 

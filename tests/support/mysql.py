@@ -11,8 +11,8 @@ from contextlib import AsyncExitStack, contextmanager
 import pymysql
 import pytest
 
+from fluvial.base.web.keys import Grant
 from fluvial.serving.api.mysql.server import mysql_server
-from fluvial.serving.web.keys import Grant
 from fluvial.settings import ApiSettings
 from support.ports import PORTS
 from support.sql_tables import sql_api

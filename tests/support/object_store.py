@@ -17,7 +17,7 @@ from email.utils import formatdate
 from threading import Thread
 from typing import Any
 
-from fluvial.storage.archive.profiles import select_variables
+from fluvial.base.archive.profiles import select_variables
 
 NOWHERE = "http://127.0.0.1:9"
 # The emulator's documented account, which is the same everywhere.

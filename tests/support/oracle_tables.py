@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from fluvial.stream_apps.pipelines.oracle.comparison import (
+from fluvial.pipelines.oracle.comparison import (
     TIMEOUT_SECONDS,
     WRITETIME,
     FoundRow,
@@ -11,9 +11,9 @@ from fluvial.stream_apps.pipelines.oracle.comparison import (
     bits,
     identity,
 )
-from fluvial.stream_apps.pipelines.oracle.oracle import Row
-from fluvial.stream_apps.pipelines.oracle.recompute import Values
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.oracle.oracle import Row
+from fluvial.pipelines.oracle.recompute import Values
+from fluvial.pipelines.plan.planned import PlannedPipeline
 
 
 def read_table(contact_points: list[str], port: int, keyspace: str, table: str) -> list[Row]:

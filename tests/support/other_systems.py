@@ -10,12 +10,12 @@ from typing import Any
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import NewPartitions, NewTopic, OffsetSpec
 
-from fluvial.formats.avro.schema import DatumReader
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.schema import DatumReader
+from fluvial.base.transport.admin import admin_client, partition_counts
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import admin_client, partition_counts
-from fluvial.transport.connection import librdkafka_config
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.deployment import configured, create_topics, separate_deployment
 from support.external import schema_with
 from support.messages import read_to_end

@@ -6,7 +6,7 @@ from datetime import datetime
 import duckdb
 import pyarrow as pa
 
-from fluvial.stream_apps.views.audit.reference import list_rows
+from fluvial.operations.audit.views.reference import list_rows
 
 
 class PlainApplication:

@@ -5,8 +5,8 @@ from unittest import mock
 
 import pyarrow as pa
 
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, name_results, serialize_for_scan
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 
 
 class OutputReader:

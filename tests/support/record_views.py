@@ -16,12 +16,12 @@ import cbor2
 import numpy as np
 import pytest
 
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.storage import segments
-from fluvial.transport.publisher import ProducerRecord
 from support.change_data import SHOP_SQL, SOURCE, read_recording
 from support.dataflows import random_records, use_tiny_thresholds
 from support.view_recordings import CHECKPOINT_TOPIC, PARTITIONS, RECORDINGS, ViewWorker, as_published, as_reader

@@ -3,11 +3,11 @@
 import random
 from dataclasses import replace
 
-from fluvial.declare.tables import Table
-from fluvial.stream_apps.pipelines.declare.pipelines import AGGREGATES
-from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session, Tumbling
-from fluvial.stream_apps.pipelines.oracle.oracle import Record
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.pipelines.declare.pipelines import AGGREGATES
+from fluvial.pipelines.declare.windows import Hopping, Session, Tumbling
+from fluvial.pipelines.oracle.oracle import Record
+from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.declare.tables import Table
 
 UPSTREAM = PlannedRekey("origin", "events", "test.Event", ("device", "channel", "at"), ("device",))
 COMMON = {

@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 
 from fluvial import Declaration, testing
-from fluvial.formats.columnar.records import RecordColumns
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.pipelines.repair.corrections import CorrectionEncoder
+from fluvial.pipelines.repair.offline import answer_requests
+from fluvial.pipelines.repair.protocol import Correction, Job, Outcome, Repairs
+from fluvial.pipelines.repair.slices import Offsets, StartRange, Surroundings
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.pipelines.repair.corrections import CorrectionEncoder
-from fluvial.stream_apps.pipelines.repair.offline import answer_requests
-from fluvial.stream_apps.pipelines.repair.protocol import Correction, Job, Outcome, Repairs
-from fluvial.stream_apps.pipelines.repair.slices import Offsets, StartRange, Surroundings
-from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.worker.encoding import encode_output
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import StageOutput
+from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker, _primary_key, _rows
-from fluvial.transport.messages import PlainRecord, columns_of
 
 Place = tuple[str, int]
 Tables = Mapping[str, Sequence[Mapping[str, Any]]]

@@ -15,16 +15,16 @@ from typing import Any, NamedTuple
 import duckdb
 import pyarrow as pa
 
-from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
-from fluvial.formats.avro.schema import load_schema, read_datum
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.base.formats.avro.schema import load_schema, read_datum
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.transport.deletions import DELETED_HEADER
+from fluvial.base.transport.messages import PlainRecord
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.operations.audit.views.reference import compare_rows, list_rows
+from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.testing.view_checks import check_versions
-from fluvial.transport.deletions import DELETED_HEADER
-from fluvial.transport.messages import PlainRecord
-from fluvial.transport.partitioner import partition_for
 
 SILENCE_MS = 10_000
 # Customers have no version, so the order of their records decides, also across partitions.

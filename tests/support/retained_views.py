@@ -9,7 +9,7 @@ from itertools import count
 
 from fluvial import Declaration
 from fluvial.errors import PipelineError
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 from support.random_views import SOURCES, Grammar
 
 RETENTION = timedelta(days=3)

@@ -2,19 +2,19 @@
 
 from functools import cache
 
-from fluvial.declare.declaration import Declaration
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.division import Division
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.division import Division
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
+from fluvial.stream_apps.worker.stage_factory import StageFactory
 from fluvial.testing.inputs import encode_rows
-from fluvial.transport.deployment import DeploymentRecord
-from fluvial.transport.messages import PlainRecord, columns_of
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000

@@ -6,23 +6,23 @@ from typing import Any
 
 from confluent_kafka import Producer
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import Column, RecordColumns, RowError
-from fluvial.operations.provision.tables import migrations_in, statements
-from fluvial.plan.graph import Catalog
+from fluvial.base.cassandra import connect, connected
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.records import Column, RecordColumns, RowError
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.deployment.provision.tables import migrations_in, statements
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.shipped import DECLARATION, SENSOR_MINUTE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import TableTarget
-from fluvial.storage.cassandra import connect, connected
-from fluvial.stream_apps.encoding import encode_deletions
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.publisher import ProducerRecord
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.worker.encoding import encode_deletions
 from support.servers import unique_keyspace
 from support.transport import committed, ends, eventually, group_id, running
 

@@ -12,15 +12,15 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from fluvial.operations.provision.topics import delete_topics
-from fluvial.operations.rebuild.deployed import delete_checkpoints
-from fluvial.plan.graph import Catalog
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.deployment.changes.deployed import delete_checkpoints
+from fluvial.deployment.provision.topics import delete_topics
+from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.transport.admin import admin_client
-from fluvial.transport.deployment import read_deployment
 from support.commands import stop
 from support.deployment import configured
 from support.horizons import set_horizon

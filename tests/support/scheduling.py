@@ -27,7 +27,14 @@ _SPREAD_FILES = {
 _LAST_FILE = "tests/faults/test_year.py"
 
 # These only compute, and so can use the time in which other tests wait for servers.
-_COMPUTING_FOLDERS = ("tests/simulation/", "tests/unit/stream_apps/pipelines/", "tests/unit/stream_apps/views/")
+_COMPUTING_FOLDERS = (
+    "tests/simulation/",
+    "tests/unit/pipelines/",
+    "tests/unit/stream_apps/views/",
+    "tests/unit/stream_apps/plan/views/",
+    "tests/unit/stream_apps/declare/sql/",
+    "tests/unit/operations/apply/moving/",
+)
 # Services poll and end epochs for as long as their test is delayed. So the processes that run these folders give way to them.
 BACKGROUND_NICENESS = 10
 BACKGROUND_TIMEOUT_SECONDS = 4_000

@@ -107,9 +107,9 @@ class LocalServers:
 
 def _provision(settings: "Settings") -> None:
     """Create the shipped topics and tables once, because `fluvial init` must not run in several processes at the same time."""
-    from fluvial.operations.provision.deployment import provision
-    from fluvial.plan.graph import Catalog
-    from fluvial.stream_apps.shipped import DECLARATION
+    from fluvial.deployment.provision.deployment import provision
+    from fluvial.pipelines.shipped import DECLARATION
+    from fluvial.stream_apps.plan.graph import Catalog
 
     provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, Catalog([DECLARATION]))
 
@@ -316,7 +316,7 @@ def unique_keyspace(prefix: str = "test") -> str:
 
 def drop_keyspace(cassandra: "CassandraSettings", name: str) -> None:
     """Drop a test's keyspace. Every remaining table slows down the connections and schema changes of later tests."""
-    from fluvial.storage.cassandra import connected
+    from fluvial.base.cassandra import connected
 
     with connected(cassandra, "write") as session:
         session.execute(f"DROP KEYSPACE IF EXISTS {name}", timeout=60)

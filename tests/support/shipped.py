@@ -1,7 +1,7 @@
 """The shipped pipelines as planned, for tests that give them to the engine, the oracle or a stage."""
 
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.pipelines.shipped import DECLARATION
+from fluvial.stream_apps.plan.graph import Catalog
 
 PIPELINES = Catalog([DECLARATION]).pipelines
 _BY_NAME = {pipeline.name: pipeline for pipeline in PIPELINES}

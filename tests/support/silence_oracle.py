@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Silence
-from fluvial.stream_apps.pipelines.oracle.alerts import AlertChange
+from fluvial.pipelines.declare.alert_rules import AlertRule, Silence
+from fluvial.pipelines.oracle.alerts import AlertChange
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,8 @@
 import struct
 from collections.abc import Iterator, Sequence
 
-from fluvial.formats.columnar.columns import doubles, longs, spans_from_strings
-from fluvial.formats.columnar.records import Column
+from fluvial.base.formats.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.base.formats.columnar.records import Column
 from fluvial.sinks.rows import InsertPlan, RowBatches
 
 SMALL = InsertPlan(

@@ -17,7 +17,7 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from fluvial.stream_apps.views.declare.definitions import SqlColumn
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn
 
 FOLDER = Path(__file__).parents[1] / "cases"
 FUNCTIONS = FOLDER / "functions.py"

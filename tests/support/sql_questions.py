@@ -8,7 +8,7 @@ import duckdb
 import pyarrow as pa
 import pytest
 
-from fluvial.serving.output.tabular import align_columns
+from fluvial.base.output.tabular import align_columns
 from fluvial.serving.sql import Options, connect
 from fluvial.settings import load_settings
 from support.commands import Commands

@@ -15,19 +15,19 @@ import duckdb
 import pyarrow as pa
 from hypothesis import strategies as st
 
-from fluvial.formats.parsing.timestamps import ms_from_datetime
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime
+from fluvial.base.query import Page, Query, QueryTable, key_text, parse_key
+from fluvial.base.query.tables import SCHEMA, SHARDS
+from fluvial.base.web.keys import Grant
 from fluvial.serving.api.access import series_by_id
 from fluvial.serving.api.context import Api
 from fluvial.serving.api.statements import StatementRunner
-from fluvial.serving.query import Page, Query, QueryTable, key_text, parse_key
-from fluvial.serving.query.tables import SCHEMA, SHARDS
 from fluvial.serving.sql import Database
 from fluvial.serving.sql.results import table_schema
 from fluvial.serving.sql.store import SERIES_SCHEMA, Partitions, Reading, SeriesFilter
-from fluvial.serving.web.keys import Grant
 from fluvial.settings import Settings, SqlSettings, WorkerSettings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.api import FakeReader, create_api
 
 Row = dict[str, Any]

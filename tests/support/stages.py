@@ -10,17 +10,17 @@ This processes three events, and the others after a restart from the checkpoint:
     output = stage.process(fetch(stage, log, first=3))
 """
 
-from fluvial.declare.declaration import Declaration
-from fluvial.formats.columnar.records import RecordColumns
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.formats.record_batches import TICK_HEADER
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.operators.protocol import EncodedColumns, StageOutput
-from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.worker.encoding import encode_output
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, StageOutput
+from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.memory import ANY_TIME_MS, Deployment, encoded
-from fluvial.transport.dead_letter_limit import DeadLetterLimit
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.record_batches import TICK_HEADER
 
 
 class Stages:

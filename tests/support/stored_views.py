@@ -6,14 +6,14 @@ import numpy as np
 import pyarrow as pa
 from cassandra.metadata import protect_name
 
-from fluvial.formats.quoting import quote_name
-from fluvial.operations.provision.tables import change_schema, create_statement
-from fluvial.plan.results import TableSpec
-from fluvial.serving.query.cells import to_driver
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.quoting import quote_name
+from fluvial.base.query.cells import to_driver
+from fluvial.base.results.layout import PLACE, carrier_type
+from fluvial.base.results.rows import store_rows
+from fluvial.deployment.provision.tables import change_schema, create_statement
 from fluvial.serving.sql.store import CassandraStore
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.views.results.layout import PLACE, carrier_type
-from fluvial.stream_apps.views.results.rows import store_rows
+from fluvial.stream_apps.plan.results import TableSpec
 from support.servers import unique_keyspace
 
 

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass, field
 from decimal import Decimal
 
-from fluvial.storage.duckdb_connections import connect_duckdb
+from fluvial.base.formats.duckdb_connections import connect_duckdb
 
 # Each type with the one that it can become, and with some of its values.
 TYPES = {

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fluvial.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.operations.imports.importing import import_plan
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import TimeRules, parse_zone
 from fluvial.producers.convert.values import DEFAULT_NULLS
@@ -17,9 +18,8 @@ from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.suggest.tables import FileTable, infer_table
-from fluvial.run.importing import import_plan
-from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from support.importing import open_source
 from support.table_rows import decode, rows_of
 

@@ -2,9 +2,10 @@
 
 from dataclasses import replace
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.operations.imports.importing import import_plan
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.event_topics import EventTopic
@@ -15,8 +16,7 @@ from fluvial.producers.files.formats import ReadOptions, open_sources
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.run.importing import import_plan
-from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from support.table_rows import decode, rows_of
 
 NOW_MS = 1_800_000_000_000

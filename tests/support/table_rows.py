@@ -5,13 +5,13 @@ from decimal import Decimal
 
 import numpy as np
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
-from fluvial.formats.avro.sql_types import TIMESTAMPTZ
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import RecordColumns
-from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.views.plan.table_schemas import table_schema
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas
+from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 

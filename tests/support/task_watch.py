@@ -2,8 +2,8 @@
 
 from collections import Counter
 
-from fluvial.diagnostics.housekeeping import Housekeeping
-from fluvial.transport.background import BackgroundTasks
+from fluvial.base.diagnostics.housekeeping import Housekeeping
+from fluvial.base.transport.background import BackgroundTasks
 
 
 class TaskWatch:

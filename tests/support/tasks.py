@@ -4,11 +4,11 @@ from collections import defaultdict
 
 import numpy as np
 
-from fluvial.formats.division import Division
+from fluvial.base.formats.division import Division
+from fluvial.stream_apps.plan.views.nodes import HOME, ID, SHUFFLE, SIGN, ViewScan
+from fluvial.stream_apps.plan.views.table_schemas import list_record_key_columns
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest, name_results, serialize_for_scan
 from fluvial.stream_apps.views.messages.shuffle import partition_changes
-from fluvial.stream_apps.views.plan.nodes import HOME, ID, SHUFFLE, SIGN, ViewScan
-from fluvial.stream_apps.views.plan.table_schemas import list_record_key_columns
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from support.dataflows import admit, shared_workspace
 

@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
-from fluvial.formats.columnar.records import RecordColumns
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.transport.app import BatchApp, BatchTopic, batch_app
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.settings import KafkaSettings
-from fluvial.transport.app import BatchApp, BatchTopic, batch_app
-from fluvial.transport.connection import librdkafka_config
 from support.waiting import rest, until
 
 

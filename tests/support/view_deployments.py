@@ -18,21 +18,21 @@ from cassandra.metadata import protect_name
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewPartitions
 
+from fluvial.base.cassandra import connected
+from fluvial.base.query.cells import decoded, execute_raw
+from fluvial.base.results.layout import ViewLayout, carrier_type
+from fluvial.base.results.rows import restore_rows
+from fluvial.base.transport.admin import admin_client
+from fluvial.deployment.provision.tables import stored_table
 from fluvial.library.publishing import EventPublisher
-from fluvial.operations.provision.tables import stored_table
-from fluvial.plan.graph import Catalog
-from fluvial.run.lifecycle import digest_files
-from fluvial.serving.query.cells import decoded, execute_raw
+from fluvial.operations.audit.views.reference import ViewReference, compare_rows, list_rows
+from fluvial.services.lifecycle import digest_files
 from fluvial.settings import Settings
 from fluvial.settings.loading import settings_from
-from fluvial.storage.cassandra import connected
-from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.loading import list_python_files, list_sql_files, load_catalog
-from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
-from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.results.layout import ViewLayout, carrier_type
-from fluvial.stream_apps.views.results.rows import restore_rows
-from fluvial.transport.admin import admin_client
+from fluvial.stream_apps.log.bounds import read_logs
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import list_python_files, list_sql_files, load_catalog
+from fluvial.stream_apps.plan.views.database import open_database
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.waiting import until

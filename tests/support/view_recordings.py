@@ -11,21 +11,21 @@ from typing import NamedTuple
 import cbor2
 
 from fluvial import Declaration
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
-from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import EncodedColumns
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
+from fluvial.stream_apps.worker.encoding import encode_output
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns
+from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.memory import Deployment
-from fluvial.transport.dead_letter_limit import DeadLetterLimit
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.publisher import ProducerRecord
 
 RECORDINGS = Path(__file__).parents[1] / "data" / "view_recordings"
 PARTITIONS = 2

@@ -11,13 +11,13 @@ from unittest import mock
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.declare.definitions import View
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.plan.readable import can_read_output
+from fluvial.base.transport.messages import columns_of
+from fluvial.stream_apps.declare.sql.definitions import View
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.readable import can_read_output
 from fluvial.stream_apps.views.runtime import schedule
 from fluvial.testing.memory import Deployment, MemoryWorker
-from fluvial.transport.messages import columns_of
 from support.dataflows import PARTITIONS, TABLES, assert_same_rows, compute_rows, open_reference, random_records
 from support.read_outputs import OutputReader
 

@@ -17,13 +17,17 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fluvial import Declaration
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.avro.sql_arrow import table_arrays
-from fluvial.formats.quoting import quote_text
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.avro.sql_arrow import table_arrays
+from fluvial.base.formats.quoting import quote_text
+from fluvial.base.web.keys import Grant
 from fluvial.library.events import InvalidEventsError, encode_events
-from fluvial.plan.graph import Catalog
+from fluvial.operations.imports.importing import choose_point_rows, import_plan
+from fluvial.operations.writing import table_writer
+from fluvial.operations.writing.rows import compute_inserted_rows
+from fluvial.operations.writing.scripts import read_script
 from fluvial.producers.convert.mapping import load_mappings
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES
 from fluvial.producers.convert.sql_scalars import as_text, write_json
@@ -44,13 +48,9 @@ from fluvial.producers.gateway.mqtt_delivery import MqttDelivery, MqttMessage
 from fluvial.producers.gateway.mqtt_routes import parse_routes
 from fluvial.producers.gateway.sparkplug import SparkplugDecoder
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.run.importing import choose_point_rows, import_plan
-from fluvial.run.writing import table_writer
-from fluvial.run.writing.rows import compute_inserted_rows
-from fluvial.run.writing.scripts import read_script
 from fluvial.schemas import ingest_pb2, sparkplug_pb2
 from fluvial.serving.sql import Options
-from fluvial.serving.web.keys import Grant
+from fluvial.stream_apps.plan.graph import Catalog
 from support.gateway_ingest import NOW_MS, HeldPublisher
 from support.table_rows import decode, records_of, rows_of
 

@@ -10,14 +10,14 @@ import structlog
 @pytest.fixture(autouse=True)
 def servers_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let commands begin although no server runs; tests replace what would use one. Redefine it to have the check."""
-    monkeypatch.setattr("fluvial.operations.monitoring.servers.unreachable", lambda *_: [])
+    monkeypatch.setattr("fluvial.deployment.monitoring.servers.unreachable", lambda *_: [])
 
 
 @pytest.fixture(autouse=True)
 def logging_as_before(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Undo what commands set up for their whole process."""
     monkeypatch.setenv("GRPC_VERBOSITY", "ERROR")
-    monkeypatch.setattr("fluvial.diagnostics.logs.FOUND_SECRETS", set())
+    monkeypatch.setattr("fluvial.base.diagnostics.logs.FOUND_SECRETS", set())
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield

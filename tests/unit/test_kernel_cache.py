@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import fluvial
-from fluvial.compiling import kernel_cache
-from fluvial.compiling.kernel_cache import (
+from fluvial.base.compiling import kernel_cache
+from fluvial.base.compiling.kernel_cache import (
     RETAINED_FOLDERS,
     claim_folder,
     kernel_digest,
@@ -55,15 +55,15 @@ def test_digest_covers_kernels_in_the_package_and_in_its_linked_folders() -> Non
 
 
 def test_constant_from_another_module_is_noticed() -> None:
-    source = "from fluvial.formats.columnar.records import A\nfrom fluvial.errors import B\n"
+    source = "from fluvial.base.formats.columnar.records import A\nfrom fluvial.errors import B\n"
     source += "C = A + 1\n@kernel\ndef f(x: B): y: B = C; return y"
-    assert modules_compiled_into(source) == {"fluvial.formats.columnar.records"}
+    assert modules_compiled_into(source) == {"fluvial.base.formats.columnar.records"}
 
 
 def test_kernels_use_only_what_the_digest_covers() -> None:
     covered = {file.resolve() for file in kernel_sources()}
     used = {(file.name, module) for file in covered for module in modules_compiled_into(file.read_text())}
-    assert ("fold.py", "fluvial.compiling") in used
+    assert ("fold.py", "fluvial.base.compiling") in used
     assert {pair for pair in used if Path(find_spec(pair[1]).origin).resolve() not in covered} == set()
 
 
@@ -85,7 +85,7 @@ def test_changed_source_changes_the_digest(tmp_path: Path) -> None:
 @pytest.mark.extended
 def test_cache_is_opened_by_the_first_call_and_used_by_the_next_process(tmp_path: Path) -> None:
     (tmp_path / "double.py").write_text(
-        "from fluvial.compiling import kernel\n@kernel\ndef double(x):\n    return 2 * x\n"
+        "from fluvial.base.compiling import kernel\n@kernel\ndef double(x):\n    return 2 * x\n"
     )
     script = """
 import sys
@@ -106,7 +106,7 @@ print(double(21), len(double.stats.cache_hits), double.stats.cache_path)
 @pytest.mark.extended
 def test_cache_of_the_installation_is_read_and_never_written(tmp_path: Path) -> None:
     (tmp_path / "double.py").write_text(
-        "from fluvial.compiling import kernel\n@kernel\ndef double(x):\n    return 2 * x\n"
+        "from fluvial.base.compiling import kernel\n@kernel\ndef double(x):\n    return 2 * x\n"
     )
     script = """
 import sys
@@ -153,7 +153,9 @@ def test_old_folders_are_deleted_unless_a_process_uses_them(tmp_path: Path) -> N
 @pytest.mark.extended
 def test_installation_in_another_folder_compiles_nothing(tmp_path: Path) -> None:
     package = shutil.copytree(Path(fluvial.__file__).parent, tmp_path / "first" / "fluvial")
-    (package / "double.py").write_text("from fluvial.compiling import kernel\n@kernel\ndef double(x): return 2 * x\n")
+    (package / "double.py").write_text(
+        "from fluvial.base.compiling import kernel\n@kernel\ndef double(x): return 2 * x\n"
+    )
     script = "from fluvial.double import double; print(double(21), len(double.stats.cache_hits))"
     environment = os.environ | {"FLUVIAL_CACHE_DIR": str(tmp_path / "cache"), "NUMBA_CACHE_DIR": ""}
 

@@ -14,7 +14,7 @@ from fluvial.client import Client
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.paths import NotLocalError, cache_dir, local_path, private_folder
 from fluvial.settings import Settings, WorkerSettings, cluster_dir, load_settings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 
 URL = "s3://bucket/x?signature=secret"
 

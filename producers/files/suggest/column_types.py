@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.avro.sql_types import TIMESTAMPTZ, parse_sql_type
-from fluvial.formats.columnar.columns import doubles
+from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ, parse_sql_type
+from fluvial.base.formats.columnar.columns import doubles
 from fluvial.producers.convert.sql_columns import NOT_FINITE, convert_field
 from fluvial.producers.convert.time_formats import AMBIGUOUS_DATE
 from fluvial.producers.convert.times import DATE_HINT, UNCLEAR_DATE, TimeRules

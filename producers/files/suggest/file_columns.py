@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import mask_of
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.arrow_columns import mask_of
+from fluvial.base.formats.columnar.records import I64
 from fluvial.producers.convert.values import MIXED, decoded_array, is_text, mixed_values, to_utf8
 from fluvial.producers.convert.written_values import WrittenNumber
 from fluvial.producers.files.formats import detect_format

@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import spans_from_arrow
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.files.column_formats import find_epoch_units

@@ -12,7 +12,7 @@ from fluvial.producers.files.suggest.column_types import read_numbers
 from fluvial.producers.files.suggest.file_columns import FileColumn
 from fluvial.producers.files.value_changes import NULL_MARKERS
 from fluvial.producers.inference.columns import NULL, SampledColumn
-from fluvial.stream_apps.views.declare.definitions import SqlColumn
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn
 
 
 def sample_column(column: FileColumn, values: pa.Array, declared: SqlColumn, request: ImportRequest) -> SampledColumn:

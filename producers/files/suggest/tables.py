@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 import pyarrow as pa
 
-from fluvial.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.producers.convert.time_formats import AUTO, SPREADSHEET
 from fluvial.producers.convert.times import parse_zone
 from fluvial.producers.convert.values import DEFAULT_NULLS
@@ -39,7 +39,7 @@ from fluvial.producers.inference.proposals import (
 )
 from fluvial.producers.inference.vocabulary import BIRTH_WORDS, mentions
 from fluvial.producers.table_text import format_table
-from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
 
 
 @dataclass(frozen=True, slots=True)

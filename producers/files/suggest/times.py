@@ -9,7 +9,7 @@ from itertools import islice
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.producers.convert.time_formats import (
     AMBIGUOUS_DATE,
     AUTO,

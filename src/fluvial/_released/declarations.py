@@ -1,11 +1,11 @@
-"""Released import path of `fluvial.stream_apps.pipelines.declare.pipelines`."""
+"""Released import path of `fluvial.pipelines.declare.pipelines`."""
 
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
-from fluvial.declare.tables import Table
-from fluvial.stream_apps.pipelines.declare.functions import Computed, Events
-from fluvial.stream_apps.pipelines.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY, Pipeline, Rekey
-from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session, Tumbling, Window
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
+from fluvial.pipelines.declare.functions import Computed, Events
+from fluvial.pipelines.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY, Pipeline, Rekey
+from fluvial.pipelines.declare.windows import Hopping, Session, Tumbling, Window
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.tables import Table
 
 __all__ = [
     "AGGREGATES",

@@ -16,20 +16,21 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from fluvial import __version__, own_process
+from fluvial.base import own_process
+from fluvial.base.diagnostics.logs import is_server_unavailable
+from fluvial.base.diagnostics.running_code import hanging_call_listeners
+from fluvial.base.transport.client_pool import CLIENT_POOL, TOPIC_POOL
 from fluvial.cli.console import print_error
 from fluvial.cli.dataclass_cache import cache_dataclass_methods
 from fluvial.cli.forced_exit import schedule_exit
 from fluvial.cli.garbage import postpone_collections
 from fluvial.cli.options import is_file_name
 from fluvial.cli.settings import CURRENT_COMMAND
-from fluvial.diagnostics.logs import is_server_unavailable
-from fluvial.diagnostics.running_code import hanging_call_listeners
 from fluvial.errors import ClusterError, FluvialError
-from fluvial.transport.client_pool import CLIENT_POOL, TOPIC_POOL
+from fluvial.version import __version__
 
 if TYPE_CHECKING:
-    from fluvial.operations.monitoring.servers import Server
+    from fluvial.deployment.monitoring.servers import Server
 
     Servers = tuple[Server, ...]
     Needs = Servers | Callable[[Mapping[str, Any]], Servers]
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 # These spend most of their time on imports or on compiling, whose objects stay in use. So collections would find little.
-# For workers and sinks, that ends when they have started (`fluvial.run.lifecycle.run_apps`).
+# For workers and sinks, that ends when they have started (`fluvial.services.lifecycle.run_apps`).
 # For changes and imports, it ends at `resume_collections`.
 COMMANDS_WITH_LITTLE_GARBAGE = frozenset(
     {"query", "plot", "sql", "ledger", "init", "compile", "run", "worker", "sink", "up", "plan", "apply", "import"}
@@ -210,7 +211,7 @@ def main(arguments: list[str] | None = None) -> None:
         hanging_call_listeners.append(schedule_exit)
     name = arguments[0] if arguments else own_command
     if name in ("worker", "run", "copier", "sink", "plan", "apply", "erase", "storage"):
-        from fluvial.run.memory import reuse_batch_memory
+        from fluvial.services.memory import reuse_batch_memory
 
         reuse_batch_memory()  # before the check of the servers starts threads
     app = build_app([own_command] if own_command in QUERY_COMMANDS else COMMAND_FILES)
@@ -313,7 +314,7 @@ def _checked(callback: Callable[..., Any], needs: "Needs", name: str) -> Callabl
 
 def _check(servers: "Servers", name: str) -> None:
     from fluvial.cli.settings import check_local_cluster, query_settings, settings_for
-    from fluvial.operations.monitoring.servers import UnreachableError, require
+    from fluvial.deployment.monitoring.servers import UnreachableError, require
 
     settings = query_settings() if name in QUERY_COMMANDS else settings_for({})
     try:

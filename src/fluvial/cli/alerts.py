@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from fluvial.base.output.text_tables import aligned_lines
 from fluvial.cli.options import HttpPortOption
 from fluvial.cli.settings import settings_and_catalog, settings_for
-from fluvial.serving.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -62,9 +62,9 @@ def list_(
     """
     from datetime import UTC, datetime
 
-    from fluvial.formats.parsing.timestamps import parse_time
+    from fluvial.base.cassandra import connected
+    from fluvial.base.formats.parsing.timestamps import parse_time
     from fluvial.serving.alerts.stored import AlertRanges, list_alerts, rules_with_alerts
-    from fluvial.storage.cassandra import connected
 
     settings, catalog = settings_and_catalog()
     declared = set(catalog.alert_sources)
@@ -105,9 +105,9 @@ def check(
     """
     import asyncio
 
+    from fluvial.base.cassandra import connected
+    from fluvial.pipelines.alerts.check import WrongAlert, check_alerts, request_corrections
     from fluvial.serving.alerts.stored import time_range
-    from fluvial.storage.cassandra import connected
-    from fluvial.stream_apps.pipelines.alerts.check import WrongAlert, check_alerts, request_corrections
 
     settings, catalog = settings_and_catalog()
     differs, corrections = False, list[WrongAlert]()
@@ -148,16 +148,16 @@ def notify(
 
     Example: fluvial alerts notify --url https://example.org/alerts
     """
-    from fluvial.run.lifecycle import run_service
-    from fluvial.run.notifier import run_notifier
+    from fluvial.services.lifecycle import run_service
+    from fluvial.services.notifier import run_notifier
 
     settings = settings_for({"alerts.webhook_url": url, "watch.port": http_port})
     run_service(settings, run_notifier(settings))
 
 
 def _show(found: "pa.Table", declared: set[str]) -> None:
-    from fluvial.serving.output.tabular import printable
-    from fluvial.serving.query import iso
+    from fluvial.base.output.tabular import printable
+    from fluvial.base.query import iso
 
     heads = ("raised", "state", "severity", "rule", "key", "measure", "value", "bound", "peak", "until")
     rows = [

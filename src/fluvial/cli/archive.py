@@ -11,9 +11,9 @@ from fluvial.cli.options import PartitionsOption, archive_place, partition_range
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
+    from fluvial.base.archive.iceberg import IcebergTables
+    from fluvial.base.archive.writer import RowFormat
     from fluvial.settings import KafkaSettings, Settings
-    from fluvial.storage.archive.iceberg import IcebergTables
-    from fluvial.storage.archive.writer import RowFormat
 
 
 def register(app: typer.Typer) -> None:
@@ -90,12 +90,12 @@ def archive(
     """
     import asyncio
 
-    from fluvial.diagnostics.progress import ProgressStep
-    from fluvial.run.lifecycle import stop_on_signal
-    from fluvial.storage.archive.archiver import Archiver, FileRolling
-    from fluvial.storage.archive.locations import storage_at
-    from fluvial.storage.archive.microseconds import convert_to_microseconds
-    from fluvial.transport.gaps import AcceptedGaps
+    from fluvial.base.archive.archiver import Archiver, FileRolling
+    from fluvial.base.archive.locations import storage_at
+    from fluvial.base.archive.microseconds import convert_to_microseconds
+    from fluvial.base.diagnostics.progress import ProgressStep
+    from fluvial.base.transport.gaps import AcceptedGaps
+    from fluvial.services.lifecycle import stop_on_signal
 
     selected = partition_range(partitions)
     settings = settings_for({})
@@ -158,10 +158,10 @@ def _row_formats(
     """
     if not topics and not results:
         return {}
-    from fluvial.formats.avro.registry import Registry
-    from fluvial.storage.archive.events import event_row_format, result_row_format
-    from fluvial.stream_apps.loading import load_catalog
-    from fluvial.transport.erased import read_erased_rows
+    from fluvial.base.archive.events import event_row_format, result_row_format
+    from fluvial.base.transport.erased import read_erased_rows
+    from fluvial.base.transport.registry import Registry
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     registry = held.enter_context(Registry(settings.registry))
     catalog = load_catalog(settings)
@@ -182,7 +182,7 @@ def _row_formats(
 
 
 def _iceberg_tables(namespace: str, partitions: range) -> "IcebergTables":
-    from fluvial.storage.archive.iceberg import IcebergTables
+    from fluvial.base.archive.iceberg import IcebergTables
 
     return IcebergTables(namespace, partitions=partitions)
 
@@ -190,8 +190,8 @@ def _iceberg_tables(namespace: str, partitions: range) -> "IcebergTables":
 def _verify(kafka: "KafkaSettings", topics: list[str], place: str, partitions: range) -> None:
     import asyncio
 
-    from fluvial.storage.archive.comparing import compare_with_log
-    from fluvial.storage.archive.storage import ArchiveError
+    from fluvial.base.archive.comparing import compare_with_log
+    from fluvial.base.archive.storage import ArchiveError
 
     with progress() as report:
         found = asyncio.run(compare_with_log(kafka, topics, place, report, partitions))

@@ -8,20 +8,20 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from fluvial.base.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_time
+from fluvial.base.formats.row_versions import generation_of, offset_of
 from fluvial.cli.audited_views import format_views
 from fluvial.cli.console import columns, print_error, progress
 from fluvial.cli.copy_audit_view import format_copies
 from fluvial.cli.options import PartitionsOption, partition_range, warn_without_effect
 from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.errors import FluvialError
-from fluvial.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_time
-from fluvial.storage.log.versions import generation_of, offset_of
 
 if TYPE_CHECKING:
+    from fluvial.deployment.ledger.balance import LedgerLine
     from fluvial.operations.audit.auditor import Audit
-    from fluvial.operations.audit.ledger import LedgerLine
     from fluvial.operations.audit.pipeline_tables import AuditedRows
-    from fluvial.stream_apps.pipelines.oracle.comparison import RowDifference
+    from fluvial.pipelines.oracle.comparison import RowDifference
 
 WRONG, UNKNOWN = 1, 2
 SINK_SECONDS = 30.0
@@ -102,7 +102,7 @@ def audit(
     """
     from fluvial.operations.audit.auditor import Auditor
     from fluvial.operations.audit.options import RowAuditOptions, RowSelection, WindowStarts
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     only = {"--sample": sample, "--from": start, "--to": end, "--consistency": consistency}
     given = [name for name, value in only.items() if value is not None] + ["--replicas"] * replicas
@@ -372,7 +372,7 @@ def ledger(
 
     Example: fluvial ledger --by-partition
     """
-    from fluvial.operations.audit.ledger import read_ledger
+    from fluvial.deployment.ledger.balance import read_ledger
 
     settings, catalog = settings_and_catalog()
     lines = read_ledger(settings, catalog)
@@ -386,7 +386,7 @@ def ledger(
 
 
 def _table(lines: "list[LedgerLine]", by_partition: bool) -> None:
-    from fluvial.operations.audit.ledger import describe_joins
+    from fluvial.deployment.ledger.balance import describe_joins
 
     rows: dict[tuple[str, str], list[int]] = {}
     wrong: set[tuple[str, str]] = set()

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from fluvial.cli.console import columns
-from fluvial.stream_apps.views.audit.results import KINDS, AuditedView, ViewDifference
+from fluvial.operations.audit.views.results import KINDS, AuditedView, ViewDifference
 
 
 def format_views(views: Sequence[AuditedView]) -> str:

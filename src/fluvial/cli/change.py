@@ -15,10 +15,10 @@ from fluvial.cli.preloading import WorkerPreloader, preload_parser
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
-    from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
-    from fluvial.plan.graph import Catalog
-    from fluvial.run.applying import Applied
+    from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
+    from fluvial.operations.apply.run import Applied
     from fluvial.settings import Settings
+    from fluvial.stream_apps.plan.graph import Catalog
 
 EXIT_UNFINISHED = 3
 
@@ -77,9 +77,9 @@ def plan(
     Example: fluvial plan --archive /srv/archive
     """
 
-    from fluvial.operations.rebuild.changes import PlanOptions
-    from fluvial.operations.rebuild.permissions import list_missing_permissions, warn_of_missing_permissions
-    from fluvial.transport.command_lease import find_running_command
+    from fluvial.base.transport.command_lease import find_running_command
+    from fluvial.operations.apply.planning.changes import PlanOptions
+    from fluvial.operations.apply.planning.permissions import list_missing_permissions, warn_of_missing_permissions
 
     options = PlanOptions(
         incomplete, names(",".join(rebuild or ())), drop_removed, keep_copies=keep_copies, forgets_gaps=True
@@ -143,8 +143,8 @@ def apply(
     """
     if ".sql" in settings_for({}).worker.declarations:
         preload_parser()
-    from fluvial.operations.provision.lease import hold_command_lease
-    from fluvial.operations.rebuild.changes import PlanOptions
+    from fluvial.deployment.provision.lease import hold_command_lease
+    from fluvial.operations.apply.planning.changes import PlanOptions
 
     options = PlanOptions(
         incomplete, names(",".join(rebuild or ())), drop_removed, waits=wait, keep_copies=keep_copies, forgets_gaps=True
@@ -169,13 +169,13 @@ def apply_changes(
 
     ``review`` also sees a plan that is refused. The caller holds the command lease.
     """
-    from fluvial.operations.provision.divisions import settle_division
-    from fluvial.operations.rebuild import UnfinishedError
-    from fluvial.operations.rebuild.permissions import require_service_permissions
-    from fluvial.operations.rebuild.protection import protect_change, protect_resized_views
-    from fluvial.operations.snapshots.records import read_declaration_files, record_declarations, record_pending_restore
-    from fluvial.operations.snapshots.schema_ids import record_schemas
-    from fluvial.run.applying import Application
+    from fluvial.deployment.changes import UnfinishedError
+    from fluvial.deployment.provision.divisions import settle_division
+    from fluvial.deployment.snapshots.records import read_declaration_files, record_declarations, record_pending_restore
+    from fluvial.deployment.snapshots.schema_ids import record_schemas
+    from fluvial.operations.apply.planning.permissions import require_service_permissions
+    from fluvial.operations.apply.planning.protection import protect_change, protect_resized_views
+    from fluvial.operations.apply.run import Application
 
     preloader = WorkerPreloader()
 
@@ -231,9 +231,9 @@ def apply_changes(
 def _plan(
     archive: str | None, options: "PlanOptions", prepare: "Callable[[Settings, Catalog], object] | None" = None
 ) -> "tuple[Settings, Catalog, ChangePlan]":
-    from fluvial.operations.rebuild.plan import plan_changes
-    from fluvial.stream_apps.loading import load_catalog
-    from fluvial.transport.admin import KafkaAdmin
+    from fluvial.base.transport.admin import KafkaAdmin
+    from fluvial.operations.apply.planning.plan import plan_changes
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     settings = settings_for({"worker.archive": archive})
     if archive and not settings_for({}).worker.archive:
@@ -242,8 +242,8 @@ def _plan(
     catalog = load_catalog(settings)
     resume_collections()
     if settings.storage.url and catalog.tables:
-        from fluvial.operations.rebuild.restoring import add_pending_restore
-        from fluvial.operations.snapshots.schema_ids import require_recorded_schemas
+        from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
+        from fluvial.operations.apply.planning.restoring import add_pending_restore
 
         require_recorded_schemas(settings)
         options = add_pending_restore(settings, catalog, options)

@@ -14,9 +14,9 @@ from fluvial.cli.settings import check_local_cluster, settings_for
 from fluvial.errors import ClusterError, SettingsError
 
 if TYPE_CHECKING:
+    from fluvial.deployment.monitoring.observations import PipelineView
     from fluvial.operations.cluster import LocalCluster
-    from fluvial.operations.monitoring.doctor.advice import Advice
-    from fluvial.operations.monitoring.observations import PipelineView
+    from fluvial.operations.doctor.advice import Advice
 
 COLOURS = {"ok": "green", "note": "blue", "warning": "yellow", "error": "red"}
 
@@ -143,9 +143,9 @@ def status(
         status_as_json,
         status_as_text,
     )
+    from fluvial.deployment.monitoring.servers import read_status
     from fluvial.operations.cluster import LocalCluster
-    from fluvial.operations.monitoring.overview import read_overview, read_running_command
-    from fluvial.operations.monitoring.servers import read_status
+    from fluvial.operations.overview import read_overview, read_running_command
     from fluvial.settings import cluster_dir
 
     if watch:
@@ -175,9 +175,9 @@ def status(
 
 def _watch(interval: float, output: str, as_text: "Callable[[PipelineView], str]") -> None:
     from fluvial.cli.status_view import watch
-    from fluvial.operations.monitoring.pipeline import PipelineObserver
+    from fluvial.deployment.monitoring.pipeline import PipelineObserver
     from fluvial.settings import load_settings
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     settings = load_settings()
     look = PipelineObserver(settings, load_catalog(settings))
@@ -230,8 +230,8 @@ def doctor(
 
     Example: fluvial doctor
     """
-    from fluvial.operations.monitoring.doctor import examine
-    from fluvial.operations.monitoring.doctor.advice import Advice
+    from fluvial.operations.doctor import examine
+    from fluvial.operations.doctor.advice import Advice
     from fluvial.settings import cluster_dir
 
     try:
@@ -242,7 +242,7 @@ def doctor(
     except SettingsError as e:
         found = [Advice("error", "settings", e.message, "no command works with invalid settings", e.hint)]
     else:
-        from fluvial.stream_apps.loading import load_catalog
+        from fluvial.stream_apps.plan.loading import load_catalog
 
         found = examine(settings, load_catalog(settings), cluster_dir())
     _print(found, output)

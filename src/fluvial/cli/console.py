@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from fluvial.base.output.text_tables import aligned_lines
 from fluvial.errors import FluvialError
-from fluvial.serving.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
-    from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+    from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
     from fluvial.producers.files.importing import FileProgress
 
 MAX_FILE_BARS = 10

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fluvial.serving.output.text_tables import aligned_lines
+from fluvial.base.output.text_tables import aligned_lines
 
 _TITLES = ("% OF A CORE", "CPU SECONDS", "CHANGED ROWS", "STATE MIB")
 

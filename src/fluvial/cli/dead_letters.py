@@ -6,25 +6,25 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms, iso_millis, ms_from_datetime, parse_time
 from fluvial.cli.console import columns, confirm
 from fluvial.cli.options import YesOption
 from fluvial.cli.settings import settings_for
-from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis, ms_from_datetime, parse_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from fluvial.formats.avro.registry import Registry
-    from fluvial.operations.dead_letters.external import ExternalLetters
-    from fluvial.operations.dead_letters.inspection import DeadLetterCheck, DeadLetterDetails
-    from fluvial.operations.dead_letters.letters import (
+    from fluvial.base.transport.registry import Registry
+    from fluvial.deployment.dead_letters.external import ExternalLetters
+    from fluvial.deployment.dead_letters.inspection import DeadLetterCheck, DeadLetterDetails
+    from fluvial.deployment.dead_letters.letters import (
         DeadLetterFilter,
         DeadLetterGroup,
         DeadLetterLog,
         DeadLetterSummary,
         StoredDeadLetter,
     )
-    from fluvial.operations.dead_letters.redrive import RedriveOutcome
+    from fluvial.deployment.dead_letters.redrive import RedriveOutcome
     from fluvial.settings import Settings
 
 Topics = Annotated[
@@ -91,8 +91,8 @@ def list_(
 
     Example: fluvial dead-letters list readings --stage decode --from -1d
     """
-    from fluvial.operations.dead_letters.letters import DeadLetterSummary
-    from fluvial.operations.dead_letters.redrive import summarize
+    from fluvial.deployment.dead_letters.letters import DeadLetterSummary
+    from fluvial.deployment.dead_letters.redrive import summarize
 
     _, registry, log = _open_log()
     with registry:
@@ -120,8 +120,8 @@ def show(
 
     Example: fluvial dead-letters show readings 1:7268
     """
-    from fluvial.operations.dead_letters.inspection import dead_letter_details as find
-    from fluvial.operations.dead_letters.letters import parse_at
+    from fluvial.deployment.dead_letters.inspection import dead_letter_details as find
+    from fluvial.deployment.dead_letters.letters import parse_at
 
     where = parse_at(place)
     settings, registry, log = _open_log()
@@ -161,7 +161,7 @@ def redrive(
 
     Example: fluvial dead-letters redrive readings --error UnknownSchema --dry-run
     """
-    from fluvial.operations.dead_letters.redrive import (
+    from fluvial.deployment.dead_letters.redrive import (
         BATCH,
         OPEN,
         DeadLetterHandler,
@@ -234,8 +234,8 @@ def discard(
 
     Example: fluvial dead-letters discard readings --error AheadOfTime --reason "clock of site 7"
     """
-    from fluvial.operations.dead_letters.letters import DeadLetterError, in_batches
-    from fluvial.operations.dead_letters.redrive import BATCH, OPEN, DeadLetterHandler, pending
+    from fluvial.deployment.dead_letters.letters import DeadLetterError, in_batches
+    from fluvial.deployment.dead_letters.redrive import BATCH, OPEN, DeadLetterHandler, pending
 
     if bad_range:
         if not topics or everything or any((stages, errors, since, until, partitions, at)):
@@ -271,8 +271,8 @@ def discard(
 
 
 def _pass_bad_ranges(topics: list[str], reason: str, *, is_dry_run: bool) -> None:
-    from fluvial.operations.dead_letters.passing import measure_ranges
-    from fluvial.transport.passed_ranges import store_passed_ranges
+    from fluvial.base.transport.passed_ranges import store_passed_ranges
+    from fluvial.deployment.dead_letters.passing import measure_ranges
 
     settings, registry, log = _open_log()
     with registry:
@@ -287,8 +287,8 @@ def _pass_bad_ranges(topics: list[str], reason: str, *, is_dry_run: bool) -> Non
 
 
 def _open_log() -> "tuple[Settings, Registry, DeadLetterLog]":
-    from fluvial.formats.avro.registry import Registry
-    from fluvial.operations.dead_letters.letters import DeadLetterLog
+    from fluvial.base.transport.registry import Registry
+    from fluvial.deployment.dead_letters.letters import DeadLetterLog
 
     settings = settings_for({})
     registry = Registry(settings.registry)
@@ -296,17 +296,17 @@ def _open_log() -> "tuple[Settings, Registry, DeadLetterLog]":
 
 
 def _check(settings: "Settings", registry: "Registry") -> "DeadLetterCheck":
-    from fluvial.operations.dead_letters.inspection import DeadLetterCheck
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.deployment.dead_letters.inspection import DeadLetterCheck
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     return DeadLetterCheck(settings, load_catalog(settings), registry)
 
 
 def _external(settings: "Settings", registry: "Registry", topics: "Iterable[str]") -> "ExternalLetters | None":
     """Return what converts the letters of external topics, if there are any. `--unchecked` needs no declarations otherwise."""
-    from fluvial.declare.topics import SOURCE_SUFFIX
-    from fluvial.operations.dead_letters.external import ExternalLetters
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.deployment.dead_letters.external import ExternalLetters
+    from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     has_sources = any(topic.endswith(SOURCE_SUFFIX) for topic in topics)
     return ExternalLetters(settings, load_catalog(settings), registry) if has_sources else None
@@ -326,7 +326,7 @@ def _filter(
     partitions: list[int] | None,
     at: list[str] | None,
 ) -> "DeadLetterFilter":
-    from fluvial.operations.dead_letters.letters import DeadLetterError, DeadLetterFilter, parse_at
+    from fluvial.deployment.dead_letters.letters import DeadLetterError, DeadLetterFilter, parse_at
 
     now = datetime.now(UTC)
     if at and len(topics or []) != 1:
@@ -347,7 +347,7 @@ def _filter(
 
 def _require_filter(wanted: "DeadLetterFilter", topics: list[str] | None, everything: bool) -> "DeadLetterFilter":
     """Return the filter; selecting everything requires ``--all``."""
-    from fluvial.operations.dead_letters.letters import DeadLetterError
+    from fluvial.deployment.dead_letters.letters import DeadLetterError
 
     filtered = bool(topics) or not wanted.everything
     if not filtered and not everything:

@@ -11,8 +11,8 @@ from fluvial.cli.options import YesOption, existing_archive
 from fluvial.cli.settings import settings_and_catalog
 
 if TYPE_CHECKING:
-    from fluvial.plan.graph import Catalog
     from fluvial.settings import Settings
+    from fluvial.stream_apps.plan.graph import Catalog
 
 
 def register(app: typer.Typer) -> None:
@@ -45,7 +45,7 @@ def erase(
 
     Example: fluvial erase --key meter=m1 --yes
     """
-    from fluvial.operations.provision.lease import hold_command_lease
+    from fluvial.deployment.provision.lease import hold_command_lease
 
     name, value = _chosen(author, sensor, key)
     settings, catalog = settings_and_catalog()
@@ -101,7 +101,7 @@ def _find_and_erase(
         snapshots.remove()
         erasure.erase(report)
         if erasure.awaited_steps:
-            from fluvial.run.erasing import wait_for_views  # slow to import
+            from fluvial.operations.erase.waiting import wait_for_views  # slow to import
 
             wait_for_views(settings, catalog, erasure.awaited_steps, report)
         left = erasure.finish()

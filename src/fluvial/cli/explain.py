@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fluvial.base.formats.durations import format_duration
+from fluvial.base.output.text_tables import aligned_lines
 from fluvial.cli.notices import print_notices
 from fluvial.cli.options import TextOrJsonOption
-from fluvial.declare.durations import format_duration
-from fluvial.serving.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
-    from fluvial.declare.topics import Topic
-    from fluvial.plan.graph import Catalog
-    from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+    from fluvial.pipelines.plan.planned import PlannedPipeline
+    from fluvial.stream_apps.declare.topics import Topic
+    from fluvial.stream_apps.plan.graph import Catalog
 
 
 def register(app: typer.Typer) -> None:
@@ -50,7 +50,7 @@ def explain(
     from fluvial.cli.explain_saved import describe_saved, format_saved
     from fluvial.cli.explain_views import analyze_views, describe_view, format_view
     from fluvial.settings import merge_settings
-    from fluvial.stream_apps.loading import load_catalog, try_user_code
+    from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
 
     files = [name for name in pipelines or () if name.lower().endswith((".sql", ".py"))]
     pipelines = [name for name in pipelines or () if name not in files]
@@ -112,7 +112,7 @@ def describe_graph(
 
 def _describe_table_keys(catalog: "Catalog", topic: str) -> dict[str, Any]:
     """A `Topic` only names a key of one text or integer, but that of a SQL table may have any columns."""
-    from fluvial.formats.avro.sql_types import SQL_TABLE
+    from fluvial.base.formats.avro.sql_types import SQL_TABLE
 
     if (rules := catalog.schema_of(topic).get(SQL_TABLE)) is None:
         return {}
@@ -138,8 +138,8 @@ def _describe_stored_tables(catalog: "Catalog", topic: str) -> list[dict[str, An
 
 
 def _describe_source(catalog: "Catalog", topic: "Topic") -> dict[str, Any]:
-    from fluvial.plan.copy_names import letter_topic
     from fluvial.producers.external.fields import FieldMapping
+    from fluvial.stream_apps.plan.copy_names import letter_topic
 
     assert topic.source is not None
     mapping = FieldMapping(topic, catalog.schema_of(topic.name))
@@ -154,7 +154,7 @@ def _describe_source(catalog: "Catalog", topic: "Topic") -> dict[str, Any]:
 
 
 def _describe_pipeline(catalog: "Catalog", pipeline: "PlannedPipeline") -> dict[str, Any]:
-    from fluvial.stream_apps.pipelines.plan.result_table import table_spec
+    from fluvial.pipelines.plan.result_table import table_spec
 
     rekey = pipeline.rekey
     selection = rekey.selection if rekey and rekey.selection else pipeline
@@ -242,7 +242,7 @@ def _reader_lines(readers: list[dict[str, Any]]) -> list[str]:
 
 
 def _facts(reader: dict[str, Any]) -> list[tuple[str, str]]:
-    from fluvial.declare.durations import format_duration
+    from fluvial.base.formats.durations import format_duration
 
     repartition, window = reader["repartition"], reader["window"]
     if reader["lateness_ms"] is not None:
@@ -269,7 +269,7 @@ def _facts(reader: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _describe_previews(interval_ms: int | None) -> str:
-    from fluvial.declare.durations import format_duration
+    from fluvial.base.formats.durations import format_duration
 
     if interval_ms is None:
         return ""

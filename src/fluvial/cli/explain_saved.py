@@ -3,9 +3,9 @@
 from collections.abc import Collection
 from typing import Any
 
-from fluvial.plan.graph import Catalog
-from fluvial.serving.output.text_tables import aligned_lines
-from fluvial.stream_apps.views.declare.definitions import Macro, SavedView
+from fluvial.base.output.text_tables import aligned_lines
+from fluvial.stream_apps.declare.sql.definitions import Macro, SavedView
+from fluvial.stream_apps.plan.graph import Catalog
 
 
 def describe_saved(catalog: Catalog, names: Collection[str]) -> list[dict[str, Any]]:

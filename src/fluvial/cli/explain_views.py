@@ -4,23 +4,23 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
+from fluvial.base.formats.durations import format_duration
+from fluvial.base.output.text_tables import aligned_lines
+from fluvial.base.results.layout import SHARD
 from fluvial.cli.cost_tables import format_costs
-from fluvial.declare.durations import format_duration
-from fluvial.serving.output.text_tables import aligned_lines
 from fluvial.settings import Settings, WorkerSettings
-from fluvial.stream_apps.views.plan.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
-from fluvial.stream_apps.views.plan.expiry.kept_events import list_kept_columns
-from fluvial.stream_apps.views.plan.nodes import Exchange, Node
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.layout import SHARD
+from fluvial.stream_apps.plan.views.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
+from fluvial.stream_apps.plan.views.expiry.kept_events import list_kept_columns
+from fluvial.stream_apps.plan.views.nodes import Exchange, Node
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "fluvial") -> dict[str, Any]:
     """Return the plan of a view, its table and its costs, as plain values."""
-    from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes  # loads DuckDB
-    from fluvial.stream_apps.views.plan.growth import estimate_growth
-    from fluvial.stream_apps.views.plan.partition_sizes import describe_partition_risks
-    from fluvial.stream_apps.views.results.read_statement import format_read_statement
+    from fluvial.base.query.read_statement import format_read_statement
+    from fluvial.stream_apps.plan.views.expiry.lifetimes import Lifetimes  # loads DuckDB
+    from fluvial.stream_apps.plan.views.growth import estimate_growth
+    from fluvial.stream_apps.plan.views.partition_sizes import describe_partition_risks
 
     lifetimes = Lifetimes(view)
     numbers = {node: number for number, node in enumerate(view.nodes, 1)}
@@ -82,10 +82,10 @@ def analyze_views(views: Sequence[PlannedView], settings: Settings) -> list[dict
     Raises:
         FluvialError: Kafka does not answer.
     """
-    from fluvial.operations.monitoring.servers import require
-    from fluvial.operations.monitoring.view_costs import find_view_costs
+    from fluvial.base.transport.deployment import read_deployment
+    from fluvial.deployment.monitoring.servers import require
+    from fluvial.deployment.monitoring.view_costs import find_view_costs
     from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
-    from fluvial.transport.deployment import read_deployment
 
     require(settings, ["kafka"])
     manifests = read_newest_manifests(settings)

@@ -4,8 +4,8 @@ import os
 import sys
 import threading
 
+from fluvial.base.diagnostics.running_code import describe_long_calls
 from fluvial.cli.console import print_error
-from fluvial.diagnostics.running_code import describe_long_calls
 from fluvial.errors import FluvialError
 
 # The time for the other services of the process to stop in order.

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from fluvial.base.diagnostics.counts import count_of
 from fluvial.cli.console import file_progress, progress
 from fluvial.cli.file_options import (
     DecimalOption,
@@ -25,19 +26,18 @@ from fluvial.cli.file_options import (
 from fluvial.cli.garbage import resume_collections
 from fluvial.cli.options import ConstantsOption, directory, import_place, warn_without_effect
 from fluvial.cli.sql import sql
-from fluvial.diagnostics.counts import count_of
 from fluvial.paths import object_url
 
 if TYPE_CHECKING:
-    from fluvial.plan.graph import Catalog
+    from fluvial.operations.imports.importing import ImportSummary
     from fluvial.producers.event_topics import EventTopic
     from fluvial.producers.files.formats import ReadOptions
     from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.importing import FileSummary
     from fluvial.producers.files.input_files import InputFile
     from fluvial.producers.files.source_files import ImportFileError, SourceFile
-    from fluvial.run.importing import ImportSummary
     from fluvial.settings import Settings
+    from fluvial.stream_apps.plan.graph import Catalog
 
 PREVIEWED_FILES = 5
 SHOWN_ROWS = 20
@@ -177,7 +177,9 @@ def import_(
     import asyncio
 
     from fluvial.cli.import_view import late_event_lines
-    from fluvial.operations.archive_import.finding import find_archive, names_archive
+    from fluvial.operations.imports.archives.finding import find_archive, names_archive
+    from fluvial.operations.imports.importing import choose_point_rows, import_files, import_plan
+    from fluvial.operations.imports.importing import dry_run as try_out
     from fluvial.producers.convert.time_formats import check_format
     from fluvial.producers.convert.times import TimeRules
     from fluvial.producers.convert.values import DEFAULT_NULLS
@@ -187,10 +189,8 @@ def import_(
     from fluvial.producers.files.input_files import input_files
     from fluvial.producers.files.source_files import ImportFileError
     from fluvial.producers.files.text_files import check_encoding
-    from fluvial.run.importing import choose_point_rows, import_files, import_plan
-    from fluvial.run.importing import dry_run as try_out
     from fluvial.settings import merge_settings
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     if drop_flags and decimal == ",":
         raise typer.BadParameter("it would remove the decimals of --decimal ,", param_hint="--drop-flags")
@@ -300,7 +300,7 @@ def import_(
 
 
 def _wait_for_results(settings: "Settings", catalog: "Catalog", topic: str, shown_view: str | None) -> None:
-    from fluvial.run.catching_up import catch_up
+    from fluvial.operations.running.catching_up import catch_up
 
     with progress() as report:
         catch_up(settings, catalog, report, topic)
@@ -323,9 +323,9 @@ def _suggest(
         ImportFileError: the files have a problem that no mapping solves.
     """
     from fluvial.cli.import_view import suggestion_text
+    from fluvial.operations.imports.importing import import_plan
     from fluvial.producers.files.import_plan import EVENT_TIME, METRIC, SENSOR_ID, VALUE
     from fluvial.producers.files.suggest.commands import suggest_options
-    from fluvial.run.importing import import_plan
 
     if not {SENSOR_ID, EVENT_TIME, METRIC, VALUE} <= {field["name"] for field in into.schema["fields"]}:
         return
@@ -375,8 +375,8 @@ def _print_events(files: Sequence["FileSummary"], into: "EventTopic") -> None:
 
 
 def _print_dry_run(summary: "ImportSummary", into: "EventTopic", keys: Path) -> None:
+    from fluvial.base.formats.avro.schema import times_per_second
     from fluvial.cli.import_view import series_lines
-    from fluvial.formats.avro.schema import times_per_second
 
     _, per_second = times_per_second(into.schema).get(into.event_time, ((), 1_000))
     for f in summary.files:

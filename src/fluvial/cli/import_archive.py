@@ -5,14 +5,14 @@ from pathlib import Path
 
 import typer
 
+from fluvial.base.diagnostics.counts import count_of
 from fluvial.cli.console import progress
-from fluvial.diagnostics.counts import count_of
-from fluvial.operations.archive_import.finding import ArchivedTopic
-from fluvial.plan.graph import Catalog
+from fluvial.operations.imports.archives.finding import ArchivedTopic
+from fluvial.operations.imports.archives.run import ArchiveImport, ArchiveSummary
 from fluvial.producers.event_topics import EventTopic
 from fluvial.producers.files.rejections import RejectedFile
-from fluvial.run.archive_import import ArchiveImport, ArchiveSummary
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
 
 SHOWN_REASONS = 10
 

@@ -6,19 +6,19 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from fluvial.diagnostics.counts import count_of
-from fluvial.formats.avro.sql_arrow import sql_array
-from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
+from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.formats.avro.sql_arrow import sql_array
+from fluvial.base.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
+from fluvial.base.output.text_tables import aligned_lines
+from fluvial.pipelines.plan.lineage import event_topics_of
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.events import EventRows
 from fluvial.producers.files.importing import Series
-from fluvial.serving.output.text_tables import aligned_lines
-from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of
 
 if TYPE_CHECKING:
-    from fluvial.plan.graph import Catalog
     from fluvial.producers.files.suggest.commands import Suggestion
+    from fluvial.stream_apps.plan.graph import Catalog
 
 MAX_WIDTH = 40
 MAX_SERIES = 20

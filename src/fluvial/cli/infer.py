@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from fluvial.producers.files.source_files import SourceFile
     from fluvial.producers.inference.measures import Measure
     from fluvial.producers.inference.proposals import FirstView
-    from fluvial.stream_apps.views.declare.definitions import SqlTable
+    from fluvial.stream_apps.declare.sql.definitions import SqlTable
 
 SAMPLED_RECORDS = 1_000
 
@@ -106,7 +106,7 @@ def infer(
         raise typer.BadParameter(f"it is for files, and {topic} is taken for a topic", param_hint=file_option)
     import asyncio
 
-    from fluvial.formats.avro.registry import Registry
+    from fluvial.base.transport.registry import Registry
     from fluvial.producers.external.change_inference import suggest_change_table
     from fluvial.producers.external.conversion import record_format
     from fluvial.producers.external.inference import CHANGES_NOTE, suggest

@@ -10,10 +10,10 @@ from fluvial.cli.notices import warn_of_created
 from fluvial.cli.options import TextOrJsonOption
 
 if TYPE_CHECKING:
-    from fluvial.operations.provision import ProvisioningReport
-    from fluvial.operations.provision.rights import ServiceRights
-    from fluvial.plan.graph import Catalog
+    from fluvial.deployment.provision import ProvisioningReport
+    from fluvial.deployment.provision.rights import ServiceRights
     from fluvial.settings import Settings
+    from fluvial.stream_apps.plan.graph import Catalog
 
 
 def register(app: typer.Typer) -> None:
@@ -37,15 +37,15 @@ def compile_code(
 
     Example: fluvial compile
     """
+    from fluvial.services.warm_up import compile_all, compile_declared
     from fluvial.settings import merge_settings
-    from fluvial.stream_apps.loading import load_undeployed_catalog
-    from fluvial.stream_apps.warm_up import compile_all, compile_declared
+    from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 
     if everything and only_declared:
         raise typer.BadParameter("--all and --only-declared contradict each other; use one of them")
     (compile_declared if only_declared else compile_all)(load_undeployed_catalog(merge_settings()))
     if everything:
-        from fluvial.run.precompile import compile_services
+        from fluvial.services.precompile import compile_services
 
         compile_services()
     typer.echo("The code of all services is compiled." if everything else "The worker's code is compiled.")
@@ -72,16 +72,16 @@ def init(
 
     Example: fluvial init
     """
-    from fluvial.operations.provision.lease import hold_command_lease
+    from fluvial.base.cassandra.future_timestamps import require_writable_generation
+    from fluvial.deployment.provision.lease import hold_command_lease
     from fluvial.settings import merge_settings
-    from fluvial.storage.cassandra.future_timestamps import require_writable_generation
-    from fluvial.stream_apps.loading import load_catalog, try_user_code
+    from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
 
     settings = merge_settings()
     catalog = load_catalog(settings)
     needed = []
     if rights is not None:
-        from fluvial.operations.provision.rights import service_rights
+        from fluvial.deployment.provision.rights import service_rights
 
         needed = [(role.replace("{service}", r.service), r) for r in service_rights(settings, catalog)]
     if rights == "show":
@@ -96,12 +96,12 @@ def init(
 def _provision(
     settings: "Settings", catalog: "Catalog", needed: "list[tuple[str, ServiceRights]]", output: str, quiet: bool
 ) -> None:
-    from fluvial.operations.provision.deployment import provision
-    from fluvial.operations.provision.divisions import settle_division
-    from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
-    from fluvial.operations.rebuild.prepared_steps import note_prepared_steps
-    from fluvial.operations.snapshots.records import record_first_declarations
-    from fluvial.operations.snapshots.schema_ids import record_schemas, require_recorded_schemas
+    from fluvial.deployment.provision.deployment import provision
+    from fluvial.deployment.provision.divisions import settle_division
+    from fluvial.deployment.snapshots.records import record_first_declarations
+    from fluvial.deployment.snapshots.schema_ids import record_schemas, require_recorded_schemas
+    from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
+    from fluvial.operations.apply.planning.prepared_steps import note_prepared_steps
 
     if catalog.tables:
         require_recorded_schemas(settings)
@@ -119,7 +119,7 @@ def _provision(
             typer.echo(created)
     warn_of_created(catalog, report)
     if catalog.views:
-        from fluvial.stream_apps.views.rebuild.new_views import check_new_views  # slow to import
+        from fluvial.deployment.changes.views.new_views import check_new_views  # slow to import
 
         check_new_views(settings, catalog)
     if not report.ok:
@@ -130,7 +130,7 @@ def _provision(
 
 
 def _print_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]", output: str) -> None:
-    from fluvial.operations.provision.rights import commands
+    from fluvial.deployment.provision.rights import commands
 
     if output == "json":
         typer.echo(json.dumps([{"role": role, **asdict(rights)} for role, rights in needed], indent=2))
@@ -143,9 +143,9 @@ def _print_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]
 
 
 def _create_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]") -> str:
-    from fluvial.operations.provision.rights import create_acls, grant_permissions
-    from fluvial.storage.cassandra import connected
-    from fluvial.transport.admin import admin_client
+    from fluvial.base.cassandra import connected
+    from fluvial.base.transport.admin import admin_client
+    from fluvial.deployment.provision.rights import create_acls, grant_permissions
 
     acls = create_acls(admin_client(settings.kafka), needed)
     with connected(settings.cassandra, "write") as session:

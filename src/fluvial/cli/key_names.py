@@ -3,10 +3,10 @@
 from collections.abc import Collection, Iterator, Sequence
 from difflib import get_close_matches
 
+from fluvial.base.web.keys import ALL_RAW_TABLES, ALL_TABLES, RAW_PREFIX, raw_permission
 from fluvial.errors import FluvialError
-from fluvial.serving.web.keys import ALL_RAW_TABLES, ALL_TABLES, RAW_PREFIX, raw_permission
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_undeployed_catalog
+from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 
 _OTHER_PERMISSIONS = (ALL_TABLES, ALL_RAW_TABLES, "alerts", "pipeline")
 

@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fluvial.base.formats.parsing.timestamps import TimeFormatError, iso, parse_duration_ms, parse_time
 from fluvial.cli.console import columns
 from fluvial.cli.settings import settings_for
-from fluvial.formats.parsing.timestamps import TimeFormatError, iso, parse_duration_ms, parse_time
 
 if TYPE_CHECKING:
-    from fluvial.serving.web.keys import KeyFile, StoredKey
+    from fluvial.base.web.keys import KeyFile, StoredKey
     from fluvial.settings import Settings
 
 _WILDCARDS = {"all": "every table of results", "raw:all": "the raw rows of every table"}
@@ -125,7 +125,7 @@ def revoke(name: Annotated[str, typer.Argument(help="The key's name or id.")]) -
 
 
 def _file(settings: "Settings | None" = None) -> "KeyFile":
-    from fluvial.serving.web.keys import KeyFile
+    from fluvial.base.web.keys import KeyFile
 
     return KeyFile((settings or settings_for({})).gateway.keys_file)
 
@@ -136,9 +136,9 @@ def _by_id(settings: "Settings", tables: tuple[str, ...]) -> tuple[str, ...]:
     Raises:
         ApiKeyError: a table cannot be restricted by a prefix.
     """
+    from fluvial.base.web.keys import ALL_RAW_TABLES, ALL_TABLES, RAW_PREFIX, ApiKeyError, raw_permission
     from fluvial.serving.api.access import series_by_id
-    from fluvial.serving.web.keys import ALL_RAW_TABLES, ALL_TABLES, RAW_PREFIX, ApiKeyError, raw_permission
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     catalog = load_catalog(settings)
     by_id = series_by_id(catalog, settings.gateway.pseudonyms).tables

@@ -12,13 +12,13 @@ from fluvial.cli import ALL, SLOW_SECONDS
 from fluvial.cli.change import apply_changes, confirm_losses
 from fluvial.cli.console import confirm, progress
 from fluvial.cli.settings import settings_for
+from fluvial.deployment.monitoring.servers import require
+from fluvial.deployment.provision.lease import hold_command_lease
 from fluvial.errors import SettingsError
+from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.cluster import LocalCluster
-from fluvial.operations.monitoring.servers import require
-from fluvial.operations.provision.lease import hold_command_lease
-from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
 from fluvial.settings import DECLARATIONS_FILE, load_settings
-from fluvial.stream_apps.loading import load_undeployed_catalog
+from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 
 
 def check_files(files: Sequence[Path]) -> str:
@@ -80,7 +80,7 @@ def deploy(cluster: LocalCluster, declarations: str, ask: Callable[[ChangePlan],
         catalog = apply_changes(None, PlanOptions(), ask)
     if not catalog.external_topics(settings.worker.pipelines):
         return "fluvial import TABLE FILE --wait"
-    from fluvial.run.catching_up import catch_up
+    from fluvial.operations.running.catching_up import catch_up
 
     with progress() as report:
         catch_up(settings, catalog, report)

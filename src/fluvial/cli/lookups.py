@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from fluvial.base.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_time
 from fluvial.cli.options import ConstantsOption, input_path
 from fluvial.cli.settings import settings_and_catalog
-from fluvial.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_time
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from fluvial.plan.graph import Catalog
+    from fluvial.pipelines.declare.lookups import Lookup
     from fluvial.settings import Settings
-    from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+    from fluvial.stream_apps.plan.graph import Catalog
 
 NameArgument = Annotated[str, typer.Argument(help="A declared lookup, e.g. meters.")]
 KeyArgument = Annotated[str, typer.Argument(help="A key of the lookup, e.g. a meter.")]
@@ -78,6 +78,9 @@ def load(
     Example: fluvial lookups load meters meters.csv --timezone Europe/Berlin
     """
     from fluvial.cli.import_ import parse_pairs, parse_zone_option, print_findings
+    from fluvial.pipelines.lookups.new_versions import FileRules, read_files
+    from fluvial.pipelines.lookups.storing import compare_versions, store_versions
+    from fluvial.pipelines.lookups.versions import read_history
     from fluvial.producers.convert.time_formats import check_format
     from fluvial.producers.convert.times import TimeRules
     from fluvial.producers.files.formats import ReadOptions, open_sources
@@ -85,9 +88,6 @@ def load(
     from fluvial.producers.files.input_files import input_files
     from fluvial.producers.files.text_files import check_encoding
     from fluvial.producers.lookup_versions import version_privacy
-    from fluvial.stream_apps.pipelines.lookups.new_versions import FileRules, read_files
-    from fluvial.stream_apps.pipelines.lookups.storing import compare_versions, store_versions
-    from fluvial.stream_apps.pipelines.lookups.versions import read_history
 
     settings, catalog, lookup = _find(name)
     times = TimeRules(None if timezone is None else parse_zone_option(timezone), time_format=check_format(time_format))
@@ -129,10 +129,10 @@ def set_(
     Example: fluvial lookups set meters flat-2 building=south --valid-from 2026-03-30
     """
     from fluvial.cli.import_ import parse_pairs
+    from fluvial.pipelines.lookups import LookupsError
+    from fluvial.pipelines.lookups.new_versions import parse_version
+    from fluvial.pipelines.lookups.versions import effective_versions, valid_at
     from fluvial.producers.lookup_versions import version_privacy
-    from fluvial.stream_apps.pipelines.lookups import LookupsError
-    from fluvial.stream_apps.pipelines.lookups.new_versions import parse_version
-    from fluvial.stream_apps.pipelines.lookups.versions import effective_versions, valid_at
 
     settings, catalog, lookup = _find(name)
     texts, time_ms = parse_pairs("FIELD=VALUE", fields), _milliseconds(valid_from)
@@ -155,9 +155,9 @@ def delete(name: NameArgument, key: KeyArgument, valid_from: ValidFromOption = "
 
     Example: fluvial lookups delete meters flat-3 --valid-from 2026-04-01
     """
+    from fluvial.pipelines.declare.lookups import DELETED
+    from fluvial.pipelines.lookups.new_versions import parse_version
     from fluvial.producers.lookup_versions import version_privacy
-    from fluvial.stream_apps.pipelines.declare.lookups import DELETED
-    from fluvial.stream_apps.pipelines.lookups.new_versions import parse_version
 
     settings, catalog, lookup = _find(name)
     privacy = version_privacy(settings.gateway, catalog, lookup)
@@ -177,8 +177,8 @@ def show(
 
     Example: fluvial lookups show meters flat-2 --at 2026-03-29
     """
-    from fluvial.stream_apps.pipelines.declare.lookups import DELETED
-    from fluvial.stream_apps.pipelines.lookups.versions import effective_versions, valid_at
+    from fluvial.pipelines.declare.lookups import DELETED
+    from fluvial.pipelines.lookups.versions import effective_versions, valid_at
 
     time_ms = _milliseconds(at)
     settings, catalog, lookup = _find(name)
@@ -205,7 +205,7 @@ def history(
 
     Example: fluvial lookups history meters flat-2
     """
-    from fluvial.stream_apps.pipelines.lookups.versions import effective_versions
+    from fluvial.pipelines.lookups.versions import effective_versions
 
     settings, catalog, lookup = _find(name)
     stored = _read_history(settings, catalog, lookup, key)
@@ -214,7 +214,7 @@ def history(
 
 
 def _find(name: str) -> "tuple[Settings, Catalog, Lookup]":
-    from fluvial.stream_apps.pipelines.lookups import find_lookup
+    from fluvial.pipelines.lookups import find_lookup
 
     settings, catalog = settings_and_catalog()
     return settings, catalog, find_lookup(catalog, name)
@@ -229,10 +229,10 @@ def _read_history(settings: "Settings", catalog: "Catalog", lookup: "Lookup", ke
     import pyarrow as pa
     import pyarrow.compute as pc
 
+    from fluvial.pipelines.lookups.versions import read_history
     from fluvial.producers.convert.accents import list_spellings
     from fluvial.producers.convert.privacy import stored_ids
     from fluvial.producers.lookup_versions import private_field
-    from fluvial.stream_apps.pipelines.lookups.versions import read_history
 
     stored = read_history(settings, lookup)
     if key is None:
@@ -243,7 +243,7 @@ def _read_history(settings: "Settings", catalog: "Catalog", lookup: "Lookup", ke
 
 
 def _require_versions(stored: "pa.Table", lookup: "Lookup", key: str | None) -> None:
-    from fluvial.stream_apps.pipelines.lookups import LookupsError
+    from fluvial.pipelines.lookups import LookupsError
 
     if key is not None and not len(stored):
         raise LookupsError(
@@ -256,15 +256,15 @@ def _store(settings: "Settings", lookup: "Lookup", stored: "pa.Table", version: 
     """Store one version, and print all of its key."""
     import pyarrow as pa
 
-    from fluvial.stream_apps.pipelines.lookups.storing import compare_versions, store_versions
-    from fluvial.stream_apps.pipelines.lookups.versions import effective_versions
+    from fluvial.pipelines.lookups.storing import compare_versions, store_versions
+    from fluvial.pipelines.lookups.versions import effective_versions
 
     store_versions(settings, lookup, compare_versions(lookup, stored, version).versions)
     _print(effective_versions(lookup, pa.concat_tables([stored.select(version.column_names), version])), "table")
 
 
 def _print(table: "pa.Table", output: Format) -> None:
-    from fluvial.serving.output import tabular
+    from fluvial.base.output import tabular
 
     sys.stdout.flush()
     tabular.write(table, output, sys.stdout.buffer)

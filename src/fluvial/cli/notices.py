@@ -9,11 +9,11 @@ import typer
 from fluvial.errors import FluvialError
 
 if TYPE_CHECKING:
-    from fluvial.declare.declaration import Declaration
-    from fluvial.operations.provision import ProvisioningReport
-    from fluvial.operations.rebuild.changes import ChangePlan
-    from fluvial.plan.graph import Catalog
+    from fluvial.deployment.provision import ProvisioningReport
+    from fluvial.operations.apply.planning.changes import ChangePlan
     from fluvial.settings import Settings
+    from fluvial.stream_apps.declare.declaration import Declaration
+    from fluvial.stream_apps.plan.graph import Catalog
 
 _LOCATION = re.compile(r"^.*?:\d+:\d+: ")
 
@@ -45,8 +45,8 @@ def warn_of_changed(settings: "Settings", catalog: "Catalog", plan: "ChangePlan"
 
 def _find_edited(settings: "Settings", catalog: "Catalog") -> set[str]:
     """Compare with the applied files: an edit without an effect, such as a new UNIQUE, is in no plan."""
-    from fluvial.declare.declaration import Declaration
-    from fluvial.operations.snapshots.records import read_applied_declarations
+    from fluvial.deployment.snapshots.records import read_applied_declarations
+    from fluvial.stream_apps.declare.declaration import Declaration
 
     if not settings.storage.url:
         return set()

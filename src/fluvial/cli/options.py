@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from fluvial.serving.query import Query, QueryTable
+    from fluvial.base.query import Query, QueryTable
+    from fluvial.pipelines.declare.windows import Window
     from fluvial.settings import Settings
-    from fluvial.stream_apps.pipelines.declare.windows import Window
 
 # Only archives are read from object stores. Other files are refused without a request, which could need credentials.
 _DATA_FILE = re.compile(r"/(?!topic=)[^/]+\.(csv|tsv|txt|json|jsonl|ndjson|parquet|avro|xlsx?|ods|zip|tar|gz|zst)$")
@@ -134,7 +134,7 @@ def partition_range(text: str | None) -> range:
     Raises:
         BadParameter: it is malformed or empty.
     """
-    from fluvial.formats.columnar.records import EVERY_PARTITION
+    from fluvial.base.formats.columnar.records import EVERY_PARTITION
 
     if text is None:
         return EVERY_PARTITION
@@ -236,7 +236,7 @@ class QueryRequest:
         Raises:
             QueryError: there are two time ranges or limits.
         """
-        from fluvial.serving.query import QueryError
+        from fluvial.base.query import QueryError
 
         if self.start is not None and self.latest is not None:
             raise QueryError("--from and --latest cannot be combined", hint="use one of them")
@@ -266,7 +266,7 @@ def declared_windows(settings: "Settings", request: QueryRequest) -> "dict[str, 
     """
     if not request.fill and (request.zone or not settings.worker.declarations):
         return {}
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     try:
         return {pipeline.table.name: pipeline.window for pipeline in load_catalog(settings).pipelines}
@@ -290,14 +290,14 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
     """
     from datetime import UTC, timedelta, tzinfo
 
-    from fluvial.formats.parsing.timestamps import parse_time
-    from fluvial.serving.query import QueryError, TimeRange, describe_table, known_keys, parse_key, plan
-    from fluvial.serving.query.fill import filled_table
-    from fluvial.serving.query.plan import ALL_TIME
+    from fluvial.base.formats.parsing.timestamps import parse_time
+    from fluvial.base.query import QueryError, TimeRange, describe_table, known_keys, parse_key, plan
+    from fluvial.base.query.fill import filled_table
+    from fluvial.base.query.plan import ALL_TIME
 
     zone: tzinfo = UTC
     if request.zone is not None:
-        from fluvial.declare.calendars import load_zone
+        from fluvial.stream_apps.declare.calendars import load_zone
 
         zone = load_zone(request.zone)
     # Early rows of the current window start before now; device clocks may be ahead.
@@ -340,16 +340,16 @@ def read_all(session: "Any", query: "Query", latest: int | None) -> "pa.Table":
     Raises:
         QueryError: Cassandra does not answer.
     """
-    from fluvial.serving.query import read, read_latest
+    from fluvial.base.query import read, read_latest
 
     return read_latest(session, query, latest) if latest else read(session, query)
 
 
 def report_no_rows(session: "Any", query: "Query", latest: int | None) -> None:
     """Print on stderr that there are no rows, and some existing keys."""
-    from fluvial.formats.quoting import part_text
-    from fluvial.serving.query import iso, known_keys
-    from fluvial.serving.query.plan import ALL_TIME
+    from fluvial.base.formats.quoting import part_text
+    from fluvial.base.query import iso, known_keys
+    from fluvial.base.query.plan import ALL_TIME
 
     keys = ", ".join(" ".join(map(part_text, key)) for key in query.keys[:5])
     begin, end = query.range.begin, query.range.end
@@ -364,7 +364,7 @@ def report_no_rows(session: "Any", query: "Query", latest: int | None) -> None:
 
 
 def _resolved(session: "Any", keyspace: str, base: str, span: "Any", max_points: int) -> "QueryTable":
-    from fluvial.serving.query import describe_tables, non_empty_tables, resolve
+    from fluvial.base.query import describe_tables, non_empty_tables, resolve
 
     tables = describe_tables(session, keyspace)
     known = {t.name: t for t in tables}

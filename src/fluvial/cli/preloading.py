@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from fluvial import own_process
+from fluvial.base import own_process
 
 if TYPE_CHECKING:
     from fluvial.settings import Settings
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 def preload_parser() -> None:
     """DuckDB takes a tenth of a second for its first statement, and needs no GIL for that."""
-    from fluvial.stream_apps.views.declare.grammar import serialize_syntax
+    from fluvial.stream_apps.declare.sql.grammar import serialize_syntax
 
     pool = ThreadPoolExecutor(1, "fluvial-preload")
     pool.submit(serialize_syntax, "SELECT 1")
@@ -44,14 +44,14 @@ class WorkerPreloader:
 
     def _load_kernels(self, settings: "Settings") -> None:
         if self._is_needed:
-            from fluvial.stream_apps.warm_up import compile_views
+            from fluvial.services.warm_up import compile_views
 
             compile_views(settings.worker)
-            import_module("fluvial.run.together")
+            import_module("fluvial.services.together")
 
     def _import_faust(self, settings: "Settings") -> None:
-        from fluvial.transport.admin import KafkaAdmin
+        from fluvial.base.transport.admin import KafkaAdmin
 
         self._is_needed = not KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members
         if self._is_needed:
-            import_module("fluvial.transport.app")
+            import_module("fluvial.base.transport.app")

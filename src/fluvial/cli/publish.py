@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from fluvial.base.diagnostics.counts import count_of
 from fluvial.cli.options import HttpPortOption, any_path, existing_file
 from fluvial.cli.settings import settings_for
-from fluvial.diagnostics.counts import count_of
 from fluvial.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -66,9 +66,9 @@ def simulate(
     import asyncio
 
     from fluvial.producers.simulation import SimulationRequest, plan_simulation
-    from fluvial.run.simulation import simulate as run
+    from fluvial.services.simulation import simulate as run
     from fluvial.settings import merge_settings
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     request = SimulationRequest(
         what, seed, keys, rate, events, duration, None if start is None else _instant(start), disorder, duplicates
@@ -151,7 +151,7 @@ def push(
     from contextlib import closing
 
     from fluvial.client import Client
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     settings = settings_for({})
     urls = gateway or [settings.gateway.http_url]
@@ -198,7 +198,7 @@ def push(
 
 
 def _explain_waiting(client: "Client", urls: list[str], buffer: Path) -> None:
-    from fluvial.diagnostics.logs import mask_credentials
+    from fluvial.secret_texts import mask_credentials
 
     where = mask_credentials(" or ".join(urls))
     typer.echo(
@@ -311,8 +311,8 @@ def feed(
     """
     import asyncio
 
-    from fluvial.run.feed import run_feed, source_of
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.services.feed import run_feed, source_of
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     settings = settings_for({"watch.port": http_port})
     source = source_of(

@@ -42,9 +42,9 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from fluvial.serving.query import Query, QueryTable
+    from fluvial.base.query import Query, QueryTable
+    from fluvial.pipelines.declare.windows import Window
     from fluvial.settings import Settings
-    from fluvial.stream_apps.pipelines.declare.windows import Window
 
 Format = Literal["table", "csv", "spreadsheet", "json", "parquet", "arrow"]
 _BY_SUFFIX: "dict[str, Format]" = {
@@ -143,12 +143,12 @@ def query(
     form = fmt or format_of(output)
     check_output(form, output, sys.stdout.isatty())
     if plot and form != "table" and output is None:
-        from fluvial.serving.query import QueryError
+        from fluvial.base.query import QueryError
 
         raise QueryError("--plot and the data would both go to stdout", hint="write the data to a file with --output")
     if wait:
         from fluvial.serving.freshness import wait_for_views
-        from fluvial.stream_apps.loading import load_catalog
+        from fluvial.stream_apps.plan.loading import load_catalog
 
         seconds = settings.sql.timeout_seconds if timeout is None else timeout
         wait_for_views(settings, load_catalog(settings), [table], seconds)
@@ -162,8 +162,8 @@ def query(
 def report_expired_rows(settings: "Settings", query: "Query") -> None:
     """Print on stderr where rows are that the table no longer has."""
 
-    from fluvial.serving.query import iso
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.base.query import iso
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     for pipeline in load_catalog(settings).pipelines:
         days = pipeline.table.retention_days
@@ -180,7 +180,7 @@ def _list_tables(fmt: Format | None, output: Path | None) -> None:
     Raises:
         QueryError: that command does not support the format.
     """
-    from fluvial.serving.query import QueryError
+    from fluvial.base.query import QueryError
 
     if output is not None or fmt == "parquet" or fmt == "arrow":
         raise QueryError("the list of tables is printed as table, csv or json", hint="fluvial tables --format csv")
@@ -191,8 +191,8 @@ def format_of(output: Path | None) -> Format:
     """Return the format for a file name."""
     if output is None:
         return "table"
-    from fluvial.serving.output.plotting import IMAGE_FORMATS
-    from fluvial.serving.query import QueryError
+    from fluvial.base.output.plotting import IMAGE_FORMATS
+    from fluvial.base.query import QueryError
 
     suffix = output.suffix.lower()
     if suffix in IMAGE_FORMATS:
@@ -206,8 +206,8 @@ def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
     Raises:
         QueryError: it would.
     """
-    from fluvial.serving.output.tabular import BINARY
-    from fluvial.serving.query import QueryError
+    from fluvial.base.output.tabular import BINARY
+    from fluvial.base.query import QueryError
 
     if output is not None and output.suffix.lower() in _WORKBOOKS:
         raise QueryError(
@@ -221,10 +221,10 @@ def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
 def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool, output: Path | None) -> "Query":
     import pyarrow as pa
 
-    from fluvial.serving.output.tabular import atomic_file, in_zone, readable_columns, write
-    from fluvial.serving.query.reader import schema_of
-    from fluvial.serving.query.view_table import ViewQueryTable
-    from fluvial.storage.cassandra import connected
+    from fluvial.base.cassandra import connected
+    from fluvial.base.output.tabular import atomic_file, in_zone, readable_columns, write
+    from fluvial.base.query.reader import schema_of
+    from fluvial.base.query.view_table import ViewQueryTable
 
     windows = declared_windows(settings, request)
     # Programs read the other formats, and get UTC unless they ask for a zone.
@@ -262,12 +262,12 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
 def _read_batches(
     session: "Any", query: "Query", request: QueryRequest, window: "Window | None"
 ) -> "Iterator[pa.RecordBatch]":
-    from fluvial.serving.query import read_batches, read_pages, series
+    from fluvial.base.query import read_batches, read_pages, series
 
     if not request.fill:
         return read_batches(session, query)
-    from fluvial.serving.query.fill import FillingReader, parse_fill, seen_in_catalogue
-    from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow
+    from fluvial.base.query.fill import FillingReader, parse_fill, seen_in_catalogue
+    from fluvial.pipelines.declare.windows import AlignedWindow
 
     table = query.table
     aligned = window if isinstance(window, AlignedWindow) else None
@@ -279,7 +279,7 @@ def _read_batches(
 def write_stream(batches: "Iterator[pa.RecordBatch]", schema: "pa.Schema", fmt: Format, output: Path | None) -> int:
     """Write rows to a file or to stdout as they arrive, in any format except ``table``; return their number."""
 
-    from fluvial.serving.output.tabular import atomic_file, write_batches
+    from fluvial.base.output.tabular import atomic_file, write_batches
 
     if output is None:
         return write_batches(batches, schema, fmt, sys.stdout.buffer)
@@ -320,7 +320,7 @@ def plot(
     Example: fluvial plot meter_hour m1 --key m2 --from -6h --output day.png
     """
 
-    from fluvial.storage.cassandra import connected
+    from fluvial.base.cassandra import connected
 
     request = QueryRequest(
         *("plot", table, tuple(key or ()), tuple(keys or ()), start, end, latest, names(columns)),
@@ -350,7 +350,7 @@ def draw_in_terminal(data: "pa.Table", query: "Query", columns: "Sequence[str]",
     from rich.console import Console
     from rich.text import Text
 
-    from fluvial.serving.output.plotting import BAND, DOT, draw_text, plot_series
+    from fluvial.base.output.plotting import BAND, DOT, draw_text, plot_series
 
     size = shutil.get_terminal_size((100, 30))
     console = Console(highlight=False, soft_wrap=True)
@@ -370,7 +370,7 @@ def draw_in_terminal(data: "pa.Table", query: "Query", columns: "Sequence[str]",
 
 
 def _draw_image(data: "pa.Table", query: "Query", columns: "Sequence[str]", output: Path, title: str | None) -> None:
-    from fluvial.serving.output.plotting import draw_image
+    from fluvial.base.output.plotting import draw_image
 
     lines = _series(data, query)
     shown = title or (f"{query.table.name} {lines[0][0]}" if len(lines) == 1 else query.table.name)
@@ -383,7 +383,7 @@ def _draw_image(data: "pa.Table", query: "Query", columns: "Sequence[str]", outp
 
 def _default_columns(table: "QueryTable") -> list[str]:
     """Return the columns of a view, of which the first number is drawn. Those of pipelines have known names."""
-    from fluvial.serving.query.view_table import ViewQueryTable
+    from fluvial.base.query.view_table import ViewQueryTable
 
     return [name for name, _ in table.columns if name != table.time] if isinstance(table, ViewQueryTable) else []
 
@@ -400,13 +400,13 @@ def _series(data: "pa.Table", query: "Query") -> "list[tuple[str, pa.Table]]":
     Raises:
         PlotError: there are too many series.
     """
-    from fluvial.serving.query.view_table import ViewQueryTable
+    from fluvial.base.query.view_table import ViewQueryTable
 
     t = query.table
     if has_text_keys := isinstance(t, ViewQueryTable):
         data = _as_plotted(data, t)
         if t.key and not any(query.keys):
-            from fluvial.serving.output.plotting import PlotError
+            from fluvial.base.output.plotting import PlotError
 
             parts = " ".join(name.upper() for name, _ in t.key)
             raise PlotError(f"a chart of {t.name} needs a key", hint=f"fluvial plot {t.name} {parts}")
@@ -435,9 +435,9 @@ def _as_plotted(rows: "pa.Table", table: "QueryTable") -> "pa.Table":
     import pyarrow as pa
     import pyarrow.compute as pc
 
-    from fluvial.serving.output.plotting import PlotError
-    from fluvial.serving.output.tabular import is_number
-    from fluvial.stream_apps.views.results.layout import CATALOGUED_MS, NULL_KEY
+    from fluvial.base.output.plotting import PlotError
+    from fluvial.base.output.tabular import is_number
+    from fluvial.base.results.layout import CATALOGUED_MS, NULL_KEY
 
     if not table.time:
         raise PlotError(f"{table.name} has no time column", hint=f"fluvial query {table.name}")
@@ -457,7 +457,7 @@ def _only(rows: "pa.Table", named: "Mapping[str, Any]") -> "pa.Table":
 
 
 def _check_series_count(series: int) -> None:
-    from fluvial.serving.output.plotting import PlotError
+    from fluvial.base.output.plotting import PlotError
 
     if series > MAX_SERIES:
         raise PlotError(f"{series} series in one image", hint=f"select at most {MAX_SERIES}")
@@ -470,8 +470,8 @@ def tables(fmt: ListFormatOption = "table") -> None:
 
     Example: fluvial tables
     """
-    from fluvial.serving.query import describe_tables
-    from fluvial.storage.cassandra import connected
+    from fluvial.base.cassandra import connected
+    from fluvial.base.query import describe_tables
 
     cassandra = settings_for({}).cassandra
     with connected(cassandra, "read") as session:
@@ -506,16 +506,16 @@ def series(
 
     Example: fluvial series meter_hour m1 --limit 20
     """
-    from fluvial.serving.query import QueryError, describe_table, describe_tables
-    from fluvial.serving.query import series as listed
-    from fluvial.storage.cassandra import connected
+    from fluvial.base.cassandra import connected
+    from fluvial.base.query import QueryError, describe_table, describe_tables
+    from fluvial.base.query import series as listed
 
     settings = settings_for({})
     keyspace = settings.cassandra.keyspace
     if rebuild:
         from fluvial.sinks.scans import table_lifetimes
         from fluvial.sinks.series_catalogue import rebuild_series
-        from fluvial.stream_apps.loading import load_catalog
+        from fluvial.stream_apps.plan.loading import load_catalog
 
         warn_without_effect(
             {
@@ -575,7 +575,7 @@ def _as_rows(tables: "list[QueryTable]") -> "pa.Table":
 def _with_text(found: "pa.Table") -> "pa.Table":
     import pyarrow as pa
 
-    from fluvial.serving.query import key_text
+    from fluvial.base.query import key_text
 
     keys = pa.array([key_text(key) for key in found["key"].to_pylist()], pa.string())
     return found.set_column(0, "key", keys)
@@ -584,8 +584,8 @@ def _with_text(found: "pa.Table") -> "pa.Table":
 def _counts(session: "Any", keyspace: str, names: list[str]) -> "pa.Table":
     import pyarrow as pa
 
-    from fluvial.formats.columnar.arrow import UTC_MS
-    from fluvial.serving.query.tables import all_series
+    from fluvial.base.formats.columnar.arrow import UTC_MS
+    from fluvial.base.query.tables import all_series
 
     rows = []
     for name in names:
@@ -601,7 +601,7 @@ def _counts(session: "Any", keyspace: str, names: list[str]) -> "pa.Table":
 
 
 def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table":
-    from fluvial.serving.query import QueryError, TimeRange, describe_table, plan, read, read_latest
+    from fluvial.base.query import QueryError, TimeRange, describe_table, plan, read, read_latest
 
     shape = describe_table(session, keyspace, "site_day")
     columns = ["sensor_id", "metric", "window_start", "count", "mean", "min", "max", "last", "final"]
@@ -615,6 +615,6 @@ def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table"
 
 
 def _show(found: "pa.Table", fmt: ListFormat) -> None:
-    from fluvial.serving.output.tabular import write
+    from fluvial.base.output.tabular import write
 
     write(found, fmt, sys.stdout.buffer)

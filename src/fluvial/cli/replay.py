@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fluvial.base.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_duration_ms, parse_time
 from fluvial.cli.console import columns, confirm, progress
 from fluvial.cli.options import HttpPortOption, YesOption, existing_archive, warn_without_effect
 from fluvial.cli.settings import settings_and_catalog, settings_for
-from fluvial.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_duration_ms, parse_time
 
 if TYPE_CHECKING:
-    from fluvial.stream_apps.pipelines.replay.plan import ReplayPlan
-    from fluvial.stream_apps.pipelines.replay.promotion import Promotion
-    from fluvial.stream_apps.pipelines.replay.ranges import Lateness
-    from fluvial.stream_apps.pipelines.replay.run import ReplaySummary
-    from fluvial.stream_apps.pipelines.replay.side_comparison import SideTableComparison
+    from fluvial.pipelines.replay.plan import ReplayPlan
+    from fluvial.pipelines.replay.promotion import Promotion
+    from fluvial.pipelines.replay.ranges import Lateness
+    from fluvial.pipelines.replay.run import ReplaySummary
+    from fluvial.pipelines.replay.side_comparison import SideTableComparison
 
 # The rows are published, but no sink has written them.
 EXIT_NOT_IN_TABLE = 3
@@ -85,12 +85,12 @@ def replay(
     """
     import asyncio
 
-    from fluvial.diagnostics.progress import ProgressMetrics
-    from fluvial.operations.monitoring.health import monitored
-    from fluvial.storage.log.replays import ReplayError
-    from fluvial.stream_apps.loading import load_catalog
-    from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
-    from fluvial.stream_apps.pipelines.replay.run import ReplayRun
+    from fluvial.base.diagnostics.progress import ProgressMetrics
+    from fluvial.deployment.monitoring.health import monitored
+    from fluvial.pipelines.replay.plan import ReplayRequest
+    from fluvial.pipelines.replay.run import ReplayRun
+    from fluvial.stream_apps.log.replays import ReplayError
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     if start is None and not resume:
         raise ReplayError("--from is missing", hint=f"for example `fluvial replay {pipeline} --from -1d --dry-run`")
@@ -211,7 +211,7 @@ def compare(
 
     Example: fluvial compare sensor_minute fixed
     """
-    from fluvial.stream_apps.pipelines.replay.side_tables import drop_side_table
+    from fluvial.pipelines.replay.side_tables import drop_side_table
 
     settings = settings_for({})
     found = _compared(table, suffix, start, end)
@@ -245,9 +245,9 @@ def promote(
     """
     import asyncio
 
-    from fluvial.operations.provision.lease import hold_command_lease
-    from fluvial.stream_apps.pipelines.replay.promotion import promote_rows, wait_for_table
-    from fluvial.stream_apps.pipelines.replay.side_tables import drop_side_table
+    from fluvial.deployment.provision.lease import hold_command_lease
+    from fluvial.pipelines.replay.promotion import promote_rows, wait_for_table
+    from fluvial.pipelines.replay.side_tables import drop_side_table
 
     settings, catalog = settings_and_catalog()
     if dry_run:
@@ -283,7 +283,7 @@ def _show_promotion(table: str, promotion: "Promotion") -> None:
 
 
 def _compared(table: str, suffix: str, start: str | None, end: str | None) -> "SideTableComparison":
-    from fluvial.stream_apps.pipelines.replay.side_comparison import compare_side_table
+    from fluvial.pipelines.replay.side_comparison import compare_side_table
 
     now = datetime.now(UTC)
     begin, until = (None if text is None else ms_from_datetime(parse_time(text, now)) for text in (start, end))

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
+from fluvial.base.process_share import read_process_share, stop_with_supervisor
 from fluvial.cli.console import progress
 from fluvial.cli.options import HttpPortOption
 from fluvial.cli.settings import settings_and_catalog
-from fluvial.process_share import read_process_share, stop_with_supervisor
 
 if TYPE_CHECKING:
-    from fluvial.plan.graph import Catalog
+    from fluvial.base.transport.gaps import AcceptedGaps
     from fluvial.settings import Settings
-    from fluvial.transport.gaps import AcceptedGaps
+    from fluvial.stream_apps.plan.graph import Catalog
 
 EXIT_INTERRUPTED = 130
 
@@ -64,15 +64,15 @@ def run(
 
     Example: fluvial run --until-caught-up
     """
-    from fluvial.storage.log.replays import check_generation
-    from fluvial.transport.gaps import AcceptedGaps
+    from fluvial.base.transport.gaps import AcceptedGaps
+    from fluvial.stream_apps.log.replays import check_generation
 
     stop_with_supervisor()
     settings, catalog = settings_and_catalog({"worker.pipelines": pipelines, "watch.port": http_port})
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
     if processes > 1:
-        from fluvial.run.processes import BOUNDED_OPTION, run_processes
+        from fluvial.services.processes import BOUNDED_OPTION, run_processes
 
         arguments = ["run", *_format_options(pipelines, from_available)]
         if not until_caught_up:
@@ -83,8 +83,8 @@ def run(
     if until_caught_up:
         _run_bounded(settings, catalog, accepted)
         return
-    from fluvial.run.deployed import run_deployed
-    from fluvial.run.together import run_together
+    from fluvial.services.deployed import run_deployed
+    from fluvial.services.together import run_together
 
     run_deployed(
         settings,
@@ -97,9 +97,9 @@ def run(
 def _run_bounded(settings: "Settings", catalog: "Catalog", accepted: "AcceptedGaps") -> None:
     import asyncio
 
-    from fluvial.diagnostics.progress import no_report
-    from fluvial.run.snapshot_tasks import remove_expired_snapshots
-    from fluvial.run.together import run_until_caught_up
+    from fluvial.base.diagnostics.progress import no_report
+    from fluvial.services.snapshot_tasks import remove_expired_snapshots
+    from fluvial.services.together import run_until_caught_up
 
     share = read_process_share()
     with progress() if share.number == 0 else nullcontext(no_report) as report:
@@ -145,8 +145,8 @@ def worker(
 
     Example: fluvial worker --pipelines meter_hour,building_day
     """
-    from fluvial.storage.log.replays import check_generation
-    from fluvial.transport.gaps import AcceptedGaps
+    from fluvial.base.transport.gaps import AcceptedGaps
+    from fluvial.stream_apps.log.replays import check_generation
 
     stop_with_supervisor()
     settings, catalog = settings_and_catalog(
@@ -160,12 +160,12 @@ def worker(
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
     if processes > 1:
-        from fluvial.run.processes import run_processes
+        from fluvial.services.processes import run_processes
 
         run_processes(settings, catalog, ["worker", *_format_options(pipelines, from_available, generation)], processes)
         return
-    from fluvial.run.deployed import run_deployed
-    from fluvial.run.worker import run_worker
+    from fluvial.services.deployed import run_deployed
+    from fluvial.services.worker import run_worker
 
     run_deployed(
         settings,
@@ -197,9 +197,9 @@ def sink(
 
     Example: fluvial sink --pipelines meter_hour,building_day
     """
-    from fluvial.run.deployed import run_deployed
-    from fluvial.run.sink import run_sink
-    from fluvial.transport.gaps import AcceptedGaps
+    from fluvial.base.transport.gaps import AcceptedGaps
+    from fluvial.services.deployed import run_deployed
+    from fluvial.services.sink import run_sink
 
     settings, catalog = settings_and_catalog(
         {
@@ -231,8 +231,8 @@ def ticker(
 
     Example: fluvial ticker --topics iot.readings
     """
-    from fluvial.run.lifecycle import run_service
-    from fluvial.run.ticker import run_ticker
+    from fluvial.services.lifecycle import run_service
+    from fluvial.services.ticker import run_ticker
 
     settings, catalog = settings_and_catalog({"watch.port": http_port})
     named = {settings.kafka.topic(t.strip()) for t in topics.split(",")} if topics else None
@@ -254,9 +254,9 @@ def copier(
 
     Example: fluvial copier
     """
-    from fluvial.run.external import run_copier, wait_for_changed_copy
-    from fluvial.run.lifecycle import run_service
-    from fluvial.transport.gaps import AcceptedGaps
+    from fluvial.base.transport.gaps import AcceptedGaps
+    from fluvial.services.external import run_copier, wait_for_changed_copy
+    from fluvial.services.lifecycle import run_service
 
     settings, catalog = settings_and_catalog({"worker.pipelines": pipelines, "watch.port": http_port})
     copying = run_copier(settings, catalog, AcceptedGaps(from_available or ()))
@@ -288,8 +288,8 @@ def gateway(
 
     Example: fluvial gateway --mqtt-routes zigbee2mqtt --test-message zigbee2mqtt/kitchen < message.json
     """
-    from fluvial.run.gateway import run_gateway
-    from fluvial.run.lifecycle import run_service
+    from fluvial.services.gateway import run_gateway
+    from fluvial.services.lifecycle import run_service
 
     settings, catalog = settings_and_catalog(
         {
@@ -308,7 +308,7 @@ def gateway(
 def _test_message(settings: "Settings", catalog: "Catalog", mqtt_topic: str) -> None:
     from fluvial.producers.event_topics import event_topic
     from fluvial.producers.gateway.mqtt_routes import events_of_message, format_event
-    from fluvial.run.gateway import gateway_routes
+    from fluvial.services.gateway import gateway_routes
 
     prefix = settings.kafka.topic_prefix
     declared = [event_topic(catalog, t.name) for t in catalog.topics if t.role == "events"]
@@ -339,8 +339,8 @@ def api(
 
     Example: fluvial api
     """
-    from fluvial.run.api import run_api
-    from fluvial.run.lifecycle import run_service
+    from fluvial.services.api import run_api
+    from fluvial.services.lifecycle import run_service
 
     settings, catalog = settings_and_catalog({"api.url": url, "api.auth": auth, "api.mysql_url": mysql_url})
     urls = " and ".join(filter(None, [settings.api.url, settings.api.mysql_url]))

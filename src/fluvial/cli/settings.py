@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 if TYPE_CHECKING:
-    from fluvial.diagnostics.logs import Level
-    from fluvial.plan.graph import Catalog
+    from fluvial.base.diagnostics.logs import Level
     from fluvial.settings import Settings
+    from fluvial.stream_apps.plan.graph import Catalog
 
 # The name of the command that runs.
 CURRENT_COMMAND: ContextVar[str] = ContextVar("command", default="")
@@ -27,8 +27,8 @@ def register(app: typer.Typer) -> None:
 
 def settings_for(flags: Mapping[str, Any]) -> "Settings":
     """Load the settings with a command's options applied, and set up logging."""
-    from fluvial.diagnostics import failpoints
-    from fluvial.diagnostics.logs import defer_logging, set_up_logging
+    from fluvial.base.diagnostics import failpoints
+    from fluvial.base.diagnostics.logs import defer_logging, set_up_logging
     from fluvial.settings import merge_settings, secrets_of
 
     settings = merge_settings(flags)
@@ -40,7 +40,7 @@ def settings_for(flags: Mapping[str, Any]) -> "Settings":
 
 def settings_and_catalog(flags: Mapping[str, Any] | None = None) -> "tuple[Settings, Catalog]":
     """Return what `settings_for` does, and the declarations that these settings name."""
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     settings = settings_for(flags or {})
     return settings, load_catalog(settings)
@@ -48,7 +48,7 @@ def settings_and_catalog(flags: Mapping[str, Any] | None = None) -> "tuple[Setti
 
 def query_settings(flags: Mapping[str, Any] | None = None) -> "Settings":
     """Load the settings of a query, which rarely logs and should start quickly."""
-    from fluvial.diagnostics.logs import defer_logging
+    from fluvial.base.diagnostics.logs import defer_logging
     from fluvial.settings import merge_settings, secrets_of
 
     settings = merge_settings(flags)

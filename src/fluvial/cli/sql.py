@@ -74,9 +74,9 @@ def sql(
         if expects_queries:
             connections.enter_context(starting_sandbox_early(settings.sql.memory_mb))
         preload_parser()
+        from fluvial.base.output.tabular import BINARY
         from fluvial.cli.sql_catalog import SqlCatalogs
         from fluvial.cli.sql_session import SqlSession
-        from fluvial.serving.output.tabular import BINARY
         from fluvial.serving.sql import Options, StatementError, connect
 
         check_output(form, output, sys.stdout.isatty())

@@ -9,16 +9,16 @@ from collections.abc import Set
 from dataclasses import replace
 from functools import cached_property
 
-from fluvial.declare.topics import POSTS, SHIPPED_TOPICS
 from fluvial.errors import FluvialError
-from fluvial.plan.graph import Catalog
-from fluvial.run.writing.scripts import Insert, ScriptQuery, read_script
+from fluvial.operations.writing.scripts import Insert, ScriptQuery, read_script
 from fluvial.serving.sql.statements import FILL_GAPS, check_text
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_declarations, plan_declarations
-from fluvial.stream_apps.views.declare.grammar import serialize_syntax
-from fluvial.stream_apps.views.plan.references import list_read_names
-from fluvial.stream_apps.views.plan.syntax import walk
+from fluvial.stream_apps.declare.sql.grammar import serialize_syntax
+from fluvial.stream_apps.declare.topics import POSTS, SHIPPED_TOPICS
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_declarations, plan_declarations
+from fluvial.stream_apps.plan.views.references import list_read_names
+from fluvial.stream_apps.plan.views.syntax import walk
 
 
 class SqlCatalogs:

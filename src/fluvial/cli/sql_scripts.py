@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.output.tabular import BINARY
 from fluvial.cli.sql_session import SqlSession
-from fluvial.diagnostics.counts import count_of
 from fluvial.errors import DeletionError, FluvialError
-from fluvial.run.writing.scripts import Delete, Insert, ScriptQuery, Statement, read_script
-from fluvial.serving.output.tabular import BINARY
+from fluvial.operations.writing.scripts import Delete, Insert, ScriptQuery, Statement, read_script
 from fluvial.serving.sql import StatementError
 
 if TYPE_CHECKING:
-    from fluvial.run.writing.table_writer import TableWriter
+    from fluvial.operations.writing.table_writer import TableWriter
 
 
 class ScriptRunner:
@@ -48,14 +48,14 @@ class ScriptRunner:
 
     @cached_property
     def _writer(self) -> "TableWriter":
-        from fluvial.run.writing.table_writer import TableWriter  # takes seconds to import
+        from fluvial.operations.writing.table_writer import TableWriter  # takes seconds to import
 
         session = self._session
         writer = TableWriter(session.settings, session.catalog, session.open_database, self._confirm_deletion)
         return self._connections.enter_context(writer)
 
     def _confirm_deletion(self, table: str, count: int) -> None:
-        from fluvial.operations.rebuild.protection import protect_deletion  # slow to import
+        from fluvial.operations.apply.planning.protection import protect_deletion  # slow to import
 
         # Before the question, whose answer may depend on whether there is a way back.
         typer.echo(protect_deletion(self._session.settings, table), err=True)

@@ -6,13 +6,13 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from fluvial.base.output.tabular import atomic_file, write
 from fluvial.cli.console import progress
 from fluvial.cli.query import Format, write_stream
 from fluvial.cli.sql_catalog import SqlCatalogs
-from fluvial.plan.graph import Catalog
-from fluvial.serving.output.tabular import atomic_file, write
 from fluvial.serving.sql import Database, LimitError, Options
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
 
 # Aligning columns needs all rows as text in memory.
 MAX_ALIGNED_ROWS = 100_000

@@ -7,11 +7,11 @@ import sys
 import textwrap
 from collections.abc import Iterator, Sequence
 
-from fluvial.diagnostics.counts import count_of
-from fluvial.formats.parsing.timestamps import datetime_from_ms
-from fluvial.operations.monitoring.observations import PipelineView, ViewHealth
-from fluvial.operations.monitoring.problems import count_open_letters, format_age, name_topic
-from fluvial.serving.output.text_tables import aligned_lines
+from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms
+from fluvial.base.output.text_tables import aligned_lines
+from fluvial.deployment.monitoring.observations import PipelineView, ViewHealth
+from fluvial.deployment.monitoring.problems import count_open_letters, format_age, name_topic
 
 UNLIMITED = os.terminal_size((sys.maxsize, sys.maxsize))
 _WITHOUT_TERMINAL = (120, 24)

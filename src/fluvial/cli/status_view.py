@@ -9,27 +9,27 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, TypeVar
 
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.cli.console import columns
 from fluvial.cli.cost_tables import format_costs
 from fluvial.cli.status_summary import UNLIMITED, format_summary
-from fluvial.diagnostics.logs import mask_credentials
+from fluvial.deployment.monitoring.problems import format_age
+from fluvial.deployment.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
 from fluvial.errors import FluvialError
-from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.operations.cluster import ServerStatus
-from fluvial.operations.monitoring.problems import format_age
-from fluvial.operations.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
+from fluvial.secret_texts import mask_credentials
 
 if TYPE_CHECKING:
-    from fluvial.operations.monitoring.observations import PipelineView
-    from fluvial.operations.monitoring.paused_views import PausedView
-    from fluvial.operations.monitoring.pipeline import PipelineObserver
-    from fluvial.operations.monitoring.stored_tables import StoredTableStatus
-    from fluvial.operations.monitoring.view_costs import ViewCost
+    from fluvial.base.transport.lease_topic import LeaseHolder
+    from fluvial.deployment.monitoring.incomplete import IncompleteView
+    from fluvial.deployment.monitoring.observations import PipelineView
+    from fluvial.deployment.monitoring.paused_views import PausedView
+    from fluvial.deployment.monitoring.pipeline import PipelineObserver
+    from fluvial.deployment.monitoring.stored_tables import StoredTableStatus
+    from fluvial.deployment.monitoring.view_costs import ViewCost
+    from fluvial.pipelines.audit.repairs import RepairCounts
     from fluvial.settings import Settings
-    from fluvial.stream_apps.pipelines.audit.repairs import RepairCounts
-    from fluvial.stream_apps.views.audit.incomplete import IncompleteView
     from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
-    from fluvial.transport.lease_topic import LeaseHolder
 
 T = TypeVar("T")
 _OBSERVED_PARTS = (
@@ -49,8 +49,8 @@ def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
     topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
     if not any(topic.name.endswith(".late") and topic.records for topic in topics):
         return []
-    from fluvial.stream_apps.loading import load_catalog
-    from fluvial.stream_apps.pipelines.audit.repairs import read_repairs
+    from fluvial.pipelines.audit.repairs import read_repairs
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     try:
         return read_repairs(settings, load_catalog(settings))

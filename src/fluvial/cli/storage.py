@@ -14,8 +14,8 @@ from fluvial.cli.settings import settings_for
 from fluvial.errors import LostFileError, StorageError
 
 if TYPE_CHECKING:
-    from fluvial.operations.files.backup import Backup, CopiedPartition
-    from fluvial.operations.files.checking import FileChecker
+    from fluvial.operations.backups.backup import Backup, CopiedPartition
+    from fluvial.operations.backups.checking import FileChecker
     from fluvial.settings import Settings
 
 SourceArgument = Annotated[
@@ -36,7 +36,7 @@ def path() -> None:
 
     Example: fluvial storage path
     """
-    from fluvial.operations.files.backup import require_storage
+    from fluvial.operations.backups.backup import require_storage
     from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 
     typer.echo(require_storage(open_checkpoints(settings_for({}))))
@@ -49,7 +49,7 @@ def verify(source: SourceArgument = None) -> None:
 
     Example: fluvial storage verify s3://backups/fluvial
     """
-    from fluvial.operations.files.checking import FileChecker
+    from fluvial.operations.backups.checking import FileChecker
 
     settings = settings_for({})
     checker = FileChecker()
@@ -61,7 +61,7 @@ def verify(source: SourceArgument = None) -> None:
 
 
 def _verify_backup(location: str, checker: "FileChecker") -> None:
-    from fluvial.operations.files.backup import open_backup
+    from fluvial.operations.backups.backup import open_backup
 
     folder = open_backup(location)
     if not folder.has_marker():
@@ -103,7 +103,7 @@ def backup(
 
     Example: fluvial storage backup s3://backups/fluvial
     """
-    from fluvial.operations.files.backup import Backup, open_backup
+    from fluvial.operations.backups.backup import Backup, open_backup
 
     run = Backup(settings_for({}), open_backup(target))
     has_unprocessed_records = False
@@ -155,9 +155,9 @@ def snapshots(source: SourceArgument = None) -> None:
 
     Example: fluvial storage snapshots
     """
-    from fluvial.operations.files.backup import open_backup
-    from fluvial.operations.files.restore import open_own_storage
-    from fluvial.operations.snapshots.folder import SnapshotFolder
+    from fluvial.deployment.snapshots.folder import SnapshotFolder
+    from fluvial.operations.backups.backup import open_backup
+    from fluvial.operations.backups.restore import open_own_storage
 
     settings = settings_for({})
     storage = open_backup(source) if source else open_own_storage(settings)
@@ -187,7 +187,7 @@ def _format_time(time_ms: int | None) -> str:
 
 def _restore_registry(settings: "Settings", ask: Callable[[str], None] | None) -> None:
     """Do that first, because the search for other losses decodes records."""
-    from fluvial.operations.files.lost_registry import LostRegistry
+    from fluvial.operations.backups.lost_registry import LostRegistry
 
     registry = LostRegistry(settings)
     if registry.topics:
@@ -219,18 +219,18 @@ def restore(
 
     Example: fluvial storage restore --snapshot 20260301-093000-123456
     """
+    from fluvial.base.diagnostics.progress import no_report
     from fluvial.cli.change import apply_changes
-    from fluvial.diagnostics.progress import no_report
-    from fluvial.operations.files.backup import open_backup
-    from fluvial.operations.files.restore import open_own_storage
-    from fluvial.operations.provision.lease import hold_command_lease
-    from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
-    from fluvial.operations.rebuild.restoring import Restore, load_catalog_of
-    from fluvial.operations.snapshots.folder import SnapshotFolder
-    from fluvial.operations.snapshots.records import record_pending_restore
-    from fluvial.run.waiting import Services
+    from fluvial.deployment.provision.lease import hold_command_lease
+    from fluvial.deployment.snapshots.folder import SnapshotFolder
+    from fluvial.deployment.snapshots.records import record_pending_restore
+    from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
+    from fluvial.operations.apply.planning.restoring import Restore, load_catalog_of
+    from fluvial.operations.backups.backup import open_backup
+    from fluvial.operations.backups.restore import open_own_storage
+    from fluvial.operations.running.waiting import Services
     from fluvial.stream_apps.checkpoints.opening import lease_files
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     def ask(plan: ChangePlan) -> None:
         if plan.changes:

@@ -12,34 +12,34 @@ from typing import Any, Self
 
 import pyarrow as pa
 
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.topics import Topic
+from fluvial.base.cassandra import close, connect
+from fluvial.base.formats.parsing.timestamps import EARLIEST, parse_time
+from fluvial.base.formats.quoting import part_text
+from fluvial.base.query import TimeRange, describe_table, plan, read
+from fluvial.base.query.key_lookups.statements import LoopSession
+from fluvial.base.query.key_lookups.views import KeyLookups
+from fluvial.base.query.plan import Order
+from fluvial.base.results.layout import NULL_KEY
+from fluvial.deployment.changes.views.new_views import check_new_views
+from fluvial.deployment.provision import ProvisioningReport
+from fluvial.deployment.provision.deployment import provision
+from fluvial.deployment.provision.divisions import settle_division
+from fluvial.deployment.provision.lease import hold_command_lease
+from fluvial.deployment.snapshots.schema_ids import record_schemas, require_recorded_schemas
 from fluvial.errors import FluvialError, LeaseHeldError, PipelineError, ProvisioningError
-from fluvial.formats.parsing.timestamps import EARLIEST, parse_time
-from fluvial.formats.quoting import part_text
 from fluvial.library.events import EventData
 from fluvial.library.publishing import EventPublisher
 from fluvial.library.services import catch_up, run_services
 from fluvial.library.threads import run_in_own_loop
-from fluvial.operations.provision import ProvisioningReport
-from fluvial.operations.provision.deployment import provision
-from fluvial.operations.provision.divisions import settle_division
-from fluvial.operations.provision.lease import hold_command_lease
-from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
-from fluvial.operations.snapshots.schema_ids import record_schemas, require_recorded_schemas
+from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
+from fluvial.pipelines.declare.lookups import Lookup
+from fluvial.pipelines.declare.pipelines import Pipeline
 from fluvial.serving.freshness import wait_for_views
-from fluvial.serving.query import TimeRange, describe_table, plan, read
-from fluvial.serving.query.plan import Order
 from fluvial.serving.sql import Database, Options
 from fluvial.settings import Settings, settings_from
-from fluvial.storage.cassandra import close, connect
-from fluvial.stream_apps.loading import load_catalog, try_user_code
-from fluvial.stream_apps.pipelines.declare.lookups import Lookup
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.views.key_lookups.statements import LoopSession
-from fluvial.stream_apps.views.key_lookups.views import KeyLookups
-from fluvial.stream_apps.views.rebuild.new_views import check_new_views
-from fluvial.stream_apps.views.results.layout import NULL_KEY
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.topics import Topic
+from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
 
 Key = str | int | Sequence[str | int | None] | None
 

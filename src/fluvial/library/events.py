@@ -7,12 +7,12 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.sql_types import RECORD_TIME, SQL_TABLE
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.columnar.columns import values_of
+from fluvial.base.formats.columnar.records import I64, Column, Spans
 from fluvial.errors import FluvialError
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.sql_types import RECORD_TIME, SQL_TABLE
-from fluvial.formats.avro.tables import TableRules
-from fluvial.formats.columnar.columns import values_of
-from fluvial.formats.columnar.records import I64, Column, Spans
 from fluvial.producers.convert.objects import ObjectReader
 from fluvial.producers.convert.sql_columns import convert_field, repeat_default
 from fluvial.producers.convert.times import TimeRules

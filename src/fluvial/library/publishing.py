@@ -5,19 +5,19 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
+from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
 from fluvial.errors import PipelineError
-from fluvial.formats.avro.registry import Registry
 from fluvial.library.events import EventData, EventRecords, encode_events
-from fluvial.plan.graph import Catalog
+from fluvial.pipelines.lookups import find_lookup
 from fluvial.producers.convert.privacy import check_private_fields
 from fluvial.producers.event_topics import event_topic
 from fluvial.producers.gateway.lookups import version_validators
 from fluvial.producers.gateway.validation import EventValidator, event_validator
 from fluvial.producers.ticks import LatestTimes, completion_ticks, event_clock, publish_completion
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.lookups import find_lookup
-from fluvial.transport.admin import partition_counts
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.plan.graph import Catalog
 
 
 @dataclass(frozen=True, slots=True)

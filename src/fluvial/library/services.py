@@ -4,13 +4,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from fluvial.operations.rebuild.services import deployed_settings, wait_for_revision
-from fluvial.plan.graph import Catalog
-from fluvial.run.lifecycle import watch_rotation
-from fluvial.run.together import run_together, run_until_caught_up
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.deployment.changes.services import deployed_settings, wait_for_revision
+from fluvial.services.lifecycle import watch_rotation
+from fluvial.services.together import run_together, run_until_caught_up
 from fluvial.settings import Settings
-from fluvial.storage.log.replays import check_generation
-from fluvial.transport.deployment import read_deployment
+from fluvial.stream_apps.log.replays import check_generation
+from fluvial.stream_apps.plan.graph import Catalog
 
 log = logging.getLogger(__name__)
 

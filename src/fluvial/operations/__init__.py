@@ -1,1 +1,1 @@
-"""What operators do: provision, apply, erase, audit, monitor, and run a local cluster."""
+"""The commands that change or examine a deployment, such as apply, erase, audit and import; and the local cluster."""

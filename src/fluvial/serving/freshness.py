@@ -10,21 +10,21 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 
-from fluvial.diagnostics.housekeeping import Housekeeping, isolated
+from fluvial.base.diagnostics.housekeeping import Housekeeping, isolated
+from fluvial.base.transport.bad_ranges import BadRange, BadRangeError
+from fluvial.base.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
+from fluvial.base.transport.groups import GroupPosition, GroupProgress
+from fluvial.base.transport.pause_watch import PATIENCE_SECONDS, PauseWatch
+from fluvial.base.transport.polling import growing_pauses
+from fluvial.base.web.keys import RAW_PREFIX, raw_permission
 from fluvial.errors import FluvialError, PipelineError, StaleViewError
-from fluvial.plan.copy_names import copier_id
-from fluvial.plan.graph import Catalog
-from fluvial.serving.web.keys import RAW_PREFIX, raw_permission
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.copy_names import copier_id
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.freshness.tracking import CopyTracker, FreshnessTracker, Offsets, ViewFreshness
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.routing.positions import router_group
-from fluvial.transport.bad_ranges import BadRange, BadRangeError
-from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
-from fluvial.transport.groups import GroupPosition, GroupProgress
-from fluvial.transport.pause_watch import PATIENCE_SECONDS, PauseWatch
-from fluvial.transport.polling import growing_pauses
 
 log = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """Settings: command-line flag > environment (FLUVIAL_KAFKA__BROKERS) > fluvial.toml > the local cluster's file > default.
 
-Unknown names are rejected in every source. Only the composition root (``fluvial.run`` and the command line) calls
+Unknown names are rejected in every source. Only the composition root (``fluvial.services`` and the command line) calls
 `load_settings`; everything else receives the section that it needs.
 """
 

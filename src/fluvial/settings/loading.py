@@ -36,7 +36,7 @@ NOT_SETTINGS = {
     "FLUVIAL_TEST_DATA",
     "FLUVIAL_TEST_SERVERS",
 }
-# Followed by NAME__VARIABLE: a variable for some URLs of an object store; see `fluvial.storage.archive.profiles`.
+# Followed by NAME__VARIABLE: a variable for some URLs of an object store; see `fluvial.base.archive.profiles`.
 PROFILE_PREFIX = "FLUVIAL_STORE_"
 # Kubernetes describes each Service of a namespace to all its pods, in variables that begin with the Service's name.
 _SERVICE_VARIABLE_ENDS = r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)"

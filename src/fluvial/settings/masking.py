@@ -5,6 +5,7 @@ from typing import Any
 
 from pydantic import BaseModel, SecretStr
 
+from fluvial.secret_texts import MASKED, mask_credentials
 from fluvial.settings.services import Settings
 
 
@@ -15,8 +16,6 @@ def masked(settings: Settings) -> dict[str, Any]:
 
 
 def _masked_urls(values: dict[str, Any]) -> dict[str, Any]:
-    from fluvial.diagnostics.logs import MASKED, mask_credentials
-
     if url := values.get("webhook_url"):  # those of chat services contain a token
         values = {**values, "webhook_url": f"{'/'.join(url.split('/')[:3])}/{MASKED}"}
     return {name: mask_credentials(value) if isinstance(value, str) else value for name, value in values.items()}

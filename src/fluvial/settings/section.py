@@ -7,6 +7,7 @@ from pydantic import BaseModel, ConfigDict, SecretStr, ValidationInfo, field_val
 
 from fluvial.errors import SettingsError
 from fluvial.paths import local_path
+from fluvial.secret_texts import FOUND_SECRETS
 
 
 class Section(BaseModel):
@@ -47,7 +48,5 @@ class Section(BaseModel):
             raise SettingsError(f"{setting} {file}: {reason}", hint="set it to a readable file") from None
         if not text:
             raise SettingsError(f"{setting} {file} is empty", hint="write the secret into it")
-        from fluvial.diagnostics.logs import FOUND_SECRETS
-
         FOUND_SECRETS.add(text)
         return text

@@ -6,12 +6,12 @@ from typing import Any
 
 import numpy as np
 
+from fluvial.pipelines.alerts.history import stored_alert_rows
+from fluvial.pipelines.declare.alert_rules import AlertRule
+from fluvial.pipelines.operators.alerts.corrections.evaluation import StoredRows
+from fluvial.pipelines.operators.alerts.state import AlertRows
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.serving.alerts.stored import TABLE
-from fluvial.stream_apps.pipelines.alerts.history import stored_alert_rows
-from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
-from fluvial.stream_apps.pipelines.operators.alerts.corrections.evaluation import StoredRows
-from fluvial.stream_apps.pipelines.operators.alerts.state import AlertRows
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 Row = Mapping[str, Any]
 

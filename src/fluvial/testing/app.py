@@ -10,20 +10,20 @@ from typing import Any
 
 from faust.types import TP
 
-from fluvial.diagnostics.housekeeping import LastingFailure
+from fluvial.base.diagnostics.housekeeping import LastingFailure
+from fluvial.base.transport.app import EARLY_COMMIT_SECONDS, BatchAgent, BatchTopic, Positions, Revoked
+from fluvial.base.transport.commit_notes import encode_notes, read_notes
+from fluvial.base.transport.consumer import collect_notes
+from fluvial.base.transport.fetch import FetchedBatch, FinishedPrefix
+from fluvial.base.transport.gaps import Gap, GapPolicy, start_offsets
+from fluvial.base.transport.groups import MAX_METADATA_BYTES
+from fluvial.base.transport.messages import columns_of
+from fluvial.base.transport.pauses import Pauses
+from fluvial.base.transport.timeouts import running_timeout
+from fluvial.base.transport.triggers import Trigger
 from fluvial.settings import KafkaSettings
 from fluvial.testing.kafka import HEARTBEAT_SECONDS, FencedError, Group, NotAMemberError, SimulatedKafka
 from fluvial.testing.loop import Process
-from fluvial.transport.app import EARLY_COMMIT_SECONDS, BatchAgent, BatchTopic, Positions, Revoked
-from fluvial.transport.commit_notes import encode_notes, read_notes
-from fluvial.transport.consumer import collect_notes
-from fluvial.transport.fetch import FetchedBatch, FinishedPrefix
-from fluvial.transport.gaps import Gap, GapPolicy, start_offsets
-from fluvial.transport.groups import MAX_METADATA_BYTES
-from fluvial.transport.messages import columns_of
-from fluvial.transport.pauses import Pauses
-from fluvial.transport.timeouts import running_timeout
-from fluvial.transport.triggers import Trigger
 
 COMMIT_SECONDS = 2.8
 DRAIN_SECONDS = 30.0

@@ -20,8 +20,8 @@ from uuid import UUID
 from cassandra import ConsistencyLevel, OperationTimedOut, Unavailable, WriteTimeout, WriteType
 from cassandra.policies import HostDistance
 
-from fluvial.plan.results import TableSpec
-from fluvial.serving.query.plan import NoAnswerError
+from fluvial.base.query.plan import NoAnswerError
+from fluvial.stream_apps.plan.results import TableSpec
 from fluvial.testing.loop import NO_PROCESS, Process, VirtualLoop
 
 Key = tuple[bytes, ...]

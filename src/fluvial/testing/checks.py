@@ -14,28 +14,28 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.durations import DAY_MS
+from fluvial.base.formats.avro.schema import SCHEMA_DIR
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE
+from fluvial.base.transport.deletions import DELETED_HEADER
 from fluvial.errors import PipelineError
-from fluvial.formats.avro.schema import SCHEMA_DIR
-from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import plan_topics
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.oracle.batch import batch_rows
-from fluvial.stream_apps.pipelines.oracle.comparison import WRITETIME, as_table, bits, identity
-from fluvial.stream_apps.pipelines.oracle.from_kafka import decode, parse
-from fluvial.stream_apps.pipelines.oracle.oracle import Oracle, OracleResult, Record, Row, run
-from fluvial.stream_apps.pipelines.oracle.previews import with_previews
-from fluvial.stream_apps.pipelines.plan.lineage import lineage
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.pipelines.plan.previews import previews_in
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.oracle.batch import batch_rows
+from fluvial.pipelines.oracle.comparison import WRITETIME, as_table, bits, identity
+from fluvial.pipelines.oracle.from_kafka import decode, parse
+from fluvial.pipelines.oracle.oracle import Oracle, OracleResult, Record, Row, run
+from fluvial.pipelines.oracle.previews import with_previews
+from fluvial.pipelines.plan.lineage import lineage
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.plan.previews import previews_in
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.plans import plan_topics
 from fluvial.testing.cassandra import RowCells, python_value
 from fluvial.testing.inputs import TopicInput
 from fluvial.testing.loop import Trace
 from fluvial.testing.memory import Deployment, declaration_of, milliseconds
 from fluvial.testing.simulation import PARTITIONS, Message, Simulation, Views, draw_plan
-from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE
-from fluvial.transport.deletions import DELETED_HEADER
 
 # The time to live is in whole seconds, and it is computed when a batch is prepared but starts when the row is written.
 EXPIRY_SECONDS = 12.0

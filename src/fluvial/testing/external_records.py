@@ -9,17 +9,17 @@ from typing import Any
 
 import fastavro
 
-from fluvial.declare.topics import Topic
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.columnar.records import RecordColumns, RowError
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime, parse_time
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.errors import SchemaError
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.columnar.records import RecordColumns, RowError
-from fluvial.formats.parsing.timestamps import ms_from_datetime, parse_time
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.vanished_fields import VanishedFields
+from fluvial.stream_apps.declare.topics import Topic
 from fluvial.testing.inputs import EncodedEvent, ExternalRecord, InvalidEvent, decode_events, pair_records
-from fluvial.transport.messages import PlainRecord, columns_of
 
 _NO_TIMESTAMP = -1
 

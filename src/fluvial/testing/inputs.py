@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import pyarrow as pa
 
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import read_datum
+from fluvial.base.formats.columnar.records import I64, Spans
 from fluvial.errors import SchemaError
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import read_datum
-from fluvial.formats.columnar.records import I64, Spans
 
 if TYPE_CHECKING:
     from fluvial.library.events import ArrowData

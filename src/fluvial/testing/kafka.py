@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 import numpy as np
 from faust.types import TP
 
-from fluvial.formats.columnar.records import I64, Spans
+from fluvial.base.formats.columnar.records import I64, Spans
+from fluvial.base.transport.fencing import require_lease
+from fluvial.base.transport.messages import PlainRecord
+from fluvial.base.transport.partitioner import NO_KEY, partition_for
+from fluvial.base.transport.publisher import Delivery, ProducerRecord
 from fluvial.stream_apps.checkpoints.store import StoredRecord
 from fluvial.testing.loop import NO_PROCESS, Process, VirtualLoop
-from fluvial.transport.fencing import require_lease
-from fluvial.transport.messages import PlainRecord
-from fluvial.transport.partitioner import NO_KEY, partition_for
-from fluvial.transport.publisher import Delivery, ProducerRecord
 
 HEARTBEAT_SECONDS = 3.0
 SESSION_SECONDS = 12.0
@@ -162,7 +162,7 @@ class SimulatedKafka:
 
 
 class SimulatedPublisher:
-    """Replaces `fluvial.transport.publisher.Publisher`, and returns real `Delivery` objects."""
+    """Replaces `fluvial.base.transport.publisher.Publisher`, and returns real `Delivery` objects."""
 
     def __init__(self, kafka: SimulatedKafka, process: Process, *, gapless: bool = False) -> None:
         self._kafka = kafka

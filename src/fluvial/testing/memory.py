@@ -11,44 +11,44 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-from fluvial.declare.alerts import ALERT_ROW, ALERTS_TOPIC, WITHDRAWN
-from fluvial.declare.declaration import Declaration
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas, read_datum
+from fluvial.base.formats.avro.sql_types import SQL_TABLE
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
+from fluvial.base.formats.record_batches import TICK_HEADER
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.partitioner import NO_KEY, partition_for
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import DatumWriter, StaticSchemas, read_datum
-from fluvial.formats.avro.sql_types import SQL_TABLE
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
-from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
-from fluvial.plan.graph import Catalog
+from fluvial.pipelines.declare.lookups import VALID_FROM
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.lookups import find_lookup
+from fluvial.pipelines.operators.alerts.corrections.evaluation import compute_answers
+from fluvial.pipelines.operators.alerts.corrections.messages import message_record
+from fluvial.pipelines.operators.alerts.corrections.service import correctable_operators
+from fluvial.pipelines.operators.lookup.enrichment import NO_LOOKUPS, Lookups
+from fluvial.pipelines.operators.lookup.table import LookupTable
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.repair.corrections import CorrectionEncoder, Encoded
+from fluvial.pipelines.repair.offline import run_repairs
+from fluvial.pipelines.repair.protocol import Correction, EventCorrection
+from fluvial.pipelines.repair.slices import Offsets, Surroundings
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
-from fluvial.stream_apps.encoding import TopicEncoders, encode_output
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import EncodedColumns, StageOutput
-from fluvial.stream_apps.pipelines.declare.lookups import VALID_FROM
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.lookups import find_lookup
-from fluvial.stream_apps.pipelines.operators.alerts.corrections.evaluation import compute_answers
-from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import message_record
-from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import correctable_operators
-from fluvial.stream_apps.pipelines.operators.lookup.enrichment import NO_LOOKUPS, Lookups
-from fluvial.stream_apps.pipelines.operators.lookup.table import LookupTable
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.pipelines.repair.corrections import CorrectionEncoder, Encoded
-from fluvial.stream_apps.pipelines.repair.offline import run_repairs
-from fluvial.stream_apps.pipelines.repair.protocol import Correction, EventCorrection
-from fluvial.stream_apps.pipelines.repair.slices import Offsets, Surroundings
-from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.declare.alerts import ALERT_ROW, ALERTS_TOPIC, WITHDRAWN
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
+from fluvial.stream_apps.worker.encoding import TopicEncoders, encode_output
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, StageOutput
+from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
 from fluvial.testing.view_tables import ViewTable
-from fluvial.transport.dead_letter_limit import DeadLetterLimit
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.partitioner import NO_KEY, partition_for
-from fluvial.transport.record_batches import TICK_HEADER
 
 # The timestamp of all records, so that no event is too far ahead of it.
 ANY_TIME_MS = 1 << 60

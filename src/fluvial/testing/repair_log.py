@@ -3,13 +3,13 @@
 import asyncio
 from collections.abc import AsyncGenerator
 
+from fluvial.base.transport.fetch import FetchedBatch, batch_of
+from fluvial.base.transport.messages import columns_of
 from fluvial.errors import TransportError
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.pipelines.repair.slices import Offsets, Surroundings
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.repair.slices import Offsets, Surroundings
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import SimulatedKafka
-from fluvial.transport.fetch import FetchedBatch, batch_of
-from fluvial.transport.messages import columns_of
 
 
 class SimulatedRepairLog:

@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
-from fluvial.formats.avro.schema import read_datum
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.base.formats.avro.schema import read_datum
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.testing.inputs import EncodedEvent
 
 # Each round costs a refresh of all views.

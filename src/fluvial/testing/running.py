@@ -7,14 +7,14 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from fluvial.declare.declaration import Declaration
+from fluvial.base.formats.avro.schema import SCHEMA_DIR
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.errors import SchemaError
-from fluvial.formats.avro.schema import SCHEMA_DIR
-from fluvial.formats.parsing.timestamps import iso_from_ms
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups
-from fluvial.stream_apps.warm_up import announced_compilation
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.operators.lookup.enrichment import Lookups
+from fluvial.services.warm_up import announced_compilation
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing.inputs import InvalidEvent, TopicInput, name_inputs, read_once
 from fluvial.testing.memory import Deployment, MemoryWorker, Result, declaration_of, lookups_in_memory, milliseconds
 from fluvial.testing.rounds import divide_into_rounds

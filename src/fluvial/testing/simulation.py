@@ -16,25 +16,31 @@ from unittest import mock
 from cassandra import ConsistencyLevel
 from faust.types import TP
 
-from fluvial.declare.alerts import ALERTS_TOPIC
-from fluvial.diagnostics import failpoints
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.formats.record_batches import TICK_HEADER
+from fluvial.base.transport.clients import Clients
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.fetch import FetchedBatch, batch_of
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.reading import OffsetGoneError
 from fluvial.errors import PublishError
-from fluvial.plan.results import TableSpec
-from fluvial.run.sink import ALERTS_TABLE
+from fluvial.pipelines.operators.alerts.corrections.service import pending_corrections
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.plan.result_table import cql_type
+from fluvial.pipelines.tasks.extension import PipelineTasks
+from fluvial.services.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import declared_target, result_target
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.pipelines.plan.result_table import cql_type
-from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
-from fluvial.stream_apps.stage_factory import StageFactory
-from fluvial.stream_apps.views.plan.result_table import ViewResult
+from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
+from fluvial.stream_apps.plan.results import TableSpec
+from fluvial.stream_apps.plan.views.result_table import ViewResult
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
-from fluvial.stream_apps.worker import Worker, WorkerServices
+from fluvial.stream_apps.worker.app import Worker, WorkerServices
+from fluvial.stream_apps.worker.stage_factory import StageFactory
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.app import FetchConditions, SimulatedApp
 from fluvial.testing.cassandra import (
@@ -49,12 +55,6 @@ from fluvial.testing.kafka import FencedError, Group, NetworkConditions, Simulat
 from fluvial.testing.loop import NO_PROCESS, Process, ProcessKilled, StuckError, Trace, VirtualLoop, current_process
 from fluvial.testing.memory import Deployment
 from fluvial.testing.repair_log import SimulatedRepairLog
-from fluvial.transport.clients import Clients
-from fluvial.transport.deployment import DeploymentRecord
-from fluvial.transport.fetch import FetchedBatch, batch_of
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.reading import OffsetGoneError
-from fluvial.transport.record_batches import TICK_HEADER
 
 KAFKA = KafkaSettings()
 KEYSPACE = "simulated"

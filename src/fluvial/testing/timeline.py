@@ -6,8 +6,8 @@ from datetime import datetime
 from itertools import pairwise
 from typing import Any
 
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.errors import PipelineError
-from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.testing.inputs import TopicInput, name_inputs
 from fluvial.testing.memory import MemoryWorker, milliseconds
 

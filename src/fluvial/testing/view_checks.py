@@ -9,24 +9,24 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from fluvial.declare.alerts import ALERTS_TOPIC
-from fluvial.formats.avro.schema import read_datum
-from fluvial.formats.columnar.arrow import arrow_type
-from fluvial.formats.columnar.records import Mask
-from fluvial.stream_apps.views.audit.comparison import EXPIRY_TOLERANCE_MS
-from fluvial.stream_apps.views.audit.reference import Row, RowDifference, compare_rows, list_rows
+from fluvial.base.formats.avro.schema import read_datum
+from fluvial.base.formats.columnar.arrow import arrow_type
+from fluvial.base.formats.columnar.records import Mask
+from fluvial.base.results.layout import VERSION_FIELDS
+from fluvial.base.results.rows import find_expired, restore_rows
+from fluvial.base.results.values import value_schema
+from fluvial.base.transport.dead_letters import EXPRESSION_ERROR
+from fluvial.base.transport.deletions import DELETED_HEADER
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.operations.audit.views.comparison import EXPIRY_TOLERANCE_MS
+from fluvial.operations.audit.views.reference import Row, RowDifference, compare_rows, list_rows
+from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
+from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
-from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.layout import VERSION_FIELDS
-from fluvial.stream_apps.views.results.rows import find_expired, restore_rows
-from fluvial.stream_apps.views.results.values import value_schema
 from fluvial.testing.cassandra import Key, RowCells, python_value
 from fluvial.testing.simulation import Simulation
 from fluvial.testing.view_epochs import PrefixQuery, check_epochs, find_refused
-from fluvial.transport.dead_letters import EXPRESSION_ERROR
-from fluvial.transport.deletions import DELETED_HEADER
-from fluvial.transport.messages import PlainRecord, columns_of
 
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "late", "filtered", "dead_lettered")
 

@@ -8,26 +8,26 @@ from typing import Any, NamedTuple
 import duckdb
 import numpy as np
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.operators.batch import EVENT, StageBatch
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.audit.reference import OFFSET, Row, ViewReference, compare_rows, list_rows
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.results.layout import PARTITION, carrier_type
+from fluvial.base.results.rows import fields_to_cells, restore_rows
+from fluvial.base.transport.deletions import DELETED_HEADER
+from fluvial.base.transport.format_header import FORMAT_HEADER
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.operations.audit.views.reference import OFFSET, Row, ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.plan.views.database import open_database
+from fluvial.stream_apps.plan.views.function_registry import install_functions
+from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_marks
 from fluvial.stream_apps.views.messages.epoch_numbers import MAX_AHEAD_MS, time_of
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER, compute_horizon
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, REFRESH_HEADER
-from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.plan.function_registry import install_functions
-from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.layout import PARTITION, carrier_type
-from fluvial.stream_apps.views.results.rows import fields_to_cells, restore_rows
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
-from fluvial.transport.deletions import DELETED_HEADER
-from fluvial.transport.format_header import FORMAT_HEADER
-from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch
+from fluvial.stream_apps.worker.stage import PartitionStage
 
 REFERENCE_BYTES = 1 << 30
 # A topic and a partition.

@@ -7,12 +7,12 @@ from typing import Any
 
 import pyarrow as pa
 
-from fluvial.stream_apps.operators.protocol import ResultChanges
+from fluvial.base.results.python_values import list_values
+from fluvial.base.results.rows import convert_for_readers, find_expired
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.python_values import list_values
-from fluvial.stream_apps.views.results.rows import convert_for_readers, find_expired
+from fluvial.stream_apps.worker.operators.protocol import ResultChanges
 
 
 class ViewTable:

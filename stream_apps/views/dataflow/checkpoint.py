@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # By the first word of a runner's name for an array: what replaces that word. Other names get the prefix "node{}".
 _SECTIONS = {"answers": "answers{}", "inbox": "inbox.{}", "oversized_rows": "oversized.{}", "sorter": "sorter{}"}

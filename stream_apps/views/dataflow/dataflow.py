@@ -15,10 +15,14 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.results.layout import PLACE
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.spare_thread import read_cpu_seconds, run_both
-from fluvial.stream_apps.usage import Usage
+from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
+from fluvial.stream_apps.plan.views.expiry.orphans import plan_orphan_removal
+from fluvial.stream_apps.plan.views.nodes import HOME, ID, SIGN, Exchange, Node, Scan, ViewScan
+from fluvial.stream_apps.plan.views.placement import keeps_ids
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.readable import trace_output
 from fluvial.stream_apps.views.dataflow.checkpoint import StoredLimits, decode_node, encode_node
 from fluvial.stream_apps.views.dataflow.erasures import Erasures, PendingErasure
 from fluvial.stream_apps.views.dataflow.inbox import TABLE, Inbox
@@ -27,13 +31,6 @@ from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.factory import open_runner
 from fluvial.stream_apps.views.nodes.homes import Homes, derive_node_homes
 from fluvial.stream_apps.views.nodes.runner import NodeRunner, RefreshContext, Rows, Status
-from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.expiry.orphans import plan_orphan_removal
-from fluvial.stream_apps.views.plan.nodes import HOME, ID, SIGN, Exchange, Node, Scan, ViewScan
-from fluvial.stream_apps.views.plan.placement import keeps_ids
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.readable import trace_output
-from fluvial.stream_apps.views.results.layout import PLACE
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
     chain_changes,
@@ -48,6 +45,9 @@ from fluvial.stream_apps.views.storage.portions import INITIAL_MEMORY_MB
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.operators.protocol import Arrays
+from fluvial.stream_apps.worker.spare_thread import read_cpu_seconds, run_both
+from fluvial.stream_apps.worker.usage import Usage
 
 # While a node is behind, a refresh runs the nodes again: at most so often, and until it has so much to publish.
 PASSES_PER_REFRESH = 8

@@ -16,18 +16,18 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.id_copies import trace_id_columns
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Exchange, Node, Recompute, Scan, ViewScan
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.readable import trace_output
 from fluvial.stream_apps.views.dataflow.inbox import TABLE
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.messages.shuffle import Purge, Sender
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
-from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
-from fluvial.stream_apps.views.plan.expiry.id_copies import trace_id_columns
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange, Node, Recompute, Scan, ViewScan
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.readable import trace_output
 from fluvial.stream_apps.views.storage.changes import consolidate, take_rows
 from fluvial.stream_apps.views.storage.file_format import deserialize_rows, serialize_taken
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # An interrupted command leaves some tasks without the mark. Its repetition has a new one.
 MAX_WAIT_MS = 86_400_000

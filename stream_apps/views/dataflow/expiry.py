@@ -7,26 +7,26 @@ from functools import cached_property
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.digest_suffixes import list_stored_forms
 from fluvial.stream_apps.checkpoints.frozen_states import FROZEN
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
+from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
+from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep, list_first_steps
+from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
+from fluvial.stream_apps.plan.views.expiry.lifetimes import list_lasting_totals
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerWrapper, Status
-from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
-from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep, list_first_steps
-from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.expiry.lifetimes import list_lasting_totals
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import chain_changes, consolidate
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.events import EventTable
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 
 class NodeExpiry:

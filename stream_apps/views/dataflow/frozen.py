@@ -9,7 +9,7 @@ from itertools import zip_longest
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.frozen_states import (
     BEGAN_LATE,
     COMPLETE_FROM,
@@ -19,19 +19,18 @@ from fluvial.stream_apps.checkpoints.frozen_states import (
     read_complete_from,
 )
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.costs import name_stored_rows
+from fluvial.stream_apps.plan.views.expiry.contents import describe_contents
+from fluvial.stream_apps.plan.views.expiry.cutoffs import NodeCutoffs
+from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep
+from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
+from fluvial.stream_apps.plan.views.nodes import HOME, ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
 from fluvial.stream_apps.views.nodes.homes import Homes, NodeHomes
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
-from fluvial.stream_apps.views.plan.costs import name_stored_rows
-from fluvial.stream_apps.views.plan.expiry.contents import describe_contents
-from fluvial.stream_apps.views.plan.expiry.cutoffs import NodeCutoffs
-from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
-from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.nodes import HOME, ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import ADDED, is_among, numbers_of, with_sign
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.portions import cut_portions
@@ -39,6 +38,7 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 _NO_SCOPES = np.zeros(0, np.int64)
 

@@ -6,10 +6,9 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.nodes import ID, SHUFFLE, SIGN, Map, Node
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.nodes.runner import NodeRunner, Status
-from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN, Map, Node
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import concat_rows, consolidate, has_removals, measure_rows
 from fluvial.stream_apps.views.storage.portions import can_grow
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
@@ -17,6 +16,7 @@ from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.packing import Packer, can_wait, open_projection
 from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # The channel on which the changes of the table arrive. That of an exchange or another view is the number of its node.
 TABLE = -1

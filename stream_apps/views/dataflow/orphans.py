@@ -6,11 +6,11 @@ from functools import partial
 import numpy as np
 import pyarrow as pa
 
+from fluvial.stream_apps.plan.views.expiry.bounds import Bounds
+from fluvial.stream_apps.plan.views.expiry.orphans import RemoveInput, ResetGroups
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, Access
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext
-from fluvial.stream_apps.views.plan.expiry.bounds import Bounds
-from fluvial.stream_apps.views.plan.expiry.orphans import RemoveInput, ResetGroups
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, Access
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     chain_changes,

@@ -3,15 +3,15 @@
 import asyncio
 from collections.abc import Mapping
 
+from fluvial.base.transport.admin import KafkaAdmin, partition_counts, partitions_of
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.reading import LogReader, read_batches
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.views.messages.expiry_marks import read_horizons
-from fluvial.stream_apps.views.plan.step import TableStep
-from fluvial.transport.admin import KafkaAdmin, partition_counts, partitions_of
-from fluvial.transport.deployment import read_deployment
-from fluvial.transport.reading import LogReader, read_batches
 
 # Disconnecting waits for the last fetch, which finds no records.
 FETCH_WAIT_MS = 5

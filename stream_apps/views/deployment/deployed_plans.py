@@ -5,12 +5,12 @@ A catalog has the newest versions. Whoever follows the records of running views 
 
 from collections.abc import Sequence
 
-from fluvial.declare.digest_suffixes import remove_suffixes
-from fluvial.plan.graph import Catalog
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.deployment import DeploymentRecord, open_worker_records, read_deployment
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.deployment import DeploymentRecord, open_worker_records, read_deployment
+from fluvial.stream_apps.declare.digest_suffixes import remove_suffixes
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: DeploymentRecord | None = None) -> Catalog:

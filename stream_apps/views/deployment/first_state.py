@@ -13,20 +13,20 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from fluvial.plan.digests import SELECT_OF
+from fluvial.base.transport.admin import TopicShape
 from fluvial.stream_apps.checkpoints.snapshots import part_of
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.operators.protocol import Arrays, ignore_progress
-from fluvial.stream_apps.rebuilds import StageRebuilds
-from fluvial.stream_apps.shared_state import SHARES, SOURCE
-from fluvial.stream_apps.views.plan.step import TableStep, describe_options
+from fluvial.stream_apps.plan.digests import SELECT_OF
+from fluvial.stream_apps.plan.views.step import TableStep, describe_options
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.upgrade.merged_copies import CopyMerger, TableCopy
 from fluvial.stream_apps.views.upgrade.private_copies import COPY, CopiedRows
-from fluvial.transport.admin import TopicShape
+from fluvial.stream_apps.worker.operators.protocol import Arrays, ignore_progress
+from fluvial.stream_apps.worker.rebuilds import StageRebuilds
+from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE
 
 log = logging.getLogger(__name__)
 Component = Mapping[str, Any]

@@ -6,13 +6,13 @@ change. Nothing depends on it: in any other worker it ends, and its table keeps 
 
 from dataclasses import dataclass, replace
 
-from fluvial.plan.digests import SELECT_OF
-from fluvial.stream_apps.encoding import TopicEncoders
-from fluvial.stream_apps.rebuilds import FORMER_PREFIX
-from fluvial.stream_apps.stage_factory import StageFactory
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import ViewStep
-from fluvial.transport.deployment import Rebuild
+from fluvial.base.transport.deployment import Rebuild
+from fluvial.stream_apps.plan.digests import SELECT_OF
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import ViewStep
+from fluvial.stream_apps.worker.encoding import TopicEncoders
+from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.worker.stage_factory import StageFactory
 
 
 @dataclass(frozen=True)

@@ -9,17 +9,17 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.plan.graph import Catalog
+from fluvial.base.transport.admin import KafkaAdmin, partition_counts, partitions_of
+from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
+from fluvial.base.transport.gaps import GapPolicy
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.registry import Registry
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.routing.positions import count_unrouted, set_router_start
-from fluvial.transport.admin import KafkaAdmin, partition_counts, partitions_of
-from fluvial.transport.deployment import APPLY_HINT, read_deployment
-from fluvial.transport.gaps import GapPolicy
-from fluvial.transport.groups import GroupProgress
-from fluvial.transport.publisher import ProducerRecord, Publisher
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.routing.router import Route

@@ -2,12 +2,12 @@
 
 from contextlib import closing
 
-from fluvial.formats.division import remove_division_number
+from fluvial.base.formats.division import remove_division_number
+from fluvial.base.transport.admin import ANSWER_SECONDS, KafkaAdmin, partitions_of
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.groups import CommittedOffsets
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, partitions_of
-from fluvial.transport.deployment import read_deployment
-from fluvial.transport.groups import CommittedOffsets
 
 
 def list_unmarked_groups(settings: Settings, table_topic: str) -> list[str]:

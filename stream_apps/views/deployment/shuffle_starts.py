@@ -9,14 +9,14 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 from uuid import uuid4
 
-from fluvial.plan.plans import TopicPlan
+from fluvial.base.transport.admin import KafkaAdmin, TopicShape
+from fluvial.base.transport.deployment import DeploymentRecord, open_worker_records
+from fluvial.base.transport.groups import GroupProgress
 from fluvial.settings import Settings
-from fluvial.stream_apps.first_offsets import FirstOffsets
-from fluvial.stream_apps.tasks.topic_guard import require_same_shape
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
-from fluvial.transport.admin import KafkaAdmin, TopicShape
-from fluvial.transport.deployment import DeploymentRecord, open_worker_records
-from fluvial.transport.groups import GroupProgress
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
+from fluvial.stream_apps.worker.first_offsets import FirstOffsets
+from fluvial.stream_apps.worker.tasks.topic_guard import require_same_shape
 
 _PREFIX = "shuffle-start|"
 

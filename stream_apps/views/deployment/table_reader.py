@@ -20,11 +20,22 @@ from typing import Any, Self
 
 import numpy as np
 
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.columnar.records import RecordColumns, before_offset
+from fluvial.base.transport.admin import KafkaAdmin, TopicShape, partitions_of
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, deployment_topic, read_deployment
+from fluvial.base.transport.erased import (
+    ERASED_TOPIC,
+    NOTHING_ERASED,
+    read_erased,
+    read_skipped_by_views,
+    select_records,
+    without_erased,
+)
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.reading import LogReader, read_batches
+from fluvial.base.transport.registry import Registry
 from fluvial.errors import CheckpointError, ProvisioningError, TransportError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.records import RecordColumns, before_offset
-from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.components import ComponentFollower, StoredComponent
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
@@ -32,13 +43,9 @@ from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.stamps import StampWatcher
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.first_offsets import FirstOffsets, read_table_offsets
-from fluvial.stream_apps.operators.protocol import Flow, StageOutput, ignore_progress
-from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
-from fluvial.stream_apps.tasks.topic_guard import require_same_shape
-from fluvial.stream_apps.validation import decode_and_validate
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table, load_listed_state
-from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.routing.reading import read_merged
 from fluvial.stream_apps.views.runtime.schedule import cut_batch
@@ -48,18 +55,11 @@ from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.completeness import TableLacks, find_lacks
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.tables.unpacking import pad_offsets
-from fluvial.transport.admin import KafkaAdmin, TopicShape, partitions_of
-from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, deployment_topic, read_deployment
-from fluvial.transport.erased import (
-    ERASED_TOPIC,
-    NOTHING_ERASED,
-    read_erased,
-    read_skipped_by_views,
-    select_records,
-    without_erased,
-)
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.reading import LogReader, read_batches
+from fluvial.stream_apps.worker.first_offsets import FirstOffsets, read_table_offsets
+from fluvial.stream_apps.worker.operators.protocol import Flow, StageOutput, ignore_progress
+from fluvial.stream_apps.worker.rebuilds import StageRebuilds, list_needed_seeds
+from fluvial.stream_apps.worker.tasks.topic_guard import require_same_shape
+from fluvial.stream_apps.worker.validation import decode_and_validate
 
 # Disconnecting waits for the last fetch, which finds no records.
 FETCH_WAIT_MS = 5

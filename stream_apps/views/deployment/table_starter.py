@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from fluvial.base.transport.admin import TopicShape
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.first_offsets import TableLogs
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.tasks.topic_guard import require_same_shape
 from fluvial.stream_apps.views.deployment.first_state import Component, TableSources, begin_table, load_listed_state
 from fluvial.stream_apps.views.storage.workspace import open_workspace
-from fluvial.transport.admin import TopicShape
+from fluvial.stream_apps.worker.first_offsets import TableLogs
+from fluvial.stream_apps.worker.stage import PartitionStage
+from fluvial.stream_apps.worker.tasks.topic_guard import require_same_shape
 
 log = logging.getLogger(__name__)
 Snapshot = Mapping[str, Any]

@@ -18,10 +18,10 @@ from typing import NamedTuple
 import numpy as np
 
 from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows, part_of
-from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.messages.shuffle import Purge, Sender, decode_purge, encode_purge
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # A passive sender keeps so many barriers without changes between them.
 MAX_IDLE_BARRIERS = 64

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE, Exchange, ViewScan
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.dataflow.inbox import TABLE
 from fluvial.stream_apps.views.messages.shuffle import Sender
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, ViewScan
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 
 class _Mark(NamedTuple):

@@ -13,7 +13,8 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE, ViewScan
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, list_ancestors
 from fluvial.stream_apps.views.dataflow.inbox import TABLE
 from fluvial.stream_apps.views.epochs.alignment import Aligner, EpochEnd
@@ -22,14 +23,13 @@ from fluvial.stream_apps.views.epochs.recent import RecentChanges, TakenBatch
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import LOCAL_EPOCH, EpochMark, ErasureMark
 from fluvial.stream_apps.views.messages.shuffle import Changes, Purge, Sender
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, ViewScan
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage import portions
 from fluvial.stream_apps.views.storage.changes import concat_rows
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 _TABLE_SENDER = Sender(TABLE)
 # An exchange with barriers only. It brings a view's own epochs to the shuffle topic, if all rows get there in other views.

@@ -7,15 +7,15 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import drop_unchanged, numbers_of, with_columns
 from fluvial.stream_apps.views.storage.portions import count_portion_rows
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, READ_ONCE, MergePolicy, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # That of plans before version 6. Its removals are those of published rows, so no merge would get rid of them.
 _FORMER_POLICY = MergePolicy(max_removed_share=1.0)

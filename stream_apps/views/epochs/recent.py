@@ -12,15 +12,15 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import Mask
+from fluvial.base.formats.columnar.records import Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 
 class _StoredTimes(NamedTuple):

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-from fluvial.formats.versions import COMMIT_METADATA
-from fluvial.transport.groups import MAX_METADATA_BYTES
+from fluvial.base.formats.versions import COMMIT_METADATA
+from fluvial.base.transport.groups import MAX_METADATA_BYTES
 
 # An entry with this name, which no view has, says that other commits have the remaining views.
 MORE_VIEWS = ""

@@ -8,11 +8,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from fluvial.base.transport.groups import GroupPosition
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, ViewPosition, decode_positions
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.transport.groups import GroupPosition
 
 # While a view is stalled, only the oldest probes and the newest are kept.
 MAX_PROBES = 16

@@ -13,11 +13,11 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.formats.versions import SHUFFLE_MESSAGE
-from fluvial.stream_apps.operators.batch import EVENT
-from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.base.formats.versions import SHUFFLE_MESSAGE
 from fluvial.stream_apps.views.messages import shuffle
 from fluvial.stream_apps.views.messages.shuffle import Piece, Routes, Sender, Sending, SentPiece, ShuffledRecords
+from fluvial.stream_apps.worker.operators.batch import EVENT
+from fluvial.stream_apps.worker.operators.protocol import Flow
 
 BUNDLE_FORMAT = 2
 # Precedes each piece: the line of its address, its node, its sequence, whether it is the last of its message, and its length.

@@ -12,18 +12,18 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask, RecordColumns
-from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns
+from fluvial.base.formats.record_batches import header_value, header_values
+from fluvial.base.transport.format_header import FORMAT_HEADER
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.plan.views.nodes import ID
 from fluvial.stream_apps.views.messages.marks import mark_record
-from fluvial.stream_apps.views.plan.nodes import ID
 from fluvial.stream_apps.views.storage.changes import is_among_sorted, numbers_of
 from fluvial.stream_apps.views.storage.hashing import fingerprint_rows
 from fluvial.stream_apps.views.storage.store import ALL_POSITIONS
 from fluvial.stream_apps.views.tables.events import offset_of_event
-from fluvial.transport.format_header import FORMAT_HEADER
-from fluvial.transport.publisher import ProducerRecord
-from fluvial.transport.record_batches import header_value, header_values
 
 log = logging.getLogger(__name__)
 

@@ -5,9 +5,9 @@ So the horizon follows from the log alone. Neither event times, nor the clock or
 
 import numpy as np
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.formats.columnar.records import I64, RecordColumns
-from fluvial.transport.record_batches import null_value_longs
+from fluvial.base.formats.columnar.records import I64, RecordColumns
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.formats.record_batches import null_value_longs
 
 # Its value is the retention in ms.
 RETENTION_HEADER = "fluvial-retention"

@@ -11,14 +11,14 @@ from operator import attrgetter
 
 import numpy as np
 
-from fluvial.formats.columnar.records import RecordColumns
-from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.operators.protocol import EncodedRecords
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.formats.record_batches import header_value
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.views.messages.expiry_marks import ROUTER_HEADER, TIME_HEADER
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, LOCAL_EPOCH, MARK_KEY, mark_record
-from fluvial.transport.publisher import ProducerRecord
-from fluvial.transport.record_batches import header_value
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
 
 log = logging.getLogger(__name__)
 

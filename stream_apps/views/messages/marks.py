@@ -12,14 +12,14 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.records import EARLIEST_MS, I64, Mask, RecordColumns
-from fluvial.plan.plans import TopicPlan
+from fluvial.base.formats.columnar.records import EARLIEST_MS, I64, Mask, RecordColumns
+from fluvial.base.formats.record_batches import TICK_HEADER, UPSTREAM_HEADER, header_value
+from fluvial.base.transport.erased import hash_id
+from fluvial.base.transport.format_header import FORMAT_HEADER
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.views.messages.epoch_numbers import FIRST_ERA_START, MAX_AHEAD_MS
 from fluvial.stream_apps.views.storage.hashing import hash_rows
-from fluvial.transport.erased import hash_id
-from fluvial.transport.format_header import FORMAT_HEADER
-from fluvial.transport.publisher import ProducerRecord
-from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, header_value
 
 log = logging.getLogger(__name__)
 

@@ -8,25 +8,25 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.columnar.arrow import arrow_type
-from fluvial.formats.columnar.arrow_columns import spans_from_arrow
-from fluvial.formats.columnar.columns import longs, values_of
-from fluvial.formats.columnar.integers import find_remainders
-from fluvial.formats.columnar.keys import record_keys
-from fluvial.formats.columnar.records import I64, Mask, Spans, take_columns
-from fluvial.storage.log.versions import MAX_OFFSET
-from fluvial.stream_apps.encoding import as_deletions
-from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, ResultChanges, TopicColumns
-from fluvial.stream_apps.spare_thread import read_cpu_seconds
-from fluvial.stream_apps.usage import Usage
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT, PARTITION, ROW_ID, SHARD, ViewLayout
-from fluvial.stream_apps.views.results.rows import cells_to_fields, compute_cells, fields_to_cells
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.arrow import arrow_type
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.columnar.columns import longs, values_of
+from fluvial.base.formats.columnar.integers import find_remainders
+from fluvial.base.formats.columnar.keys import record_keys
+from fluvial.base.formats.columnar.records import I64, Mask, Spans, take_columns
+from fluvial.base.formats.row_versions import MAX_OFFSET
+from fluvial.base.results.layout import ALL_EXACT, EXACT, PARTITION, ROW_ID, SHARD, ViewLayout
+from fluvial.base.results.rows import cells_to_fields, compute_cells, fields_to_cells
+from fluvial.base.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_left_out_row
+from fluvial.base.transport.publisher import Publisher
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import ADDED, are_distinct, filter_versions, numbers_of
-from fluvial.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_left_out_row
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.worker.encoding import as_deletions
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, ResultChanges, TopicColumns
+from fluvial.stream_apps.worker.spare_thread import read_cpu_seconds
+from fluvial.stream_apps.worker.usage import Usage
 
 # Below the limit of result topics, and the least `kafka.max_request_bytes`.
 MAX_RECORD_BYTES = 990_000

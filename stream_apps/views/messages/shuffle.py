@@ -14,17 +14,17 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.integers import find_remainders
-from fluvial.formats.columnar.records import I64, Column
-from fluvial.formats.versions import SHUFFLE_MESSAGE
+from fluvial.base.formats.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.integers import find_remainders
+from fluvial.base.formats.columnar.records import I64, Column
+from fluvial.base.formats.versions import SHUFFLE_MESSAGE
 from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows, part_of
-from fluvial.stream_apps.operators.batch import EVENT
-from fluvial.stream_apps.operators.protocol import Arrays, CollectedRecords, Flow, TopicColumns
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.views.storage.file_format import is_arrow_stream, serialize_taken
 from fluvial.stream_apps.views.storage.hashing import hash_rows
+from fluvial.stream_apps.worker.operators.batch import EVENT
+from fluvial.stream_apps.worker.operators.protocol import Arrays, CollectedRecords, Flow, TopicColumns
 
 # Well below Kafka's limit for a record. A row may be larger than this.
 PIECE_BYTES = 512 << 10

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 import numpy as np
 import pyarrow as pa
 
+from fluvial.stream_apps.plan.views.nodes import ID, Accumulate, Distinct
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.partials import fold_groups
 from fluvial.stream_apps.views.nodes.runner import RunnerTraits
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
-from fluvial.stream_apps.views.plan.nodes import ID, Accumulate, Distinct
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     drop_unchanged,

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from fluvial.stream_apps.views.plan.nodes import Map, columns_in, is_number, is_time
-from fluvial.stream_apps.views.plan.rules.folds import WIDEST_US, measure_bucket
+from fluvial.stream_apps.plan.views.nodes import Map, columns_in, is_number, is_time
+from fluvial.stream_apps.plan.views.rules.folds import WIDEST_US, measure_bucket
 from fluvial.stream_apps.views.storage.hashing import DAY_US, as_array, as_integers
 from fluvial.stream_apps.views.tables.packing import floor_times
 

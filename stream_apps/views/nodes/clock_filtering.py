@@ -9,12 +9,11 @@ from typing import NamedTuple, Self
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, ClockFilter, columns_in
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, Status
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, ClockFilter, columns_in
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
@@ -32,6 +31,7 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace, select_list
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # How far it looks ahead for due rows. A bound need not be invertible, so it is computed for each of these times.
 LOOK_AHEAD_MS = (0, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from fluvial.stream_apps.views.plan.nodes import Map, is_number
+from fluvial.stream_apps.plan.views.nodes import Map, is_number
 from fluvial.stream_apps.views.storage.changes import numbers_of
 
 _FORMULAS = (

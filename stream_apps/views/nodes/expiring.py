@@ -6,11 +6,11 @@ from functools import partial
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import Mask
+from fluvial.base.formats.columnar.records import Mask
+from fluvial.stream_apps.plan.views.costs import name_stored_rows
+from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff, NodeCutoffs
+from fluvial.stream_apps.plan.views.nodes import POSITION, SCOPE, Access, Node, Reach
 from fluvial.stream_apps.views.nodes.reach import find_needed
-from fluvial.stream_apps.views.plan.costs import name_stored_rows
-from fluvial.stream_apps.views.plan.expiry.cutoffs import Cutoff, NodeCutoffs
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access, Node, Reach
 from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import numbers_of
 from fluvial.stream_apps.views.storage.regions import Regions

@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Mapping
 
+from fluvial.stream_apps.plan.views import nodes
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.nodes.accumulating import AccumulateRunner
 from fluvial.stream_apps.views.nodes.backlog_sorting import BacklogSorter, FoldSorter, can_sort
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
@@ -22,8 +24,6 @@ from fluvial.stream_apps.views.nodes.running import RunningWindowRunner
 from fluvial.stream_apps.views.nodes.stateless import ExchangeRunner, ForwardRunner, ScanRunner, UnionRunner
 from fluvial.stream_apps.views.nodes.top_n import TopNRunner
 from fluvial.stream_apps.views.nodes.totals import TotalRunner
-from fluvial.stream_apps.views.plan import nodes
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.packing import open_fold_projection
 

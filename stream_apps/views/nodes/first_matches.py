@@ -9,9 +9,9 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access
 from fluvial.stream_apps.views.nodes.reach import BACKWARD
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,

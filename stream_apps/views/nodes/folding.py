@@ -6,13 +6,13 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Fold
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.mapping import Mapper
 from fluvial.stream_apps.views.nodes.partials import fold_partial
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import Inputs, RefreshContext, RunnerTraits
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Fold
 from fluvial.stream_apps.views.storage.changes import ADDED, Failure, numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, hash_rows, positions_of

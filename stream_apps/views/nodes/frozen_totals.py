@@ -8,11 +8,11 @@ from collections.abc import Mapping
 
 import pyarrow as pa
 
+from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff
+from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
+from fluvial.stream_apps.plan.views.nodes import ID, Access, Total
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.totals import TotalRunner
-from fluvial.stream_apps.views.plan.expiry.cutoffs import Cutoff
-from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.nodes import ID, Access, Total
 from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, keys_of, take_rows, with_columns, with_sign
 from fluvial.stream_apps.views.storage.equality import make_distinct

@@ -17,17 +17,17 @@ from typing import Self
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.arrow_columns import spans_from_arrow
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import I64, U8, Spans
-from fluvial.stream_apps.views.plan.nodes import HOME, ID, SCOPE, SHUFFLE, Exchange, KeptEvents, Node, Scan
-from fluvial.stream_apps.views.plan.placement import find_key, is_partial, trace_ids
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import I64, U8, Spans
+from fluvial.base.transport.other_partitioners import crc32_partition, fnv1a_partition
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.stream_apps.plan.views.nodes import HOME, ID, SCOPE, SHUFFLE, Exchange, KeptEvents, Node, Scan
+from fluvial.stream_apps.plan.views.placement import find_key, is_partial, trace_ids
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, hash_rows
 from fluvial.stream_apps.views.tables.events import partition_of_event
-from fluvial.transport.other_partitioners import crc32_partition, fnv1a_partition
-from fluvial.transport.partitioner import partition_for
 
 MURMUR2 = "murmur2"
 # Checkpoints store these names.

@@ -16,11 +16,11 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, Limits
+from fluvial.stream_apps.plan.views.nodes import ID, IDENTITY, POSITION, Join, Recompute, columns_in
+from fluvial.stream_apps.plan.views.syntax import parse_expression, print_query
 from fluvial.stream_apps.views.nodes.neighbours import replace_windows
-from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits
-from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, Join, Recompute, columns_in
-from fluvial.stream_apps.views.plan.syntax import parse_expression, print_query
 from fluvial.stream_apps.views.storage.changes import Failure, numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import hash_rows

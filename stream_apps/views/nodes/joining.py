@@ -12,15 +12,10 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
-from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
-from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
-from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits, Status
-from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits
-from fluvial.stream_apps.views.plan.nodes import (
+from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, Limits
+from fluvial.stream_apps.plan.views.nodes import (
     ID,
     IDENTITY,
     POSITION,
@@ -30,7 +25,11 @@ from fluvial.stream_apps.views.plan.nodes import (
     columns_in,
     is_unique_in,
 )
-from fluvial.stream_apps.views.plan.rules.key_joins import compares_only_keys
+from fluvial.stream_apps.plan.views.rules.key_joins import compares_only_keys
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
+from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits, Status
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
     chain_changes,
@@ -54,6 +53,7 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, Store
 from fluvial.stream_apps.views.storage.workspace import ExpressionError, Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # Each step reads up to a portion, even if few of these rows match.
 STEPS_PER_REFRESH = 8

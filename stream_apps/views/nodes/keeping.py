@@ -5,9 +5,9 @@ from collections.abc import Mapping
 import numpy as np
 import pyarrow as pa
 
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, KeptEvents
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, KeptEvents
 from fluvial.stream_apps.views.storage.changes import with_columns
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace

@@ -11,18 +11,17 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
-from fluvial.stream_apps.views.nodes.mapping import Mapper
-from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits, Status
-from fluvial.stream_apps.views.plan.memory_meter import (
+from fluvial.stream_apps.plan.views.memory_meter import (
     DEFAULT_LIMITS,
     MAX_RESULT_ROWS,
     NO_LIMITS,
     LimitExceededError,
     Limits,
 )
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Map
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Map
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.mapping import Mapper
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits, Status
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     Failure,
@@ -35,6 +34,7 @@ from fluvial.stream_apps.views.storage.changes import (
 from fluvial.stream_apps.views.storage.portions import STATEMENTS_PER_REFRESH, count_portion_rows
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # A refresh ends after so much output, however few rows that is.
 OUTPUT_BYTES = 32 << 20

@@ -6,11 +6,11 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Map, Node, Scan, columns_in
 from fluvial.stream_apps.views.nodes.buckets import compute_buckets, find_buckets
 from fluvial.stream_apps.views.nodes.copies import copy_columns, find_copies
-from fluvial.stream_apps.views.plan.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Map, Node, Scan, columns_in
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     Failure,

@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 import pyarrow as pa
 
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Merge
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.partials import fold_partial
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Merge
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     consolidate,

@@ -13,9 +13,9 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, UNLIMITED, Access, Recompute, is_time
-from fluvial.stream_apps.views.plan.syntax import (
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, UNLIMITED, Access, Recompute, is_time
+from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     arguments_of,
     column_of,

@@ -14,13 +14,13 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.plan.views.nodes import ID, OPTIONAL_SIDES, POSITION, SCOPE, SIGN, OuterJoin
+from fluvial.stream_apps.plan.views.readable import list_unstored_sides
 from fluvial.stream_apps.views.nodes.first_matches import FIRST, write_matches
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner, JoinProgress, check_joined_bytes
 from fluvial.stream_apps.views.nodes.runner import Rows
-from fluvial.stream_apps.views.plan.nodes import ID, OPTIONAL_SIDES, POSITION, SCOPE, SIGN, OuterJoin
-from fluvial.stream_apps.views.plan.readable import list_unstored_sides
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
     consolidate,

@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, SIGN, Partial
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import POSITION, SCOPE, SIGN, Partial
 from fluvial.stream_apps.views.storage.changes import concat_rows, numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, find_valid

@@ -5,10 +5,10 @@ from collections.abc import Mapping
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
-from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
     concat_rows,

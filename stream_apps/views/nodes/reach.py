@@ -9,8 +9,8 @@ from collections.abc import Mapping
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, UNLIMITED, Access, Reach, is_time
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, UNLIMITED, Access, Reach, is_time
 from fluvial.stream_apps.views.storage.changes import has_removals, keys_of, starts_of
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.regions import Regions

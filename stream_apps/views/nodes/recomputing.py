@@ -10,15 +10,9 @@ from typing import NamedTuple, Self
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
-from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
-from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time, list_changed
-from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerTraits, Status
-from fluvial.stream_apps.views.nodes.shared_scopes import SharedScopes
-from fluvial.stream_apps.views.plan.memory_meter import (
+from fluvial.stream_apps.plan.views.memory_meter import (
     MAX_ITERATIONS,
     MAX_RESULT_BYTES,
     MAX_RESULT_ROWS,
@@ -26,8 +20,13 @@ from fluvial.stream_apps.views.plan.memory_meter import (
     LimitExceededError,
     Limits,
 )
-from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, UNLIMITED, Access, Join, Recompute
-from fluvial.stream_apps.views.plan.placement import find_key
+from fluvial.stream_apps.plan.views.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, UNLIMITED, Access, Join, Recompute
+from fluvial.stream_apps.plan.views.placement import find_key
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
+from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time, list_changed
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerTraits, Status
+from fluvial.stream_apps.views.nodes.shared_scopes import SharedScopes
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     Failure,
@@ -54,6 +53,7 @@ from fluvial.stream_apps.views.storage.portions import (
 from fluvial.stream_apps.views.storage.regions import NO_REGIONS, Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, MergePolicy, Store
 from fluvial.stream_apps.views.storage.workspace import MEMORY_HINT, ExpressionError, Workspace, select_list
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
 READS_PER_CHANGE = 4

@@ -9,13 +9,13 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.plan.views.nodes import ID, IS_STALE, Reduce
+from fluvial.stream_apps.plan.views.rules.folds import can_fold
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.partials import fold_groups
 from fluvial.stream_apps.views.nodes.runner import Rows, RunnerTraits
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
-from fluvial.stream_apps.views.plan.nodes import ID, IS_STALE, Reduce
-from fluvial.stream_apps.views.plan.rules.folds import can_fold
 from fluvial.stream_apps.views.storage.changes import ADDED, take_rows, with_columns, with_sign
 from fluvial.stream_apps.views.storage.equality import make_distinct
 from fluvial.stream_apps.views.storage.hashing import LAST, as_array, find_valid, positions_of

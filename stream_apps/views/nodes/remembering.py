@@ -11,14 +11,13 @@ from typing import Self
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import Mask
+from fluvial.base.formats.columnar.records import Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
+from fluvial.stream_apps.plan.views.memory_meter import Limits
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, Map, is_time
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.map_queue import MapRunner
-from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.memory_meter import Limits
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Map, is_time
 from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
@@ -34,6 +33,7 @@ from fluvial.stream_apps.views.storage.hashing import LAST, positions_of
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 
 class FunctionMapRunner(MapRunner):

@@ -8,18 +8,18 @@ from typing import NamedTuple, Self
 
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Node
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
-from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Node
 from fluvial.stream_apps.views.storage.changes import REMOVED, Failure, with_sign
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # The changes of each input of a node, if it has any.
 Inputs = Sequence[pa.Table | None]

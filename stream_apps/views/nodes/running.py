@@ -6,11 +6,11 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
+from fluvial.stream_apps.plan.views.nodes import POSITION, SCOPE, Access, Reach, RunningWindow
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import RefreshContext
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access, Reach, RunningWindow
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.regions import Regions

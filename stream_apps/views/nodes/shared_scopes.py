@@ -10,8 +10,8 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import SCOPE
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import SCOPE
 from fluvial.stream_apps.views.storage.changes import is_among, numbers_of, starts_of
 from fluvial.stream_apps.views.storage.hashing import LAST, fingerprint_rows
 from fluvial.stream_apps.views.storage.pairs import PairIndex

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
+from fluvial.stream_apps.plan.views.nodes import HOME, ID, SIGN, Scan
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits
-from fluvial.stream_apps.views.plan.nodes import HOME, ID, SIGN, Scan
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
 from fluvial.stream_apps.views.storage.hashing import mix
 

@@ -10,12 +10,11 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, Recompute, Total
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, Status
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Recompute, Total
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
@@ -32,6 +31,7 @@ from fluvial.stream_apps.views.storage.hashing import positions_of, scopes_of
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 
 class SummaryRunner(NodeRunner):

@@ -11,15 +11,14 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.memory_meter import Limits
+from fluvial.stream_apps.plan.views.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, Access, TopN, columns_in
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import RefreshContext
-from fluvial.stream_apps.views.plan.memory_meter import Limits
-from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, Access, TopN, columns_in
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     is_among,
@@ -35,6 +34,7 @@ from fluvial.stream_apps.views.storage.portions import count_portion_rows
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # A shortlist has up to twice the N rows, and so many more.
 SPARE_ROWS = 500

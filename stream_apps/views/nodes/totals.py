@@ -6,13 +6,13 @@ from functools import cached_property
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import ID, IS_STALE, SCOPE, SIGN, Total, can_be_scope
+from fluvial.stream_apps.plan.views.rules.folds import can_fold
+from fluvial.stream_apps.plan.views.totals import HIGH_STEPS, MOST_CANCELLATION
 from fluvial.stream_apps.views.nodes.partials import fold_groups
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import RefreshContext
-from fluvial.stream_apps.views.plan.nodes import ID, IS_STALE, SCOPE, SIGN, Total, can_be_scope
-from fluvial.stream_apps.views.plan.rules.folds import can_fold
-from fluvial.stream_apps.views.plan.totals import HIGH_STEPS, MOST_CANCELLATION
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     MANY_ROWS,

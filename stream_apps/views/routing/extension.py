@@ -13,25 +13,25 @@ from typing import TYPE_CHECKING
 
 from faust.types import TP
 
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import MetricFamily
+from fluvial.base.formats.avro.schema import RegistryUnavailableError
+from fluvial.base.transport.admin import KafkaRequestError
+from fluvial.base.transport.gaps import AcceptedGaps, Gap, GapPolicy, MissingOffsetsError
+from fluvial.base.transport.groups import CommittedOffsets
+from fluvial.base.transport.offsets import PartitionId
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.base.transport.reading import is_topic_denied
+from fluvial.base.transport.registry import Registry
 from fluvial.errors import CorruptRecordBatchError, ProvisioningError, PublishError, TransportError
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import RegistryUnavailableError
-from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
-from fluvial.stream_apps.extensions import WorkerExtension
-from fluvial.stream_apps.operators.protocol import EncodedRecords
-from fluvial.stream_apps.partition_state import PartitionState, start_task
-from fluvial.stream_apps.tasks.topic_guard import MISSING_SECONDS
+from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.views.routing.positions import router_group
-from fluvial.stream_apps.worker import Worker
-from fluvial.transport.admin import KafkaRequestError
-from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, MissingOffsetsError
-from fluvial.transport.groups import CommittedOffsets
-from fluvial.transport.offsets import PartitionId
-from fluvial.transport.publisher import ProducerRecord
-from fluvial.transport.reading import is_topic_denied
+from fluvial.stream_apps.worker.app import Worker
+from fluvial.stream_apps.worker.extensions import WorkerExtension
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
+from fluvial.stream_apps.worker.partition_state import PartitionState, start_task
+from fluvial.stream_apps.worker.tasks.topic_guard import MISSING_SECONDS
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.routing.router import Router

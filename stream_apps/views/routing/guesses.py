@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.columnar.records import I64, EventColumns, RowError, take_records
-from fluvial.formats.division import SLOT_BITS
-from fluvial.formats.packs import PackedRecords
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.columnar.records import I64, EventColumns, RowError, take_records
+from fluvial.base.formats.division import SLOT_BITS
+from fluvial.base.formats.packs import PackedRecords
+from fluvial.base.transport.truncations import find_truncations
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.views.routing.keys import TaskChooser
-from fluvial.transport.truncations import find_truncations
 
 MISROUTED = "Misrouted"
 

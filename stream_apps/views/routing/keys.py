@@ -13,18 +13,18 @@ from uuid import UUID
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.avro.sql_types import MICROS, SQL_TABLE, TOMBSTONE, parse_sql_type
-from fluvial.formats.avro.sql_values import encode_integer
-from fluvial.formats.avro.tables import TableRules
-from fluvial.formats.columnar.arrow_columns import as_array, find_valid, spans_from_arrow
-from fluvial.formats.columnar.columns import doubles, longs, spans_from_strings
-from fluvial.formats.columnar.keys import record_keys
-from fluvial.formats.columnar.records import I64, Column, Doubles, RecordColumns
-from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.views.plan.table_schemas import NARROW_INTEGERS, list_record_key_columns, table_schema
-from fluvial.transport.partitioner import partition_for
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import SchemaSource
+from fluvial.base.formats.avro.sql_types import MICROS, SQL_TABLE, TOMBSTONE, parse_sql_type
+from fluvial.base.formats.avro.sql_values import encode_integer
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.columnar.arrow_columns import as_array, find_valid, spans_from_arrow
+from fluvial.base.formats.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.base.formats.columnar.keys import record_keys
+from fluvial.base.formats.columnar.records import I64, Column, Doubles, RecordColumns
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.plan.views.table_schemas import NARROW_INTEGERS, list_record_key_columns, table_schema
 
 _TOPIC_KEY_TYPES = ("VARCHAR", "BLOB", "BIGINT")
 

@@ -5,14 +5,14 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import MetricFamily
+from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.offsets import PartitionId
 from fluvial.settings import Settings
-from fluvial.stream_apps.extensions import WorkerExtension
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.worker import Worker
-from fluvial.transport.admin import KafkaAdmin, partitions_of
-from fluvial.transport.offsets import PartitionId
+from fluvial.stream_apps.worker.app import Worker
+from fluvial.stream_apps.worker.extensions import WorkerExtension
+from fluvial.stream_apps.worker.stage import PartitionStage
 
 POLL_SECONDS = 10.0
 

@@ -8,9 +8,9 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.stream_apps.views.messages.forwarded_marks import ForwardedMark, drop_superseded_barriers
 from fluvial.stream_apps.views.tables.origin_offsets import count_between
-from fluvial.transport.publisher import ProducerRecord
 
 # Forgetting the oldest ends only delays their marks.
 MAX_REMEMBERED_ENDS = 2_000

@@ -17,9 +17,9 @@ from functools import partial
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64, RecordColumns, Spans
-from fluvial.transport.messages import columns_of
-from fluvial.transport.truncations import find_truncations
+from fluvial.base.formats.columnar.records import I64, RecordColumns, Spans
+from fluvial.base.transport.messages import columns_of
+from fluvial.base.transport.truncations import find_truncations
 
 # About so many records leave at once.
 ROUND_RECORDS = 100_000

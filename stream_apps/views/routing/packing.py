@@ -6,20 +6,20 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.columnar.records import I64, Mask, RecordColumns, take_records
-from fluvial.formats.columnar.strings import compact_strings
-from fluvial.formats.division import MAX_PACK_BYTES, MAX_PACK_RECORDS
-from fluvial.formats.packs import GUESSED_HEADER, RECORD_BATCH, Pack, copy_records
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.base.formats.avro.schema import SchemaSource
+from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns, take_records
+from fluvial.base.formats.columnar.strings import compact_strings
+from fluvial.base.formats.division import MAX_PACK_BYTES, MAX_PACK_RECORDS
+from fluvial.base.formats.packs import GUESSED_HEADER, RECORD_BATCH, Pack, copy_records
+from fluvial.base.formats.record_batches import TICK_HEADER, null_value_longs, walk
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.format_header import FORMAT_HEADER
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.base.transport.truncations import find_truncations
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD, Merge, Merged
 from fluvial.stream_apps.views.routing.whole_batches import replace_whole_batches
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.format_header import FORMAT_HEADER
-from fluvial.transport.publisher import ProducerRecord
-from fluvial.transport.record_batches import TICK_HEADER, null_value_longs, walk
-from fluvial.transport.truncations import find_truncations
 
 # Only a pack with a single record has more contents.
 CONTENT_BYTES = 512 << 10

@@ -8,15 +8,15 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing
 from itertools import zip_longest
 
-from fluvial.formats.division import ROUTER_INFIX
+from fluvial.base.formats.division import ROUTER_INFIX
+from fluvial.base.transport.groups import CommittedOffsets, GroupProgress
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
-from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.tables.history import TableHistory
-from fluvial.transport.groups import CommittedOffsets, GroupProgress
 
 
 def router_group(settings: Settings, table: SqlTable) -> str:

@@ -5,14 +5,14 @@ import math
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 
+from fluvial.base.formats.columnar.records import I64, RecordColumns, before_offset
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.offsets import PartitionId
+from fluvial.base.transport.reading import POLL_SECONDS, SILENCE_SECONDS, LogReader, UncommittedReader, read_batches
 from fluvial.errors import TransportError
-from fluvial.formats.columnar.records import I64, RecordColumns, before_offset
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.routing.merging import Merge, Merged
 from fluvial.stream_apps.views.scheduling.open_transactions import OpenTransactions
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.offsets import PartitionId
-from fluvial.transport.reading import POLL_SECONDS, SILENCE_SECONDS, LogReader, UncommittedReader, read_batches
 
 # Of all partitions together, before decompression.
 FETCH_BYTES = 4 << 20

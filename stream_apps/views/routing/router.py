@@ -11,14 +11,19 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.diagnostics import failpoints
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.formats.columnar.records import I64, RecordColumns
+from fluvial.base.formats.division import MAX_PACK_BYTES, PACK_SCHEMA
+from fluvial.base.transport.admin import KafkaAdmin, TopicShape, partitions_of
+from fluvial.base.transport.deployment import APPLY_HINT
+from fluvial.base.transport.gaps import Gap, GapPolicy
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.offsets import PartitionId
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.base.transport.registry import Registry
 from fluvial.errors import CheckpointError, ProvisioningError
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.records import I64, RecordColumns
-from fluvial.formats.division import MAX_PACK_BYTES, PACK_SCHEMA
 from fluvial.settings import Settings
-from fluvial.stream_apps.tasks.topic_guard import require_same_shape
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.views.messages.forwarded_marks import read_forwarded_marks
 from fluvial.stream_apps.views.routing.mark_queue import MarkQueue
 from fluvial.stream_apps.views.routing.merging import Merge
@@ -27,12 +32,7 @@ from fluvial.stream_apps.views.routing.positions import read_stored_offsets, rou
 from fluvial.stream_apps.views.routing.reading import MergeReader
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.unpacking import pad_offsets
-from fluvial.transport.admin import KafkaAdmin, TopicShape, partitions_of
-from fluvial.transport.deployment import APPLY_HINT
-from fluvial.transport.gaps import Gap, GapPolicy
-from fluvial.transport.groups import GroupProgress
-from fluvial.transport.offsets import PartitionId
-from fluvial.transport.publisher import ProducerRecord
+from fluvial.stream_apps.worker.tasks.topic_guard import require_same_shape
 
 log = logging.getLogger(__name__)
 

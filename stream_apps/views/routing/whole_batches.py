@@ -10,16 +10,16 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.columnar.records import I64, Mask, RecordColumns
-from fluvial.formats.division import MAX_PACK_RECORDS
-from fluvial.formats.packs import RECORD_BATCH, compact_records
+from fluvial.base.formats.avro.schema import SchemaSource
+from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns
+from fluvial.base.formats.division import MAX_PACK_RECORDS
+from fluvial.base.formats.packs import RECORD_BATCH, compact_records
+from fluvial.base.formats.record_batches import TICK_HEADER, null_value_longs
+from fluvial.base.transport.fetch import EncodedBatches
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.transport.truncations import find_truncations
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD
-from fluvial.transport.fetch import EncodedBatches
-from fluvial.transport.partitioner import partition_for
-from fluvial.transport.record_batches import TICK_HEADER, null_value_longs
-from fluvial.transport.truncations import find_truncations
 
 # Opening a batch costs a task more than the copies of fewer records.
 MIN_BATCH_RECORDS = 32

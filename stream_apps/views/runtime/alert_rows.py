@@ -10,16 +10,16 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pyarrow as pa
 
-from fluvial.serving.output.json_values import json_rows
+from fluvial.base.output.json_values import json_rows
+from fluvial.base.results.rows import store_rows
+from fluvial.base.results.values import read_values
 from fluvial.stream_apps.checkpoints.chunked_dict import ChunkedDict, join_blocks
 from fluvial.stream_apps.checkpoints.snapshots import State, blocks_of
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.dataflow.dataflow import name_results
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.rows import store_rows
-from fluvial.stream_apps.views.results.values import read_values
 from fluvial.stream_apps.views.storage.changes import numbers_of
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # Any number of rows can share an alert. A few are kept, in case the newest one leaves before the alert fires.
 ROWS_PER_ALERT = 4

@@ -13,18 +13,18 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.alerts import ALERT_ROW, FIRING, SUPPRESSED
-from fluvial.declare.durations import HOUR_MS
-from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import I64, Column
+from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.records import I64, Column
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.transport.deployment import Rebuild
 from fluvial.stream_apps.checkpoints.chunked_dict import ChunkedDict, join_blocks
 from fluvial.stream_apps.checkpoints.snapshots import State, blocks_of
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.declare.alerts import ALERT_ROW, FIRING, SUPPRESSED
+from fluvial.stream_apps.plan.views.nodes import SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.marks import AlertMark
-from fluvial.stream_apps.views.plan.nodes import SIGN
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.alert_rows import AlertRows, Identity
-from fluvial.transport.deployment import Rebuild
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # An alert with an older time is suppressed if a newer one of its key fires together with it.
 RECENT_MS = HOUR_MS

@@ -7,15 +7,15 @@ from dataclasses import astuple, dataclass
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import Mask
+from fluvial.base.formats.columnar.records import Mask
+from fluvial.base.transport.deployment import DeploymentRecord, FrozenRows
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Access, ViewScan
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Access, ViewScan
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import take_rows
 from fluvial.stream_apps.views.storage.hashing import positions_of
 from fluvial.stream_apps.views.storage.segments import Segment
-from fluvial.transport.deployment import DeploymentRecord, FrozenRows
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 _CUTOFFS = "scan_cutoffs"
 

@@ -17,21 +17,21 @@ from functools import partial
 from typing import TypeVar
 
 from fluvial.errors import FluvialError
-from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.branch import Branch, Graph
-from fluvial.stream_apps.isolation.stopwatch import StepInterruptedError, Stopwatch
-from fluvial.stream_apps.operators.batch import EVENT
-from fluvial.stream_apps.operators.protocol import Flow
-from fluvial.stream_apps.rebuilds import StageRebuilds
-from fluvial.stream_apps.spare_thread import has_spare_thread, run_jobs
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.plan.views.graph import number_groups
 from fluvial.stream_apps.views.messages.shuffle import Piece, Routes
-from fluvial.stream_apps.views.plan.graph import number_groups
 from fluvial.stream_apps.views.runtime.schedule import cut_batch
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, share_changes
 from fluvial.stream_apps.views.runtime.view_operator import Computed, ViewOperator
 from fluvial.stream_apps.views.runtime.view_runner import Outcome, ViewRunner
 from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.branch import Branch, Graph
+from fluvial.stream_apps.worker.isolation.stopwatch import StepInterruptedError, Stopwatch
+from fluvial.stream_apps.worker.operators.batch import EVENT
+from fluvial.stream_apps.worker.operators.protocol import Flow
+from fluvial.stream_apps.worker.rebuilds import StageRebuilds
+from fluvial.stream_apps.worker.spare_thread import has_spare_thread, run_jobs
 
 _Result = TypeVar("_Result")
 

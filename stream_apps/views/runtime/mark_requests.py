@@ -3,13 +3,13 @@
 import math
 from collections.abc import Iterable, Sequence
 
-from fluvial.storage.log.versions import MAX_OFFSET
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import OperatorContext, StageOutput
+from fluvial.base.formats.row_versions import MAX_OFFSET
+from fluvial.stream_apps.plan.views.step import ViewStep
 from fluvial.stream_apps.views.messages.marks import AlertMark, add_mark, refresh_mark, with_memory_limit
-from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.views.runtime.progress import ViewProgress
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import OperatorContext, StageOutput
 
 # The shares of its time that a partition spends on the statements of one view: while records keep arriving, and afterwards.
 # So an expensive view is refreshed less often, and leaves the threads to the others.

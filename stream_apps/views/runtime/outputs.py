@@ -6,28 +6,28 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from fluvial.diagnostics import metrics
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.stream_apps.operators.protocol import (
+from fluvial.base.diagnostics import metrics
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.results.layout import PARTITION
+from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
+from fluvial.stream_apps.plan.views.nodes import HOME, SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import ViewStep
+from fluvial.stream_apps.views.dataflow.dataflow import name_results
+from fluvial.stream_apps.views.messages.bundles import BundledRecords
+from fluvial.stream_apps.views.messages.result_records import ViewChanges
+from fluvial.stream_apps.views.messages.shuffle import Sending, ShuffledRecords
+from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
+from fluvial.stream_apps.views.runtime.view_runner import Outcome, Refresh, ViewRunner
+from fluvial.stream_apps.views.storage.changes import Failure
+from fluvial.stream_apps.worker.operators.protocol import (
     EncodedColumns,
     EncodedRecords,
     OperatorContext,
     ResultChanges,
     StageOutput,
 )
-from fluvial.stream_apps.usage import Usage
-from fluvial.stream_apps.views.dataflow.dataflow import name_results
-from fluvial.stream_apps.views.messages.bundles import BundledRecords
-from fluvial.stream_apps.views.messages.result_records import ViewChanges
-from fluvial.stream_apps.views.messages.shuffle import Sending, ShuffledRecords
-from fluvial.stream_apps.views.plan.nodes import HOME, SIGN
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import ViewStep
-from fluvial.stream_apps.views.results.layout import PARTITION
-from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
-from fluvial.stream_apps.views.runtime.view_runner import Outcome, Refresh, ViewRunner
-from fluvial.stream_apps.views.storage.changes import Failure
-from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
+from fluvial.stream_apps.worker.usage import Usage
 
 # The label values of changes in metrics, with their signs.
 _CHANGE_SIGNS = {"added": 1, "removed": -1}

@@ -4,15 +4,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import ViewStep
 from fluvial.stream_apps.views.freshness.positions import ViewPosition
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import ViewStep
 
 if TYPE_CHECKING:
-    from fluvial.stream_apps.stage import PartitionStage
     from fluvial.stream_apps.views.messages.marks import EpochMark
     from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+    from fluvial.stream_apps.worker.stage import PartitionStage
 
 
 @dataclass(slots=True)  # never changed, but a frozen one is slow to create

@@ -8,17 +8,17 @@ from itertools import pairwise
 
 import numpy as np
 
-from fluvial.formats.columnar.records import EARLIEST_MS, I64
-from fluvial.formats.packs import VALUE
-from fluvial.storage.log.versions import OFFSET_BITS
-from fluvial.stream_apps.operators.batch import EVENT, FILTERED
-from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.base.formats.columnar.records import EARLIEST_MS, I64
+from fluvial.base.formats.packs import VALUE
+from fluvial.base.formats.record_batches import null_value_longs
+from fluvial.base.formats.row_versions import OFFSET_BITS
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, read_deletion_marks
 from fluvial.stream_apps.views.messages.expiry_marks import read_horizons
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.messages.shuffle import Piece
 from fluvial.stream_apps.views.storage.hashing import mix
-from fluvial.transport.record_batches import null_value_longs
+from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED
+from fluvial.stream_apps.worker.operators.protocol import Flow
 
 # Without a mark, a view is refreshed after so many bytes of records, each of which counts a little more than its value.
 REFRESH_BYTES = 8 << 20

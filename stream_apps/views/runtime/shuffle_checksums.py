@@ -11,17 +11,17 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.formats.columnar.records import I64
 from fluvial.errors import FluvialError
-from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.declare.functions import restore_names
+from fluvial.stream_apps.declare.sql.functions import restore_names
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.shuffle import Barrier, Changes, Message, Sender, choose_partitions
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import numbers_of
 from fluvial.stream_apps.views.storage.hashing import hash_contents
 from fluvial.stream_apps.views.storage.segments import deserialize_rows
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 _MODULUS = 1 << 63
 

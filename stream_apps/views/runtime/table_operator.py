@@ -7,17 +7,17 @@ from typing import Any, Self
 
 import numpy as np
 
-from fluvial.diagnostics import metrics
+from fluvial.base.diagnostics import metrics
+from fluvial.base.formats.avro.change_fields import describe_doubt
+from fluvial.base.formats.versions import FORMAT_FIELD
+from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.errors import CheckpointError
-from fluvial.formats.avro.change_fields import describe_doubt
-from fluvial.formats.versions import FORMAT_FIELD
-from fluvial.plan.digests import Fingerprint
 from fluvial.stream_apps.checkpoints.frozen_states import FROZEN, summarize_frozen
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext
+from fluvial.stream_apps.plan.digests import Fingerprint
+from fluvial.stream_apps.plan.views.step import TableStep
+from fluvial.stream_apps.plan.views.table_schemas import describe_routing
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.plan.step import TableStep
-from fluvial.stream_apps.views.plan.table_schemas import describe_routing
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_updates import (
     ReadEvents,
@@ -30,7 +30,7 @@ from fluvial.stream_apps.views.runtime.table_updates import (
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.lost_files import naming_lost_files
 from fluvial.stream_apps.views.storage.workspace import open_workspace
-from fluvial.transport.deployment import APPLY_HINT
+from fluvial.stream_apps.worker.operators.protocol import Arrays, Flow, Operator, OperatorContext
 
 log = logging.getLogger(__name__)
 

@@ -8,20 +8,17 @@ from functools import cache, partial
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.avro.decode_kernel import NO_VALUE, frame_ids
-from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.records import I64, RecordColumns
-from fluvial.formats.parsing.timestamps import iso_from_ms
-from fluvial.stream_apps.operators.batch import EVENT
-from fluvial.stream_apps.operators.protocol import Flow
-from fluvial.stream_apps.validation import Rejection
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.base.formats.avro.decode_kernel import NO_VALUE, frame_ids
+from fluvial.base.formats.columnar.columns import read_only
+from fluvial.base.formats.columnar.records import I64, RecordColumns
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.table_schemas import find_event_time
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.expiry_marks import list_fenced_marks
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.table_schemas import find_event_time
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice, RefreshSchedule, sum_offsets
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
@@ -33,6 +30,9 @@ from fluvial.stream_apps.views.tables.events import EventTable
 from fluvial.stream_apps.views.tables.history import BEFORE_LOG, Period
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME, StoredTable
 from fluvial.stream_apps.views.tables.unpacking import accept_packs
+from fluvial.stream_apps.worker.operators.batch import EVENT
+from fluvial.stream_apps.worker.operators.protocol import Flow
+from fluvial.stream_apps.worker.validation import Rejection
 
 log = logging.getLogger(__name__)
 

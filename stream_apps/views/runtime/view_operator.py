@@ -8,28 +8,21 @@ from typing import Any, NamedTuple, Self, cast
 
 import numpy as np
 
-from fluvial.diagnostics import metrics
+from fluvial.base.diagnostics import metrics
+from fluvial.base.formats.versions import FORMAT_FIELD
 from fluvial.errors import ViewMemoryError
-from fluvial.formats.versions import FORMAT_FIELD
-from fluvial.plan.digests import Fingerprint
 from fluvial.stream_apps.checkpoints.frozen_states import summarize_frozen
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
-from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
-from fluvial.stream_apps.operators.flush import Flush
-from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput
-from fluvial.stream_apps.rebuilds import FORMER_PREFIX
-from fluvial.stream_apps.shared_state import SOURCE, SOURCE_HISTORY
-from fluvial.stream_apps.spare_thread import read_cpu_seconds
-from fluvial.stream_apps.usage import PartitionUsage, Usage, ViewMeter
+from fluvial.stream_apps.plan.digests import Fingerprint
+from fluvial.stream_apps.plan.views.duckdb_version import require_same_duckdb
+from fluvial.stream_apps.plan.views.graph import list_parts
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import CLOCK_MS, ViewStep
 from fluvial.stream_apps.views.messages.bundles import route_bundles
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.views.messages.shuffle import Routes, name_recipient, parse_recipient, route_records
-from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
-from fluvial.stream_apps.views.plan.graph import list_parts
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import CLOCK_MS, ViewStep
 from fluvial.stream_apps.views.runtime.frozen_rows import FrozenScan
 from fluvial.stream_apps.views.runtime.mark_requests import MarkRequests
 from fluvial.stream_apps.views.runtime.outputs import ViewOutputs
@@ -43,6 +36,13 @@ from fluvial.stream_apps.views.storage.lost_files import naming_lost_files
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, StageBatch
+from fluvial.stream_apps.worker.operators.flush import Flush
+from fluvial.stream_apps.worker.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput
+from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.worker.shared_state import SOURCE, SOURCE_HISTORY
+from fluvial.stream_apps.worker.spare_thread import read_cpu_seconds
+from fluvial.stream_apps.worker.usage import PartitionUsage, Usage, ViewMeter
 
 # Earlier releases would misread the barriers that follow such a checkpoint, its plan, or the recipients of its runners.
 VIEW_CHECKPOINT_FORMAT = 5

@@ -17,11 +17,16 @@ from typing import NamedTuple, Self
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.formats.columnar.records import Column
+from fluvial.base.formats.row_versions import MAX_OFFSET
+from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.errors import FluvialError
-from fluvial.formats.columnar.records import Column
-from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays, Flow, OperatorContext
+from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
+from fluvial.stream_apps.plan.views.graph import Vertex
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE, SIGN
+from fluvial.stream_apps.plan.views.placement import explain_unsafe_ids
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, Refreshed, RefreshRequest, serialize_for_scan
 from fluvial.stream_apps.views.dataflow.expiry import NodeExpiry, read_horizons
 from fluvial.stream_apps.views.epochs.alignment import read_finished_epoch
@@ -50,11 +55,6 @@ from fluvial.stream_apps.views.messages.shuffle import (
 )
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.homes import Homes
-from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.graph import Vertex
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN
-from fluvial.stream_apps.views.plan.placement import explain_unsafe_ids
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.stream_apps.views.runtime.frozen_rows import FrozenScan, ScanCutoffs, drop_frozen
 from fluvial.stream_apps.views.runtime.schedule import (
@@ -70,7 +70,7 @@ from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, Failure, n
 from fluvial.stream_apps.views.storage.file_format import deserialize_rows, serialize_taken
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
-from fluvial.transport.deployment import APPLY_HINT
+from fluvial.stream_apps.worker.operators.protocol import Arrays, Flow, OperatorContext
 
 # Once this share of the changes of a refresh are removals, the rows of a backlog wait for its end.
 HELD_REMOVAL_SHARE = 0.1

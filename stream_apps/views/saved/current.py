@@ -13,9 +13,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fluvial.formats.columnar.records import Mask
+from fluvial.base.formats.columnar.records import Mask
+from fluvial.base.results.rows import find_expired
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
-from fluvial.stream_apps.views.results.rows import find_expired
 from fluvial.stream_apps.views.saved.entries import DELETED_MS, describe_entries, find_tombstones
 from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.stream_apps.views.saved.precedence import RANK_COLUMNS, Overlay, Ranks

@@ -9,18 +9,18 @@ from functools import cache
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.columnar.arrow import arrow_type, spans_to_binary
-from fluvial.formats.columnar.columns import values_of
-from fluvial.formats.columnar.records import I64, Mask, RecordColumns, take_columns
-from fluvial.storage.log.versions import version_of
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.arrow import arrow_type, spans_to_binary
+from fluvial.base.formats.columnar.columns import values_of
+from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns, take_columns
+from fluvial.base.formats.row_versions import version_of
+from fluvial.base.query.views.versions import VERSION
+from fluvial.base.results.layout import ViewLayout
+from fluvial.base.results.rows import cells_to_fields, fields_to_cells, run_query
+from fluvial.base.transport.deletions import is_deletion
+from fluvial.stream_apps.plan.views.results import view_schema
 from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records
-from fluvial.stream_apps.views.plan.results import view_schema
-from fluvial.stream_apps.views.read.versions import VERSION
-from fluvial.stream_apps.views.results.layout import ViewLayout
-from fluvial.stream_apps.views.results.rows import cells_to_fields, fields_to_cells, run_query
-from fluvial.transport.deletions import is_deletion
 
 # The MD5 of the primary key in Avro.
 KEY_DIGEST = "fluvial_key_digest"

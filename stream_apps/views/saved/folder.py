@@ -14,9 +14,9 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Self, TypeVar
 
-from fluvial.declare.durations import DAY_MS
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.results.layout import ViewLayout
 from fluvial.errors import LostFileError, StorageError
-from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage, escape_name
 from fluvial.stream_apps.checkpoints.view_lists import (
@@ -28,7 +28,7 @@ from fluvial.stream_apps.checkpoints.view_lists import (
     pack_view_list,
     unpack_view_list,
 )
-from fluvial.stream_apps.views.results.layout import ViewLayout
+from fluvial.stream_apps.log.bounds import Log
 
 # Commands that replace all files take the next multiple of this. So they conflict with each other, but no worker overtakes them.
 REWRITE_STEP = 10**9

@@ -10,28 +10,28 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from fluvial.base.formats.avro.decode_program import STAGE
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.header_ids import WriterSchemas
+from fluvial.base.formats.avro.schema import SchemaSource, UnknownSchemaError
+from fluvial.base.formats.columnar.records import I64, RecordColumns
+from fluvial.base.formats.row_versions import last_version, version_of
+from fluvial.base.results.layout import VERSION_FIELDS, ViewLayout
+from fluvial.base.transport.deletions import is_deletion
+from fluvial.base.transport.deployment import APPLY_HINT, Rebuild, read_deployment
+from fluvial.base.transport.erased import read_outdated, select_records
+from fluvial.base.transport.messages import columns_of
+from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
+from fluvial.base.transport.registry import Registry
 from fluvial.errors import StorageError
-from fluvial.formats.avro.decode_program import STAGE
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.header_ids import WriterSchemas
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import SchemaSource, UnknownSchemaError
-from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.settings import Settings
-from fluvial.storage.log.bounds import Log, read_logs
-from fluvial.storage.log.sources import TopicSource
-from fluvial.storage.log.versions import last_version, version_of
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.views.plan.results import view_schema
-from fluvial.stream_apps.views.results.layout import VERSION_FIELDS, ViewLayout
+from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.log.sources import TopicSource
+from fluvial.stream_apps.plan.views.results import view_schema
 from fluvial.stream_apps.views.saved.entries import decode_entries, describe_entries
 from fluvial.stream_apps.views.saved.folder import SavedFile, SavedRows, SavedView, ViewFolder
 from fluvial.stream_apps.views.saved.merging import open_merge
-from fluvial.transport.deletions import is_deletion
-from fluvial.transport.deployment import APPLY_HINT, Rebuild, read_deployment
-from fluvial.transport.erased import read_outdated, select_records
-from fluvial.transport.messages import columns_of
-from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
 
 AddEntries = Callable[[pa.Table], None]
 

@@ -11,11 +11,11 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.base.query.views.versions import VERSION
+from fluvial.base.results.rows import open_shared_cursor
 from fluvial.errors import FluvialError
 from fluvial.settings import Settings
-from fluvial.storage.duckdb_connections import connect_duckdb
-from fluvial.stream_apps.views.read.versions import VERSION
-from fluvial.stream_apps.views.results.rows import open_shared_cursor
 from fluvial.stream_apps.views.saved.entries import KEY_DIGEST, find_tombstones
 
 # DuckDB keeps the rest on disk.

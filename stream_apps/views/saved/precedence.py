@@ -8,8 +8,8 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.views.read.versions import VERSION
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.query.views.versions import VERSION
 from fluvial.stream_apps.views.saved.entries import DELETED_MS, KEY_DIGEST, find_tombstones
 
 U64 = NDArray[np.uint64]

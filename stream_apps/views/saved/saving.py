@@ -12,13 +12,13 @@ from dataclasses import replace
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fluvial.declare.durations import DAY_MS
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.query.views.versions import VERSION
+from fluvial.base.results.layout import ROW_ID
+from fluvial.base.results.rows import find_expired
 from fluvial.errors import LostFileError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.views.read.versions import VERSION
-from fluvial.stream_apps.views.results.layout import ROW_ID
-from fluvial.stream_apps.views.results.rows import find_expired
 from fluvial.stream_apps.views.saved.entries import DELETED_MS, KEY_DIGEST, RESULT_OFFSET
 from fluvial.stream_apps.views.saved.folder import Run, SavedRows, ViewFolder, retry_if_replaced
 from fluvial.stream_apps.views.saved.history import RowHistory, read_history

@@ -4,13 +4,13 @@ import time
 from collections.abc import Collection, Sequence
 from itertools import zip_longest
 
-from fluvial.declare.durations import HOUR_MS
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.settings import Settings
-from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.saved.folder import ViewFolder
-from fluvial.transport.admin import KafkaAdmin
 
 # A scan reads fewer records quickly from the result topic.
 MANY_RECORDS = 20_000

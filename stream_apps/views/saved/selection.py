@@ -5,12 +5,12 @@ from contextlib import suppress
 from typing import Any
 
 from fluvial.errors import StorageUnavailableError
-from fluvial.plan.digests import SELECT_OF
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.plan.digests import SELECT_OF
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.saved.folder import list_required_views
 
 

@@ -7,16 +7,16 @@ import threading
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
-from fluvial.diagnostics.housekeeping import Housekeeping, isolated
+from fluvial.base.diagnostics.housekeeping import Housekeeping, isolated
 from fluvial.errors import FluvialError, StorageError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.extensions import WorkerExtension
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.saved.schedule import MANY_RECORDS, list_due_views
 from fluvial.stream_apps.views.saved.selection import select_saved_views
-from fluvial.stream_apps.worker import Worker
+from fluvial.stream_apps.worker.app import Worker
+from fluvial.stream_apps.worker.extensions import WorkerExtension
 
 log = logging.getLogger(__name__)
 

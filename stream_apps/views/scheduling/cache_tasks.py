@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.housekeeping import Housekeeping
-from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.housekeeping import Housekeeping
+from fluvial.base.diagnostics.metrics import MetricFamily
 from fluvial.errors import LostFileError
 from fluvial.stream_apps.views.storage.workspace import open_workspace
-from fluvial.stream_apps.worker import Worker
+from fluvial.stream_apps.worker.app import Worker
 
 log = logging.getLogger(__name__)
 

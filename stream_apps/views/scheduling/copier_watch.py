@@ -4,11 +4,11 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 
-from fluvial.diagnostics.housekeeping import isolated
-from fluvial.plan.copy_names import copier_id
+from fluvial.base.diagnostics.housekeeping import isolated
+from fluvial.base.transport.groups import GroupProgress
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.transport.groups import GroupProgress
+from fluvial.stream_apps.plan.copy_names import copier_id
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 log = logging.getLogger(__name__)
 

@@ -4,13 +4,13 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.diagnostics.housekeeping import isolated
-from fluvial.stream_apps.operators.protocol import EncodedRecords
-from fluvial.stream_apps.shared_state import SOURCE_HISTORY
-from fluvial.stream_apps.stage import PartitionStage
+from fluvial.base.diagnostics.housekeeping import isolated
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER, compute_horizon
 from fluvial.stream_apps.views.tables.history import TableHistory, find_accepted_retention
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
+from fluvial.stream_apps.worker.shared_state import SOURCE_HISTORY
+from fluvial.stream_apps.worker.stage import PartitionStage
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from fluvial.transport.offsets import PartitionId
+from fluvial.base.transport.offsets import PartitionId
 
 log = logging.getLogger(__name__)
 

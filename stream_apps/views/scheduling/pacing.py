@@ -10,13 +10,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from fluvial.diagnostics.housekeeping import isolated
-from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import EncodedRecords
-from fluvial.stream_apps.stage import PartitionStage
+from fluvial.base.diagnostics.housekeeping import isolated
+from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.views.messages.epoch_numbers import MAX_AHEAD_MS, era_of, number_epoch, time_of
 from fluvial.stream_apps.views.runtime.progress import ViewProgress, list_progress
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
+from fluvial.stream_apps.worker.stage import PartitionStage
 
 log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.views.runtime.progress import ViewProgress, list_progress
+from fluvial.stream_apps.worker.partition_state import PartitionState
 
 # A round ends without a view that has not advanced for so long in an idle worker: it waits for another worker.
 QUIET_SECONDS = 0.7

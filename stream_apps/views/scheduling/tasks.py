@@ -6,17 +6,15 @@ from functools import partial
 
 from faust.types import TP
 
-from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.base.diagnostics.metrics import MetricFamily
+from fluvial.base.transport.app import VIEW_COMMIT_BURST, FetchOptions
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.fetch_pace import BACKLOG_WAIT_MS
+from fluvial.base.transport.offsets import PartitionId
 from fluvial.errors import CorruptRecordBatchError
-from fluvial.stream_apps.batches.fetch_sizes import FETCH_BYTES
-from fluvial.stream_apps.extensions import PublisherLimits, WorkerExtension
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import EncodedRecords
-from fluvial.stream_apps.partition_state import PartitionState
-from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import ViewStep
 from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.views.runtime.progress import list_positions, list_progress
 from fluvial.stream_apps.views.scheduling.broker_clock import CLOCK_SKEW_SECONDS, BrokerClock
 from fluvial.stream_apps.views.scheduling.copier_watch import POLL_SECONDS, CopierWatch, list_clock_sources
@@ -24,11 +22,13 @@ from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.open_transactions import OpenTransactions
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer, collect_generations
 from fluvial.stream_apps.views.scheduling.rounds import Round
-from fluvial.stream_apps.worker import Worker
-from fluvial.transport.app import VIEW_COMMIT_BURST, FetchOptions
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS
-from fluvial.transport.offsets import PartitionId
+from fluvial.stream_apps.worker.app import Worker
+from fluvial.stream_apps.worker.batches.fetch_sizes import FETCH_BYTES
+from fluvial.stream_apps.worker.extensions import PublisherLimits, WorkerExtension
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
+from fluvial.stream_apps.worker.partition_state import PartitionState
+from fluvial.stream_apps.worker.stage import PartitionStage
 
 # At the end of a bounded run, each repartition of a view waits for the records of the one before.
 BOUNDED_LINGER_MS = 5

@@ -9,20 +9,20 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
-from fluvial.declare.durations import HOUR_MS
-from fluvial.diagnostics.housekeeping import isolated
-from fluvial.formats.division import ROUTER_INFIX, is_task_topic
+from fluvial.base.diagnostics.housekeeping import isolated
+from fluvial.base.formats.division import ROUTER_INFIX, is_task_topic
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.transport.admin import ANSWER_SECONDS, KafkaAdmin, partitions_of
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.group_kinds import SHARE_PROTOCOL
+from fluvial.base.transport.groups import CommittedOffsets
+from fluvial.base.transport.offsets import PartitionId
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, read_all_checkpoints
-from fluvial.stream_apps.extensions import WorkerExtension
-from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
-from fluvial.stream_apps.worker import Worker
-from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, partitions_of
-from fluvial.transport.deployment import read_deployment
-from fluvial.transport.group_kinds import SHARE_PROTOCOL
-from fluvial.transport.groups import CommittedOffsets
-from fluvial.transport.offsets import PartitionId
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+from fluvial.stream_apps.worker.app import Worker
+from fluvial.stream_apps.worker.extensions import WorkerExtension
 
 TRIM_SECONDS = 3_600.0
 _CONSEQUENCE = "old records of changing tables stay (docs/reference/deployment.md#retention-of-topics)"

@@ -18,8 +18,8 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, Access
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, Access
 from fluvial.stream_apps.views.storage.changes import consolidate, numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import positions_of
 from fluvial.stream_apps.views.storage.runs import Page

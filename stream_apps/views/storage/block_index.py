@@ -21,7 +21,7 @@ import google_crc32c
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_contain
 from fluvial.stream_apps.views.storage.changes import keys_of, starts_of
 from fluvial.stream_apps.views.storage.copies import OpenFile

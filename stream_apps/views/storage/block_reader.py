@@ -11,14 +11,14 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.formats.columnar.records import I64
 from fluvial.errors import StorageUnavailableError
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.isolation.stopwatch import filling_cache
 from fluvial.stream_apps.views.storage.block_index import BlockIndex, DecodedBlocks, read_index
 from fluvial.stream_apps.views.storage.cache import CacheEntry, DiskCache
 from fluvial.stream_apps.views.storage.kernels import expand_ranges
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
+from fluvial.stream_apps.worker.isolation.stopwatch import filling_cache
 
 log = logging.getLogger(__name__)
 

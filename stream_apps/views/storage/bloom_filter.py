@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64, U8, Mask
+from fluvial.base.formats.columnar.records import I64, U8, Mask
 from fluvial.stream_apps.views.storage.hashing import mix
 
 # With five probes, about 0.5 % of the absent numbers pass.

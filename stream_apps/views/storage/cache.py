@@ -34,8 +34,6 @@ import pyarrow as pa
 from fluvial.errors import FluvialError, LostStateError
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.file_waits import fetch_file, report_progress
-from fluvial.stream_apps.isolation.stopwatch import filling_cache
 from fluvial.stream_apps.views.storage.block_index import BlockIndex, DecodedBlocks, pack_with_index
 from fluvial.stream_apps.views.storage.copies import (
     Copy,
@@ -57,6 +55,8 @@ from fluvial.stream_apps.views.storage.file_format import (
 from fluvial.stream_apps.views.storage.folder import CacheFolder
 from fluvial.stream_apps.views.storage.row_streams import Content, as_buffer, write_content
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
+from fluvial.stream_apps.worker.file_waits import fetch_file, report_progress
+from fluvial.stream_apps.worker.isolation.stopwatch import filling_cache
 
 log = logging.getLogger(__name__)
 

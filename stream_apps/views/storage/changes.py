@@ -12,10 +12,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.columns import repeat_number
-from fluvial.formats.columnar.flat_rows import flatten_table
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.base.formats.columnar.columns import repeat_number
+from fluvial.base.formats.columnar.flat_rows import flatten_table
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.gathering import gather_rows
 from fluvial.stream_apps.views.storage.hashing import hash_contents

@@ -4,7 +4,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.hashing import as_array, as_double_bits, find_valid, mix, view_texts
 from fluvial.stream_apps.views.storage.kernels import repeats_texts
 from fluvial.stream_apps.views.storage.pairs import PairIndex

@@ -9,16 +9,16 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import portions
 from fluvial.stream_apps.views.storage.changes import measure_each_row, numbers_of, with_columns
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.scans import LEAST_ID
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, READ_ONCE, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 SAMPLES_PER_PORTION = 64
 # The last portion may be larger, because a small rest would become a run of its own in each store.

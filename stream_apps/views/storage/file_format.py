@@ -23,12 +23,12 @@ import pyarrow as pa
 import pyarrow.ipc
 import pyarrow.parquet as pq
 
-from fluvial.formats.columnar.flat_rows import flatten_table
-from fluvial.formats.columnar.integers import find_remainders, list_distinct
-from fluvial.formats.columnar.interval_structs import INTERVAL, intervals_to_structs, structs_to_intervals
-from fluvial.formats.columnar.records import F64, I64
-from fluvial.formats.versions import FORMAT_FIELD, ROW_FILE
-from fluvial.stream_apps.views.plan.nodes import ID, SCOPE, SIGN
+from fluvial.base.formats.columnar.flat_rows import flatten_table
+from fluvial.base.formats.columnar.integers import find_remainders, list_distinct
+from fluvial.base.formats.columnar.interval_structs import INTERVAL, intervals_to_structs, structs_to_intervals
+from fluvial.base.formats.columnar.records import F64, I64
+from fluvial.base.formats.versions import FORMAT_FIELD, ROW_FILE
+from fluvial.stream_apps.plan.views.nodes import ID, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, hash_rows, view_texts
 
 # So many values decide the encoding of a column. Smaller files are not worth a reduction.

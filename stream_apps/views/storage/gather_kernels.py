@@ -7,8 +7,8 @@ where row 0 of the whole column would be, if the chunk reached back that far. ``
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.compiling import copy_memory, inlined, kernel, load_integer, non_negative, prefetch_address
-from fluvial.formats.columnar.records import I64
+from fluvial.base.compiling import copy_memory, inlined, kernel, load_integer, non_negative, prefetch_address
+from fluvial.base.formats.columnar.records import I64
 
 # The chunk of a row is searched from that of the first row of its block.
 BLOCK_BITS: int = 8

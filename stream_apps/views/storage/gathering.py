@@ -10,9 +10,8 @@ from functools import partial
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.spare_thread import run_jobs
+from fluvial.base.formats.columnar.columns import read_only
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.views.storage.gather_kernels import (
     BLOCK_BITS,
     find_chunks,
@@ -20,6 +19,7 @@ from fluvial.stream_apps.views.storage.gather_kernels import (
     gather_values,
     locate_spans,
 )
+from fluvial.stream_apps.worker.spare_thread import run_jobs
 
 # From so many rows on, a column is worth waking a second thread.
 SHARED_WORK_ROWS = 50_000

@@ -6,13 +6,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow_columns import as_array as as_array
-from fluvial.formats.columnar.arrow_columns import find_valid as find_valid
-from fluvial.formats.columnar.arrow_columns import spans_from_arrow
-from fluvial.formats.columnar.columns import read_only, repeat_number
-from fluvial.formats.columnar.hashing import hash_spans
-from fluvial.formats.columnar.records import F64, I64, U8, Spans
-from fluvial.stream_apps.views.plan.nodes import ID, Access
+from fluvial.base.formats.columnar.arrow_columns import as_array as as_array
+from fluvial.base.formats.columnar.arrow_columns import find_valid as find_valid
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.columnar.columns import read_only, repeat_number
+from fluvial.base.formats.columnar.hashing import hash_spans
+from fluvial.base.formats.columnar.records import F64, I64, U8, Spans
+from fluvial.stream_apps.plan.views.nodes import ID, Access
 from fluvial.stream_apps.views.storage.kernels import mix_into, mix_strings_into
 
 # Positions are between −LAST and LAST, so that adding any distance fits an int64.

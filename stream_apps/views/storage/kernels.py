@@ -3,7 +3,7 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.compiling import (
+from fluvial.base.compiling import (
     allocating,
     brief_kernel,
     inlined,
@@ -13,9 +13,9 @@ from fluvial.compiling import (
     non_negative,
     prefetch,
 )
-from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.hashing import xxh64
-from fluvial.formats.columnar.records import I64, U8, Mask
+from fluvial.base.formats.columnar.columns import read_only
+from fluvial.base.formats.columnar.hashing import xxh64
+from fluvial.base.formats.columnar.records import I64, U8, Mask
 
 Keys = tuple[I64, I64, I64]
 _MOST_STRETCHES: int = 4

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, SIGN
+from fluvial.base.formats.columnar.columns import read_only
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.block_reader import ALL_ROWS, Edges
 from fluvial.stream_apps.views.storage.changes import ADDED, MANY_ROWS, REMOVED, keys_of, numbers_of, take_rows
 from fluvial.stream_apps.views.storage.kernels import (

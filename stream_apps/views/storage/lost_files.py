@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from fluvial.errors import LostFileError, LostStateError
-from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 
 @contextmanager

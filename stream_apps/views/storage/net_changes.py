@@ -6,9 +6,9 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.flat_rows import FlatRows, flatten_table
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.base.formats.columnar.flat_rows import FlatRows, flatten_table
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     consolidate,

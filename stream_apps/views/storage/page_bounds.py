@@ -5,7 +5,7 @@ from functools import cached_property
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Page
 

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pyarrow as pa
 
-from fluvial.formats.columnar.flat_rows import find_flat_schema
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.base.formats.columnar.flat_rows import find_flat_schema
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import find_variable_columns, measure_rows
 from fluvial.stream_apps.views.storage.file_format import deserialize_rows
 

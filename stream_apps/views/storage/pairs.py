@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.columns import read_only
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.views.storage.kernels import distribute_rows, find_pairs, insert_pairs
 
 ABSENT = -1

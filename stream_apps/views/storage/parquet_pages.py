@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.views.storage.file_format import PARQUET_MAGIC
 from fluvial.stream_apps.views.storage.thrift import (
     END,

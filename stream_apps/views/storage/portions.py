@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.views.storage.changes import ends_of, measure_each_row, starts_of
 from fluvial.stream_apps.views.storage.regions import NO_REGIONS, Regions
 from fluvial.stream_apps.views.storage.store import Store

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import duckdb
 import pyarrow as pa
 
-from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits, enforce_limits
+from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, Limits, enforce_limits
 
 # The default of DuckDB's ``to_arrow_table``.
 RESULT_BATCH_ROWS = 131_072

@@ -5,11 +5,11 @@ from collections import deque
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.storage import portions
 from fluvial.stream_apps.views.storage.changes import measure_rows
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 
 class ChangeQueue:

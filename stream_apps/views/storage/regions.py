@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.columns import read_only
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.changes import ends_of, is_ascending, starts_of
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.kernels import Keys, locate_regions, search_keys, sort_keys

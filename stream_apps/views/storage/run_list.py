@@ -15,7 +15,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, State, part_of
-from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.storage import sections
 from fluvial.stream_apps.views.storage.net_changes import NetChanges
 from fluvial.stream_apps.views.storage.page_bounds import BoundsSearch
@@ -26,6 +25,7 @@ from fluvial.stream_apps.views.storage.runs import Page, compute_statistics, fin
 from fluvial.stream_apps.views.storage.sections import Run, RunTotals, Section, SectionList, list_pages
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # The array with the statistics of the recent pages. Checkpoints of 0.3 lack it.
 STATISTICS = "statistics"

@@ -9,9 +9,9 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.base.formats.columnar.columns import read_only
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.block_reader import Edges, NoBlocksError
 from fluvial.stream_apps.views.storage.cache import Budget

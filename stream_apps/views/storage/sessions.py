@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 import duckdb
 import pyarrow as pa
 
-from fluvial.stream_apps.isolation.stopwatch import interruptible
-from fluvial.stream_apps.views.plan.memory_meter import MAX_VALUE_BYTES, Limits, enforce_limits
-from fluvial.stream_apps.views.plan.metering import count_copies, meter_query, meter_query_and_copies, meter_result
+from fluvial.stream_apps.plan.views.memory_meter import MAX_VALUE_BYTES, Limits, enforce_limits
+from fluvial.stream_apps.plan.views.metering import count_copies, meter_query, meter_query_and_copies, meter_result
 from fluvial.stream_apps.views.storage.changes import measure_each_row, measure_rows
 from fluvial.stream_apps.views.storage.prepared_statements import BINDING_ERRORS, PreparedStatements
+from fluvial.stream_apps.worker.isolation.stopwatch import interruptible
 
 log = logging.getLogger(__name__)
 

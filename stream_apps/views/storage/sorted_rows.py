@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pyarrow as pa
 
-from fluvial.formats.columnar.columns import read_only
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE
+from fluvial.base.formats.columnar.columns import read_only
+from fluvial.stream_apps.plan.views.nodes import POSITION, SCOPE
 
 
 class SortedRows:

@@ -14,11 +14,9 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.spare_thread import run_jobs
-from fluvial.stream_apps.views.plan.nodes import POSITION, SIGN, Access
+from fluvial.stream_apps.plan.views.nodes import POSITION, SIGN, Access
 from fluvial.stream_apps.views.storage import lookups
 from fluvial.stream_apps.views.storage.age_layers import Expiry, expire_run
 from fluvial.stream_apps.views.storage.cache import FREQUENT_SHARE
@@ -35,6 +33,8 @@ from fluvial.stream_apps.views.storage.scans import LEAST_ID, divide_keys, merge
 from fluvial.stream_apps.views.storage.sections import Run, list_pages
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays
+from fluvial.stream_apps.worker.spare_thread import run_jobs
 
 SEGMENT_BYTES = 8 << 20
 # A run is merged with the newer ones when these have so many times its rows, or when all are small.

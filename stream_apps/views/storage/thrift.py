@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64
-from fluvial.formats.varints import encode_varint, encode_zigzag
+from fluvial.base.formats.columnar.records import I64
+from fluvial.base.formats.varints import encode_varint, encode_zigzag
 
 TRUE = 1
 FALSE = 2

@@ -12,13 +12,13 @@ from weakref import WeakValueDictionary
 import duckdb
 import pyarrow as pa
 
+from fluvial.base.process_share import read_process_share
+from fluvial.base.results.layout import carrier_type
 from fluvial.errors import ViewMemoryError
-from fluvial.process_share import read_process_share
-from fluvial.stream_apps.views.plan.carriers import print_carried
-from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.plan.function_registry import describe_error, install_functions, watch_memory
-from fluvial.stream_apps.views.plan.memory_meter import NO_LIMITS, LimitExceededError, Limits
-from fluvial.stream_apps.views.results.layout import carrier_type
+from fluvial.stream_apps.plan.views.carriers import print_carried
+from fluvial.stream_apps.plan.views.database import open_database
+from fluvial.stream_apps.plan.views.function_registry import describe_error, install_functions, watch_memory
+from fluvial.stream_apps.plan.views.memory_meter import NO_LIMITS, LimitExceededError, Limits
 from fluvial.stream_apps.views.storage.cache import Budget, DiskCache
 from fluvial.stream_apps.views.storage.sessions import Session
 

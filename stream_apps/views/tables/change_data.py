@@ -12,10 +12,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.avro.change_fields import CHANGE_TABLE, DOUBT, UNCHANGED, Doubt
-from fluvial.formats.avro.sql_types import IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import ID, SCOPE
+from fluvial.base.formats.avro.change_fields import CHANGE_TABLE, DOUBT, UNCHANGED, Doubt
+from fluvial.base.formats.avro.sql_types import IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import ID, SCOPE
 from fluvial.stream_apps.views.storage.changes import REMOVED, numbers_of, take_rows, with_columns, with_sign
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key

@@ -7,8 +7,8 @@ repeats all changes from some point on, so a repetition that is applied by mista
 
 from typing import NamedTuple
 
-from fluvial.formats.avro.change_fields import CHANGE_KEY, CHANGE_SEQUENCE, CHANGE_TABLE, Doubt
-from fluvial.formats.avro.sql_types import ORIGIN_TYPES
+from fluvial.base.formats.avro.change_fields import CHANGE_KEY, CHANGE_SEQUENCE, CHANGE_TABLE, Doubt
+from fluvial.base.formats.avro.sql_types import ORIGIN_TYPES
 
 ORIGIN_COLUMNS = (*ORIGIN_TYPES, CHANGE_SEQUENCE, CHANGE_TABLE, CHANGE_KEY)
 

@@ -7,12 +7,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.avro.sql_types import TOMBSTONE
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.avro.sql_types import TOMBSTONE
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
-from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.plan.views.table_schemas import hidden_columns
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
@@ -34,6 +33,7 @@ from fluvial.stream_apps.views.tables.doubts import count_doubts, may_have_doubt
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, ROWS, StoredTable, list_updates, match_names
 from fluvial.stream_apps.views.tables.unchanged_values import find_unknown_values, inherit_values
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 HIDDEN_COUNT = "hidden_rows"
 

@@ -4,11 +4,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from fluvial.base.formats.avro.schema import SchemaSource
+from fluvial.base.formats.avro.sql_types import SQL_DEFAULT
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.errors import SchemaError
-from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.avro.sql_types import SQL_DEFAULT
-from fluvial.formats.parsing.timestamps import iso_from_ms
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
 
 REPAIR_HINT = (

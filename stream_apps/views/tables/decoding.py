@@ -3,13 +3,13 @@
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.avro.sql_arrow import join_time, typed_array
-from fluvial.formats.avro.sql_types import MICROS, TOMBSTONE, parse_sql_type
-from fluvial.formats.columnar.columns import longs
-from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Spans, take
-from fluvial.formats.columnar.strings import compact_strings
-from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
+from fluvial.base.formats.avro.sql_arrow import join_time, typed_array
+from fluvial.base.formats.avro.sql_types import MICROS, TOMBSTONE, parse_sql_type
+from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.formats.columnar.records import I64, Column, EventColumns, Longs, Spans, take
+from fluvial.base.formats.columnar.strings import compact_strings
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.plan.views.table_schemas import hidden_columns
 
 # Only topics that are declared in Python can have times beyond this one, which DuckDB could not represent.
 _MAX_MS = 9 * 10**15

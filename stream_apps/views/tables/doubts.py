@@ -9,10 +9,10 @@ from collections.abc import Collection
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.avro.change_fields import CHANGE_TABLE, DOUBT, Doubt
-from fluvial.formats.avro.sql_types import TOMBSTONE
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import ID, SCOPE, SIGN
+from fluvial.base.formats.avro.change_fields import CHANGE_TABLE, DOUBT, Doubt
+from fluvial.base.formats.avro.sql_types import TOMBSTONE
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import ID, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import with_columns
 from fluvial.stream_apps.views.tables.unchanged_values import find_unknown_values
 

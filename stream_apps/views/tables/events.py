@@ -12,8 +12,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access
 from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Self
 
-from fluvial.transport.deployment import DeploymentRecord
+from fluvial.base.transport.deployment import DeploymentRecord
 
 # They are only stored unless they are 0.
 _EXPIRY_FIELDS = ("horizon_ms", "retention_ms", "imported_ms")

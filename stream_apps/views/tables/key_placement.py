@@ -10,11 +10,11 @@ import math
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.arrow_columns import spans_from_arrow
-from fluvial.formats.columnar.integers import find_remainders, list_distinct
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.columnar.integers import find_remainders, list_distinct
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.transport.partitioner import murmur2
 from fluvial.stream_apps.views.storage.hashing import as_array
-from fluvial.transport.partitioner import murmur2
 
 ANY_KEY = 1
 # A multiple of the usual numbers of partitions. Beginning with 0 would keep the whole hash of a lone key, even after its erasure.

@@ -15,9 +15,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Fold, Scan
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.base.formats.columnar.records import I64
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Fold, Scan
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     consolidate,

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.storage.changes import consolidate
 from fluvial.stream_apps.views.tables.stored import StoredTable
 

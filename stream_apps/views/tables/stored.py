@@ -11,20 +11,20 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from fluvial.base.formats.avro.change_fields import CHANGE_TYPES
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.errors import CheckpointError
-from fluvial.formats.avro.change_fields import CHANGE_TYPES
-from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, take_rows, with_columns
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.key_placement import ANY_KEY, FIRST_DIVISOR, include_keys
 from fluvial.stream_apps.views.tables.widening import find_type_conflicts
-from fluvial.transport.deployment import APPLY_HINT
+from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 KEY_TYPES = {SCOPE: "BIGINT", POSITION: "BIGINT", ID: "BIGINT", SIGN: "TINYINT"}
 # Columns of changes: the slot of the record that has caused one, and its broker time in epoch ms.

@@ -6,9 +6,9 @@ from collections.abc import Collection
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.avro.change_fields import UNCHANGED
-from fluvial.formats.avro.sql_types import TOMBSTONE
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.base.formats.avro.change_fields import UNCHANGED
+from fluvial.base.formats.avro.sql_types import TOMBSTONE
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.changes import with_columns
 
 

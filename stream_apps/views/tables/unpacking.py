@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.formats.division import SLOT_BITS
-from fluvial.formats.packs import Pack, PackedRecords
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.formats.division import SLOT_BITS
+from fluvial.base.formats.packs import Pack, PackedRecords
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 log = logging.getLogger(__name__)

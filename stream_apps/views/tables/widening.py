@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from fluvial.formats.avro.sql_types import SqlType, parse_sql_type
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.base.formats.avro.sql_types import SqlType, parse_sql_type
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.views.tables.history import TableHistory
 
 # A FLOAT has all integers up to this one.

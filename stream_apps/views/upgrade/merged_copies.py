@@ -10,9 +10,9 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, Access
-from fluvial.stream_apps.views.plan.table_schemas import find_event_time
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, Access
+from fluvial.stream_apps.plan.views.table_schemas import find_event_time
 from fluvial.stream_apps.views.storage.changes import ADDED, keys_of, numbers_of, starts_of, with_columns, with_sign
 from fluvial.stream_apps.views.storage.hashing import hash_rows, positions_of
 from fluvial.stream_apps.views.storage.kernels import sort_keys

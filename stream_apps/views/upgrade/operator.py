@@ -12,22 +12,22 @@ from typing import Any
 import numpy as np
 
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of, part_of, with_prefix
-from fluvial.stream_apps.operators.batch import EVENT
-from fluvial.stream_apps.operators.protocol import Arrays, Flow
-from fluvial.stream_apps.shared_state import SOURCE
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.dataflow.checkpoint import StoredLimits
 from fluvial.stream_apps.views.dataflow.dataflow import RefreshRequest
 from fluvial.stream_apps.views.epochs.input import EpochInput
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import EpochMark, ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.messages.shuffle import Routes, Sender, name_recipient, read_pieces
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
 from fluvial.stream_apps.views.runtime.view_operator import StoredCounts, ViewOperator
 from fluvial.stream_apps.views.runtime.view_runner import Refresh, StoredPosition, ViewRunner
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.upgrade.private_copies import COPY, convert_copy
+from fluvial.stream_apps.worker.operators.batch import EVENT
+from fluvial.stream_apps.worker.operators.protocol import Arrays, Flow
+from fluvial.stream_apps.worker.shared_state import SOURCE
 
 
 class _Input(EpochInput):

@@ -12,9 +12,8 @@ from typing import Self
 import numpy as np
 import pyarrow as pa
 
-from fluvial.stream_apps.operators.protocol import Arrays, ignore_progress
-from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
@@ -23,6 +22,7 @@ from fluvial.stream_apps.views.tables.events import FIRST_RENUMBERED_OFFSET, SEA
 from fluvial.stream_apps.views.tables.history import Period
 from fluvial.stream_apps.views.tables.packing import EVENT_IDS, unpack_events
 from fluvial.stream_apps.views.tables.stored import StoredTable, match_names
+from fluvial.stream_apps.worker.operators.protocol import Arrays, ignore_progress
 
 # The prefix of a copy among the arrays of a view.
 COPY = "input"

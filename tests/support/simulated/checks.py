@@ -3,13 +3,13 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fluvial.declare.alerts import ALERTS_TOPIC
-from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Silence
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_rows
-from fluvial.stream_apps.pipelines.oracle.comparison import bits
-from fluvial.stream_apps.pipelines.oracle.oracle import Oracle, Record
-from fluvial.stream_apps.pipelines.plan.steps import CopyStep
+from fluvial.pipelines.declare.alert_rules import AlertRule, Silence
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_rows
+from fluvial.pipelines.oracle.comparison import bits
+from fluvial.pipelines.oracle.oracle import Oracle, Record
+from fluvial.pipelines.plan.steps import CopyStep
+from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from fluvial.testing.checks import Checks
 from fluvial.testing.simulation import PARTITIONS
 from support.alert_rules import silence_records

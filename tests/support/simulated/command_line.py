@@ -9,14 +9,14 @@ from unittest import mock
 import pytest
 import typer
 
+from fluvial.base.diagnostics.progress import no_report
 from fluvial.cli.console import progress
 from fluvial.cli.settings import settings_for
-from fluvial.diagnostics.progress import no_report
 from fluvial.errors import FluvialError
-from fluvial.operations.files import backup
-from fluvial.operations.files.restore import open_own_storage
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.operations.backups import backup
+from fluvial.operations.backups.restore import open_own_storage
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.stream_apps.views.saved import task
 from fluvial.stream_apps.views.saved.folder import ViewFolder

@@ -13,7 +13,7 @@ from typing import Any
 
 from cassandra import InvalidRequest, Unauthorized, Unavailable, WriteTimeout, WriteType, cqltypes
 
-from fluvial.plan.results import TableSpec
+from fluvial.stream_apps.plan.results import TableSpec
 from fluvial.testing.cassandra import Cell, Key, RowCells, SimulatedCassandra
 
 PROTOCOL = 5

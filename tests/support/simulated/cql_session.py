@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any
 
-from fluvial.serving.query.cells import RawPage
+from fluvial.base.query.cells import RawPage
 from fluvial.testing.cassandra import SimulatedSession, _table_metadata
 from fluvial.testing.loop import current_process
 from support.simulated import blocking
@@ -60,7 +60,7 @@ def execute_concurrent_with_args(session, statement, parameters, concurrency):
 
 
 def execute_raw(session, statement):
-    """Replace `fluvial.serving.query.cells.execute_raw`. All rows are on one page."""
+    """Replace `fluvial.base.query.cells.execute_raw`. All rows are on one page."""
     result = session.execute(statement)
     body = bytearray()
     for row in result:

@@ -25,31 +25,38 @@ from confluent_kafka.admin import AdminClient
 from faust.types import TP
 
 import fluvial
+from fluvial.base.cassandra import connect
+from fluvial.base.formats.division import Division
+from fluvial.base.query.cells import execute_raw
+from fluvial.base.transport.clients import Clients
+from fluvial.base.transport.deployment import deployment_topic, unpack_deployment
+from fluvial.base.transport.gaps import MissingOffsetsError
+from fluvial.base.transport.group_kinds import request_protocols
+from fluvial.base.transport.group_members import request_description
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.reading import LogReader
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.provision.deployment import provision
+from fluvial.deployment.provision.divisions import settle_division
+from fluvial.deployment.provision.lease import hold_command_lease, repeat_in_background
 from fluvial.errors import CheckpointError, FluvialError
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.division import Division
-from fluvial.operations.provision.deployment import provision
-from fluvial.operations.provision.divisions import settle_division
-from fluvial.operations.provision.lease import hold_command_lease, repeat_in_background
-from fluvial.operations.rebuild import ChangeError
-from fluvial.plan.graph import Catalog
-from fluvial.run.lifecycle import owns_process, run_apps
-from fluvial.run.overtaken import run_without_overtaken
-from fluvial.run.reloading import FollowRevisions, Reload, Reloader, Revision
-from fluvial.run.sink import build_sink
-from fluvial.run.worker import build_worker, reload_worker
-from fluvial.serving.query.cells import execute_raw
+from fluvial.services.lifecycle import owns_process, run_apps
+from fluvial.services.overtaken import run_without_overtaken
+from fluvial.services.reloading import FollowRevisions, Reload, Reloader, Revision
+from fluvial.services.sink import build_sink
+from fluvial.services.warm_up import warm_up
+from fluvial.services.worker import build_worker, reload_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.storage.cassandra import connect
 from fluvial.stream_apps.checkpoints.format import unpack_manifest
 from fluvial.stream_apps.checkpoints.leases import hold_lease
-from fluvial.stream_apps.loading import reload_sql_files
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import reload_sql_files
 from fluvial.stream_apps.views.deployment.table_reader import _run_to_end
 from fluvial.stream_apps.views.routing.positions import router_group
-from fluvial.stream_apps.warm_up import warm_up
-from fluvial.stream_apps.worker import Worker
+from fluvial.stream_apps.worker.app import Worker
 from fluvial.testing.app import SimulatedApp
 from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.kafka import NetworkConditions, SimulatedPublisher
@@ -65,13 +72,6 @@ from fluvial.testing.simulation import (
     Service,
     Simulation,
 )
-from fluvial.transport.clients import Clients
-from fluvial.transport.deployment import deployment_topic, unpack_deployment
-from fluvial.transport.gaps import MissingOffsetsError
-from fluvial.transport.group_kinds import request_protocols
-from fluvial.transport.group_members import request_description
-from fluvial.transport.publisher import Publisher
-from fluvial.transport.reading import LogReader
 from support.deployment import configured
 from support.simulated import blocking, cql_session, kafka_clients
 from support.simulated.cql import CqlCassandra
@@ -330,7 +330,7 @@ class SimulatedDeployment(Simulation):
             for service in (Worker, Sink):
                 patch.setitem(service.__init__.__kwdefaults__, "clients", clients)
             # Each request draws a delay. With one for any number of topics, the course of a seed does not depend on this limit.
-            patch.setattr("fluvial.transport.admin.MANY_TOPICS", 0)
+            patch.setattr("fluvial.base.transport.admin.MANY_TOPICS", 0)
             patch.setattr(asyncio, "run", blocking.wait_for)
             yield
 

@@ -4,7 +4,7 @@ import asyncio
 import random
 from dataclasses import replace
 
-from fluvial.stream_apps.views.audit.reference import compare_rows
+from fluvial.operations.audit.views.reference import compare_rows
 from support.expiring import START_MS
 from support.simulated.polled_rows import compute_expected
 from support.simulated.sql_deployments import STORAGE_URL, SqlDeployment

@@ -12,17 +12,17 @@ from confluent_kafka import OFFSET_INVALID, KafkaError, KafkaException, TopicPar
 from confluent_kafka.admin import OffsetSpec
 from faust.types import TP
 
+from fluvial.base.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
+from fluvial.base.transport.commit_notes import append_notes
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.group_members import GroupDescription
+from fluvial.base.transport.groups import add_revision
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.reading import OffsetGoneError
+from fluvial.base.transport.registry import COMPATIBILITY
 from fluvial.errors import SchemaError, TransportError
-from fluvial.formats.avro.registry import COMPATIBILITY
-from fluvial.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import Group, Log, SimulatedKafka
-from fluvial.transport.commit_notes import append_notes
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.group_members import GroupDescription
-from fluvial.transport.groups import add_revision
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.reading import OffsetGoneError
 from support.simulated import blocking
 
 # Kafka's delete.retention.ms: running workers read a tombstone before it goes, at the latest in their next sweep.

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import IO
 
-from fluvial.storage.archive.objects import StoredObject
+from fluvial.base.archive.objects import StoredObject
 from fluvial.testing.loop import Process, VirtualLoop, current_process
 from support.simulated import blocking
 

@@ -11,14 +11,14 @@ from functools import cache, partial
 from typing import Any
 
 from fluvial import Count, Declaration, Last, Latest, Max, Pipeline, Session, Sum, Topic, Tumbling
-from fluvial.formats.avro.schema import DatumWriter
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.planning.plan import plan_changes
+from fluvial.operations.apply.run import Application
 from fluvial.operations.erase import Erasure
-from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.operations.rebuild.plan import plan_changes
-from fluvial.plan.graph import Catalog
-from fluvial.run.applying import Application
-from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
-from fluvial.stream_apps.pipelines.replay.run import ReplayRun
+from fluvial.pipelines.replay.plan import ReplayRequest
+from fluvial.pipelines.replay.run import ReplayRun
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing.loop import Trace
 from fluvial.testing.simulation import FAR_MS, Message, Plan, draw_plan
 from support.deployment import READING

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fluvial.declare.durations import DAY_MS
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.testing.kafka import NetworkConditions
 from fluvial.testing.simulation import Fault, FaultKind
 from support.simulated.runs import START_MS, Plan

@@ -10,38 +10,38 @@ from unittest import mock
 
 import numpy as np
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.formats.columnar.columns import longs
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.formats.columnar.records import I64
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.formats.row_versions import MAX_OFFSET
+from fluvial.base.transport.fetch import FinishedPrefix
+from fluvial.base.transport.publisher import Delivery
+from fluvial.pipelines.engine.accumulators.plain import PlainAccumulator
+from fluvial.pipelines.engine.aligned_windows import AlignedWindows
+from fluvial.pipelines.engine.layout import ADD, NO_TIME
+from fluvial.pipelines.engine.windows import Aggregation
+from fluvial.pipelines.operators.alerts.corrections import pending as pending_alerts
+from fluvial.pipelines.operators.alerts.corrections.pending import PendingCorrections
+from fluvial.pipelines.operators.alerts.operator import RowRule, SilenceRule
+from fluvial.pipelines.operators.copy import repartition as rekeying
+from fluvial.pipelines.operators.windows.previews import Previews
+from fluvial.pipelines.operators.windows.repair.recompute import WindowRecomputation
+from fluvial.pipelines.operators.windows.repair.state import WindowRepairs
+from fluvial.pipelines.repair import corrections
+from fluvial.pipelines.repair.corrections import CorrectionEncoder
 from fluvial.sinks import app as sink_app
 from fluvial.sinks import rows as sink_rows
 from fluvial.sinks import tables
 from fluvial.sinks.app import Sink
 from fluvial.sinks.rows import RowTimestamps, group_keys
-from fluvial.storage.log.versions import MAX_OFFSET
-from fluvial.stream_apps.batches import path as batch_path
-from fluvial.stream_apps.batches.scheduler import BatchScheduler
 from fluvial.stream_apps.checkpoints.snapshots import stored_field
-from fluvial.stream_apps.pipelines.engine.accumulators.plain import PlainAccumulator
-from fluvial.stream_apps.pipelines.engine.aligned_windows import AlignedWindows
-from fluvial.stream_apps.pipelines.engine.layout import ADD, NO_TIME
-from fluvial.stream_apps.pipelines.engine.windows import Aggregation
-from fluvial.stream_apps.pipelines.operators.alerts.corrections import pending as pending_alerts
-from fluvial.stream_apps.pipelines.operators.alerts.corrections.pending import PendingCorrections
-from fluvial.stream_apps.pipelines.operators.alerts.operator import RowRule, SilenceRule
-from fluvial.stream_apps.pipelines.operators.copy import repartition as rekeying
-from fluvial.stream_apps.pipelines.operators.windows.previews import Previews
-from fluvial.stream_apps.pipelines.operators.windows.repair.recompute import WindowRecomputation
-from fluvial.stream_apps.pipelines.operators.windows.repair.state import WindowRepairs
-from fluvial.stream_apps.pipelines.repair import corrections
-from fluvial.stream_apps.pipelines.repair.corrections import CorrectionEncoder
-from fluvial.stream_apps.publishing import Publishers
-from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.worker import Worker
+from fluvial.stream_apps.worker.app import Worker
+from fluvial.stream_apps.worker.batches import path as batch_path
+from fluvial.stream_apps.worker.batches.scheduler import BatchScheduler
+from fluvial.stream_apps.worker.publishing import Publishers
+from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.loop import Process, current_process
-from fluvial.transport.fetch import FinishedPrefix
-from fluvial.transport.publisher import Delivery
 from support.simulated import plan_filters
 from support.simulated.runs import START_MS, Plan
 

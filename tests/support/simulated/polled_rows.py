@@ -7,9 +7,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from fluvial.stream_apps.views.audit.reference import Row, list_rows
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.layout import ViewLayout
+from fluvial.base.results.layout import ViewLayout
+from fluvial.operations.audit.views.reference import Row, list_rows
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.testing.cassandra import Key, RowCells, SimulatedCassandra
 from fluvial.testing.view_checks import decode_rows
 from support.sql import query

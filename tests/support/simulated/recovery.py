@@ -14,16 +14,16 @@ from unittest import mock
 
 import pytest
 
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.cli import change, erase, storage
-from fluvial.declare.durations import DAY_MS
+from fluvial.deployment.snapshots.schema_ids import record_schemas
 from fluvial.errors import FluvialError
+from fluvial.operations.apply.planning.protection import protect_deletion
+from fluvial.operations.audit.views.reference import compare_rows
+from fluvial.operations.backups.restore import open_own_storage
 from fluvial.operations.erase.deletion import EventDeletion
-from fluvial.operations.files.restore import open_own_storage
-from fluvial.operations.rebuild.protection import protect_deletion
-from fluvial.operations.snapshots.schema_ids import record_schemas
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.checkpoints.table_lists import read_list
-from fluvial.stream_apps.views.audit.reference import compare_rows
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.loop import NO_PROCESS, current_process
 from support.deletions import select_events

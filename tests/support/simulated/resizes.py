@@ -12,21 +12,21 @@ from typing import Any
 import pytest
 import typer
 
+from fluvial.base.diagnostics.progress import ProgressStep
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.messages import PlainRecord
 from fluvial.cli import change, erase
 from fluvial.cli.console import progress
 from fluvial.cli.settings import settings_for
-from fluvial.diagnostics.progress import ProgressStep
+from fluvial.deployment.stores import watch
 from fluvial.errors import FluvialError
-from fluvial.operations.resize.former_tasks import FormerTasks
-from fluvial.operations.stores import watch
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.operations.apply.resize.former_tasks import FormerTasks
+from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.kafka import Log
 from fluvial.testing.loop import NO_PROCESS, ProcessKilled, current_process
 from fluvial.testing.simulation import WORKERS_GROUP, Fault, Plan
-from fluvial.transport.deployment import read_deployment
-from fluvial.transport.messages import PlainRecord
 from support.deployment import configured
 from support.expiring import START_MS
 from support.resized_shop import ERASED_CUSTOMER, Fields, ResizedShop, find_differences, write_sql

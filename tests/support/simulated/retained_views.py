@@ -15,16 +15,16 @@ from functools import cache, partial
 import duckdb
 import pyarrow as pa
 
+from fluvial.base.transport.deployment import read_deployment
 from fluvial.cli import change, storage
-from fluvial.operations.snapshots.schema_ids import record_schemas
-from fluvial.operations.stores import watch
-from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
-from fluvial.stream_apps.views.plan.database import WINDOW_MACROS
+from fluvial.deployment.snapshots.schema_ids import record_schemas
+from fluvial.deployment.stores import watch
+from fluvial.operations.audit.views.reference import compare_rows, list_rows
+from fluvial.stream_apps.plan.views.database import WINDOW_MACROS
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.kafka import NetworkConditions
 from fluvial.testing.memory import Deployment
-from fluvial.transport.deployment import read_deployment
 from support.deployment import configured
 from support.retained_views import (
     ADDED_AGGREGATE,

@@ -8,7 +8,7 @@ from typing import Any
 
 from cassandra import ConsistencyLevel
 
-from fluvial.declare.durations import DAY_MS
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.testing import simulation
 from fluvial.testing.loop import Trace
 from fluvial.testing.simulation import FAR_MS, Message, Simulation

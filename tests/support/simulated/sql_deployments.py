@@ -11,12 +11,12 @@ from unittest import mock
 
 from faust.types import TP
 
-from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.operations.rebuild.plan import plan_changes
-from fluvial.plan.graph import Catalog
-from fluvial.run.applying import Application
+from fluvial.base.archive.locations import file_client_at
+from fluvial.base.transport.messages import PlainRecord
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.planning.plan import plan_changes
+from fluvial.operations.apply.run import Application
 from fluvial.sinks.tables import declared_target
-from fluvial.storage.archive.locations import file_client_at
 from fluvial.stream_apps.checkpoints import removal
 from fluvial.stream_apps.checkpoints.index import StoredRecord
 from fluvial.stream_apps.checkpoints.keys import StateId
@@ -27,13 +27,13 @@ from fluvial.stream_apps.checkpoints.stamps import STAMPS
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.storage.workspace import Workspace, open_workspace
 from fluvial.testing.inputs import encode_rows
 from fluvial.testing.kafka import HEARTBEAT_SECONDS
 from fluvial.testing.loop import Process, StuckError, Trace, current_process
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS, SINKS_GROUP, Message, Plan
-from fluvial.transport.messages import PlainRecord
 from support.dataflows import shared_workspace
 from support.deployment import configured
 from support.simulated import blocking

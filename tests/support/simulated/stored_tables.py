@@ -15,19 +15,19 @@ from datetime import timedelta
 import pyarrow as pa
 
 from fluvial import Declaration
-from fluvial.formats.avro.schema import read_datum
-from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.schema import read_datum
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.audit.views.reference import Row, compare_rows, list_rows
 from fluvial.stream_apps.checkpoints.removal import SWEEP_SECONDS
-from fluvial.stream_apps.views.audit.reference import Row, compare_rows, list_rows
-from fluvial.stream_apps.views.declare.definitions import View
+from fluvial.stream_apps.declare.sql.definitions import View
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import Fault, Plan, Service, draw_plan
 from fluvial.testing.view_checks import check_versions
-from fluvial.transport.deployment import read_deployment
 from support import dataflows
 from support.dataflows import START, TABLES, random_records, rows_by_sql
 from support.random_views import Grammar

@@ -5,14 +5,14 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.durations import SECOND_MS
-from fluvial.declare.tables import Table
-from fluvial.declare.topics import Topic
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline, Rekey
-from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session, Tumbling
+from fluvial.base.formats.durations import SECOND_MS
+from fluvial.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold
+from fluvial.pipelines.declare.pipelines import Pipeline, Rekey
+from fluvial.pipelines.declare.windows import Hopping, Session, Tumbling
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.declare.topics import Topic
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing.memory import Deployment
 
 SCHEMAS = Path(__file__).parents[2] / "data" / "simulated"

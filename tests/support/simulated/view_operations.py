@@ -14,22 +14,22 @@ from operator import itemgetter
 from faust.types import TP
 
 from fluvial import Declaration
-from fluvial.diagnostics.progress import no_report
+from fluvial.base.diagnostics.progress import no_report
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.gaps import MissingOffsetsError
+from fluvial.deployment.provision.topics import ensure_topics, topic_specs
 from fluvial.errors import FluvialError
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.audit.views.reference import compare_rows
 from fluvial.operations.erase import Erasure
 from fluvial.operations.erase.deletion import EventDeletion
-from fluvial.operations.provision.topics import ensure_topics, topic_specs
-from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.plan.graph import Catalog
-from fluvial.run.erasing import wait_for_views
+from fluvial.operations.erase.waiting import wait_for_views
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
-from fluvial.stream_apps.views.audit.reference import compare_rows
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
 from fluvial.testing.cassandra import python_value
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.gaps import MissingOffsetsError
 from support.deletions import select_events
 from support.deployment import configured
 from support.simulated.operations import draw_long_plan

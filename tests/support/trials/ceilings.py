@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from fluvial.declare.durations import HOUR_MS, MINUTE_MS
+from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
 from fluvial.stream_apps.checkpoints.format import Manifest
 from support.all_tables import Event
 from support.trials import rides, shop, visits

@@ -9,17 +9,17 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fluvial.formats.avro.schema import load_schema, read_datum
-from fluvial.operations.audit.ledger import read_ledger
-from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import plan_topics
+from fluvial.base.formats.avro.schema import load_schema, read_datum
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.deployment.ledger.balance import read_ledger
+from fluvial.pipelines.oracle.batch import batch_rows
+from fluvial.pipelines.oracle.comparison import as_table, identity
+from fluvial.pipelines.oracle.from_kafka import read_messages
+from fluvial.pipelines.oracle.oracle import OracleResult, Row
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.pipelines.oracle.batch import batch_rows
-from fluvial.stream_apps.pipelines.oracle.comparison import as_table, identity
-from fluvial.stream_apps.pipelines.oracle.from_kafka import read_messages
-from fluvial.stream_apps.pipelines.oracle.oracle import OracleResult, Row
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.transport.publisher import ProducerRecord
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.plans import plan_topics
 from support.kafka_oracle import partitions_of, read_partition, registry, run_oracle
 from support.oracle_tables import compare, read_table
 from support.trials.load import Journal

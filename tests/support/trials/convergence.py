@@ -11,16 +11,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fluvial.formats.avro.sql_types import SQL_TABLE
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.sql_types import SQL_TABLE
+from fluvial.base.transport.groups import GroupProgress
 from fluvial.operations.cluster import LocalCluster
+from fluvial.pipelines.alerts.check import check_alerts
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.oracle.comparison import TableReader
 from fluvial.serving.alerts.stored import time_range
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.pipelines.alerts.check import check_alerts
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.oracle.comparison import TableReader
-from fluvial.transport.groups import GroupProgress
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.all_tables import (
     BACKDATED_BUILDINGS,
     EXAMPLES,

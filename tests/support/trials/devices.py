@@ -11,14 +11,14 @@ from pathlib import Path
 
 from confluent_kafka import KafkaException
 
+from fluvial.base.formats.avro.schema import SCHEMA_DIR
+from fluvial.deployment.ledger.balance import LedgerLine
 from fluvial.errors import FluvialError
-from fluvial.formats.avro.schema import SCHEMA_DIR
-from fluvial.operations.audit.ledger import LedgerLine
 from fluvial.operations.cluster import LocalCluster
-from fluvial.plan.graph import Catalog
+from fluvial.pipelines.oracle.from_kafka import decode_message, read_messages
+from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages
-from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.stream_apps.plan.graph import Catalog
 from support.commands import environment
 from support.deployment import configured, create_topics, created_topics, declare, process_topic
 from support.gateway_process import GatewayProcess

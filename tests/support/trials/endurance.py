@@ -6,11 +6,11 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+from fluvial.base.transport.admin import partition_counts
 from fluvial.errors import FluvialError
 from fluvial.operations.cluster import LocalCluster
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
-from fluvial.transport.admin import partition_counts
 from support.all_tables import EXAMPLES, STATEMENTS, Event, expected_tables
 from support.programs import FLUVIAL
 from support.trials import ceilings, rides, shop, visits

@@ -13,11 +13,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.errors import PublishError
-from fluvial.formats.avro.schema import DatumWriter
 from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.settings import KafkaSettings
-from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 
 BASE_MS = 1_704_067_200_000  # 2024-01-01, a Monday
 MINUTE_MS = 60_000

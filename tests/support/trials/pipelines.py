@@ -2,11 +2,10 @@
 
 from dataclasses import dataclass, replace
 
-from fluvial.declare.durations import MINUTE_MS, SECOND_MS
-from fluvial.declare.tables import Table
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session
-from fluvial.stream_apps.shipped import (
+from fluvial.base.formats.durations import MINUTE_MS, SECOND_MS
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.declare.windows import Hopping, Session
+from fluvial.pipelines.shipped import (
     AUTHOR_SESSIONS,
     HASHTAG_COUNTS,
     HASHTAG_MINUTE,
@@ -14,6 +13,7 @@ from fluvial.stream_apps.shipped import (
     SENSOR_MINUTE,
     TRENDING_HOUR,
 )
+from fluvial.stream_apps.declare.tables import Table
 
 
 @dataclass(frozen=True)

@@ -12,11 +12,11 @@ from contextlib import contextmanager
 import fastavro
 from confluent_kafka import Producer
 
-from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.formats.avro.registry import Registry
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
+from fluvial.base.formats.record_batches import TICK_HEADER
+from fluvial.base.transport.registry import Registry
 from fluvial.settings import Settings
-from fluvial.transport.record_batches import TICK_HEADER
+from fluvial.stream_apps.plan.graph import Catalog
 from support.all_tables import AUTHORS, TOPICS, Event, random_event
 from support.waiting import until
 

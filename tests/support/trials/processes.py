@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from fluvial.diagnostics.failpoints import VARIABLE
+from fluvial.base.diagnostics.failpoints import VARIABLE
 from support.forked import Process, start_process
 
 STOP_SECONDS = 120.0

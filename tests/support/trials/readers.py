@@ -7,12 +7,12 @@ from typing import Any
 
 import duckdb
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.plan.graph import Catalog
+from fluvial.base.transport.registry import Registry
+from fluvial.pipelines.declare.pipelines import Pipeline
 from fluvial.serving.api.live import LiveHub
 from fluvial.serving.api.live_topics import ResultTopics
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.plan.graph import Catalog
 
 
 def archived_rows(archive: Path, pipeline: Pipeline) -> list[dict[str, Any]]:

@@ -17,13 +17,13 @@ from cassandra.concurrent import execute_concurrent_with_args
 from cassandra.policies import FallthroughRetryPolicy, WhiteListRoundRobinPolicy
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
+from fluvial.base.cassandra import PROTOCOL_VERSION, Purpose, close, connect, connected
+from fluvial.base.transport.bulk import BulkPublisher
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.errors import FluvialError
 from fluvial.operations.cluster.servers.cassandra import NODE_HOSTS
 from fluvial.settings import CassandraSettings, Consistency, KafkaSettings
-from fluvial.storage.cassandra import PROTOCOL_VERSION, Purpose, close, connect, connected
-from fluvial.transport.bulk import BulkPublisher
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.publisher import ProducerRecord
 from support.trials.checks import read_topic
 from support.trials.report import Outcome
 from support.trials.servers import whole
@@ -312,7 +312,7 @@ def prepare_rows(cassandra: CassandraSettings) -> Rows:
 
 
 class RequestLoop(NumberedRequests):
-    """Writes new rows (``purpose`` "write") or reads existing ones, with the sessions of `fluvial.storage.cassandra`.
+    """Writes new rows (``purpose`` "write") or reads existing ones, with the sessions of `fluvial.base.cassandra`.
 
     Requests time out after 5 s and are not retried, so that the journal has the result of each single request.
     """

@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 
 import pyarrow as pa
 
-from fluvial.plan.graph import Catalog
+from fluvial.operations.audit.views.reference import ViewReference
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.audit.reference import ViewReference
+from fluvial.stream_apps.plan.graph import Catalog
 from support.all_tables import Event
 from support.trials.plain_producer import AvroProducer
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from confluent_kafka import Producer
 
-from fluvial.transport.connection import librdkafka_config
+from fluvial.base.transport.connection import librdkafka_config
 from support.trials.checks import read_topic
 from support.trials.load import Chunk, LoadPublisher, Shape
 from support.trials.trial import SESSION_SECONDS, PipelineTrial, Scenario

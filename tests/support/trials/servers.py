@@ -15,6 +15,7 @@ from pathlib import Path
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.operations.cluster.servers.cassandra import NODE_HOSTS, PROXY_HOSTS
 from fluvial.operations.cluster.state import (
@@ -27,7 +28,6 @@ from fluvial.operations.cluster.state import (
     write_state,
 )
 from fluvial.settings import KafkaSettings
-from fluvial.transport.connection import librdkafka_config
 from support.proxy import Proxy
 from support.waiting import until
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.settings import Settings
 from support.all_tables import Event, local_window, window_of
 from support.sql import query

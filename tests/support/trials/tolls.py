@@ -2,8 +2,8 @@
 
 import random
 
-from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
 from support.trials.plain_producer import AvroProducer
 from support.trials.rides import TOLLS
 

@@ -25,16 +25,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.errors import FluvialError
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter
-from fluvial.operations.audit.ledger import read_ledger
 from fluvial.operations.cluster import LocalCluster
-from fluvial.plan.graph import Catalog
 from fluvial.serving.freshness import FreshnessObserver
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
 from support.deployment import configured, created_topics, declare
 from support.programs import FLUVIAL

@@ -11,17 +11,17 @@ from pathlib import Path
 
 from confluent_kafka import TopicPartition
 
-from fluvial.declare.durations import HOUR_MS
-from fluvial.formats.versions import MARK
-from fluvial.operations.audit.ledger import read_ledger
-from fluvial.operations.rebuild.deployed import read_deployed
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.formats.versions import MARK
+from fluvial.base.transport.admin import KafkaAdmin, admin_client
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.deployment.changes.deployed import read_deployed
+from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.shared_state import SHARES
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.transport.admin import KafkaAdmin, admin_client
-from fluvial.transport.deployment import read_deployment
-from fluvial.transport.groups import GroupProgress
+from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
+from fluvial.stream_apps.worker.shared_state import SHARES
 from support.all_tables import EXAMPLES, expected_tables
 from support.commands import Commands, environment
 from support.deployment import configured

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 import duckdb
 import pyarrow as pa
 
-from fluvial.formats.avro.schema import DatumWriter
+from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
-from fluvial.transport.publisher import ProducerRecord
 from support.all_tables import Event
 from support.trials.load import BASE_MS, INITIAL_STEPS, MINUTE_MS, Chunk, Shape
 from support.view_deployments import ViewDeployment

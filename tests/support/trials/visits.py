@@ -5,11 +5,11 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from fluvial.declare.durations import MINUTE_MS
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.durations import MINUTE_MS
+from fluvial.base.transport.partitioner import partition_for
 from fluvial.settings import Settings
-from fluvial.transport.partitioner import partition_for
+from fluvial.stream_apps.plan.graph import Catalog
 from support.all_tables import Event, window_of
 from support.sql import query
 from support.trials.plain_producer import AvroProducer

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from fluvial.base.cassandra import close, connect
+from fluvial.base.transport.groups import GroupProgress
 from fluvial.errors import FluvialError
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.declare.windows import Session
 from fluvial.settings import CassandraSettings, KafkaSettings
-from fluvial.storage.cassandra import close, connect
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.declare.windows import Session
-from fluvial.transport.groups import GroupProgress
 
 POLL_SECONDS = 0.25
 

@@ -121,8 +121,8 @@ def test_invalid_arguments_exit_with_2(arguments: list[str], capsys: pytest.Capt
 def test_bounded_run_has_the_options_of_a_run_and_fails_if_interrupted(
     code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    from fluvial.base.transport.gaps import AcceptedGaps, Gap
     from fluvial.settings import Settings
-    from fluvial.transport.gaps import AcceptedGaps, Gap
 
     given: list[tuple[Settings, AcceptedGaps]] = []
 
@@ -130,8 +130,8 @@ def test_bounded_run_has_the_options_of_a_run_and_fails_if_interrupted(
         given.append((settings, accepted))
         return code == 0
 
-    monkeypatch.setattr("fluvial.storage.log.replays.check_generation", lambda *_: None)
-    monkeypatch.setattr("fluvial.run.together.run_until_caught_up", run)
+    monkeypatch.setattr("fluvial.stream_apps.log.replays.check_generation", lambda *_: None)
+    monkeypatch.setattr("fluvial.services.together.run_until_caught_up", run)
     with pytest.raises(SystemExit) as e:
         main(["run", "--until-caught-up", "--from-available", "t:3@5", "--http-port", "9"])
     assert e.value.code == code
@@ -176,8 +176,8 @@ def test_columns_align_text_left_and_numbers_right() -> None:
 
 
 def test_plain_progress_repeats_no_message(capsys: pytest.CaptureFixture[str]) -> None:
+    from fluvial.base.diagnostics.progress import ProgressStep
     from fluvial.cli.console import progress
-    from fluvial.diagnostics.progress import ProgressStep
 
     with progress() as report:
         for subject, message in (("a", "x"), ("a", "x"), ("b", "x"), ("a", "y"), ("a", "x")):
@@ -189,8 +189,8 @@ def test_plain_progress_repeats_no_message(capsys: pytest.CaptureFixture[str]) -
 def test_plain_progress_rarely_repeats_messages_with_other_numbers(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    from fluvial.base.diagnostics.progress import ProgressStep
     from fluvial.cli import console
-    from fluvial.diagnostics.progress import ProgressStep
 
     now = 0.0
     monkeypatch.setattr(console.time, "monotonic", lambda: now)
@@ -204,8 +204,8 @@ def test_plain_progress_rarely_repeats_messages_with_other_numbers(
 
 
 def test_plain_progress_reports_tenths(capsys: pytest.CaptureFixture[str]) -> None:
+    from fluvial.base.diagnostics.progress import ProgressStep
     from fluvial.cli.console import progress
-    from fluvial.diagnostics.progress import ProgressStep
 
     with progress() as report:
         for i in range(1001):
@@ -218,10 +218,10 @@ def test_plain_progress_reports_tenths(capsys: pytest.CaptureFixture[str]) -> No
 def test_small_query_imports_neither_numba_nor_structlog() -> None:
     code = """
 import sys
-import fluvial.storage.cassandra, fluvial.serving.output.plotting, fluvial.serving.output.tabular
+import fluvial.base.cassandra, fluvial.base.output.plotting, fluvial.base.output.tabular
 from cassandra.cqltypes import UTF8Type
 from fluvial.cli.settings import query_settings
-from fluvial.serving.query.cells import RawPage, decoded
+from fluvial.base.query.cells import RawPage, decoded
 query_settings()
 [column] = decoded([RawPage((("t", UTF8Type),), 1, bytes([0, 0, 0, 1, 97]), 5)], [("t", "text")])
 print(column[0], *{"numba", "structlog"} & sys.modules.keys())
@@ -232,8 +232,8 @@ print(column[0], *{"numba", "structlog"} & sys.modules.keys())
 def test_change_of_views_imports_no_converter_of_external_topics_and_no_second_http_client() -> None:
     code = """
 import sys
-import fluvial.operations.rebuild.plan, fluvial.run.applying
-from fluvial.operations.monitoring.servers import LIBRARIES
+import fluvial.operations.apply.planning.plan, fluvial.operations.apply.run
+from fluvial.deployment.monitoring.servers import LIBRARIES
 print(*{"fluvial.producers.external.conversion", "structlog"} & sys.modules.keys(), *LIBRARIES["registry"])
 """
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -8,11 +8,11 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+from fluvial.base.query import QueryTable, TimeRange, plan
 from fluvial.cli import main
 from fluvial.cli.query import draw_in_terminal
 from fluvial.errors import FluvialError, SettingsError
-from fluvial.run.feed import source_of
-from fluvial.serving.query import QueryTable, TimeRange, plan
+from fluvial.services.feed import source_of
 
 TABLE = QueryTable(
     "ks",
@@ -56,9 +56,9 @@ def test_options_without_effect_are_listed(
         "operations.audit.auditor.Auditor",
     ):
         monkeypatch.setattr(f"fluvial.{name}", stop)
-    monkeypatch.setattr("fluvial.storage.cassandra.connected", lambda *_: contextlib.nullcontext())
-    monkeypatch.setattr("fluvial.serving.query.describe_tables", stop)
-    monkeypatch.setattr("fluvial.serving.query.describe_table", stop)
+    monkeypatch.setattr("fluvial.base.cassandra.connected", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr("fluvial.base.query.describe_tables", stop)
+    monkeypatch.setattr("fluvial.base.query.describe_table", stop)
     run(*arguments)
     assert capsys.readouterr().err.splitlines()[0] == warning
 
@@ -74,8 +74,8 @@ def test_options_with_an_effect_are_not_mentioned(
 def test_query_lists_tables_in_the_wanted_format(
     monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes]
 ) -> None:
-    monkeypatch.setattr("fluvial.storage.cassandra.connected", lambda *_: contextlib.nullcontext())
-    monkeypatch.setattr("fluvial.serving.query.describe_tables", lambda *_: [TABLE])
+    monkeypatch.setattr("fluvial.base.cassandra.connected", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr("fluvial.base.query.describe_tables", lambda *_: [TABLE])
     run("query", "tables", "--format", "csv")
     assert capsysbinary.readouterr().out.startswith(b'"table","key"')
     run("query", "tables", "--output", "t.csv")
@@ -118,7 +118,7 @@ def test_every_repetition_of_rebuild_counts(command, monkeypatch):
         stop()
 
     monkeypatch.setattr("fluvial.cli.change._plan", record)
-    monkeypatch.setattr("fluvial.transport.command_lease.find_running_command", lambda _: None)
-    monkeypatch.setattr("fluvial.operations.provision.lease.hold_command_lease", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr("fluvial.base.transport.command_lease.find_running_command", lambda _: None)
+    monkeypatch.setattr("fluvial.deployment.provision.lease.hold_command_lease", lambda *_: contextlib.nullcontext())
     run(command, "--rebuild", "a,b", "--rebuild", "c")
     assert sorted(requested) == ["a", "b", "c"]

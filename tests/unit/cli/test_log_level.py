@@ -2,8 +2,8 @@
 
 import pytest
 
+from fluvial.base.diagnostics import logs
 from fluvial.cli import main
-from fluvial.diagnostics import logs
 
 
 @pytest.mark.parametrize(
@@ -18,6 +18,6 @@ def test_log_level_depends_on_the_command_unless_it_is_set(command, configured, 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(logs, "set_up_logging", exit_with_level)
     monkeypatch.setattr(logs, "defer_logging", exit_with_level)
-    monkeypatch.setattr("fluvial.run.memory.reuse_batch_memory", lambda: None)
+    monkeypatch.setattr("fluvial.services.memory.reuse_batch_memory", lambda: None)
     with pytest.raises(SystemExit, match=expected):
         main([command])

@@ -6,11 +6,11 @@ import pytest
 
 from fluvial.cli import main
 from fluvial.cli.notices import warn_of_changed, warn_of_created
-from fluvial.operations.provision import Finding, ProvisioningReport
-from fluvial.operations.rebuild.changes import Change, ChangePlan
-from fluvial.operations.snapshots import records
+from fluvial.deployment.provision import Finding, ProvisioningReport
+from fluvial.deployment.snapshots import records
+from fluvial.operations.apply.planning.changes import Change, ChangePlan
 from fluvial.settings import Settings, StorageSettings, WorkerSettings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 
 SQL = """CREATE TABLE sales (shop VARCHAR(20) NOT NULL, t TIMESTAMPTZ NOT NULL, price INT) WITH (key = 'shop', time = 't');
 CREATE MATERIALIZED VIEW medians AS SELECT shop, median(price) AS price FROM sales GROUP BY ALL;

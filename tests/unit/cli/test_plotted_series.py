@@ -5,9 +5,9 @@ from datetime import UTC, datetime, timedelta
 import pyarrow as pa
 import pytest
 
+from fluvial.base.output.plotting import PlotError
+from fluvial.base.query import Query, QueryTable, TimeRange
 from fluvial.cli.query import _series
-from fluvial.serving.output.plotting import PlotError
-from fluvial.serving.query import Query, QueryTable, TimeRange
 
 DAY = datetime(2026, 3, 1, tzinfo=UTC)
 SITE_DAY = QueryTable("k", "site_day", (("site", "text"),), "day", "window_start", (), ("sensor_id", "metric"))

@@ -13,8 +13,8 @@ import typer
 from typer.core import TyperGroup
 
 from fluvial.cli import EXIT_CODES, NEEDS, build_app, commands, main
-from fluvial.operations.monitoring import servers
-from fluvial.operations.monitoring.servers import ADDRESSES, SERVER_NAMES, Server
+from fluvial.deployment.monitoring import servers
+from fluvial.deployment.monitoring.servers import ADDRESSES, SERVER_NAMES, Server
 from support.unreachable import cassandra_port, closed_port, http_port, kafka_port, silent_port
 
 pytestmark = pytest.mark.slow
@@ -135,7 +135,7 @@ def test_status_and_doctor_report_all_missing_servers(
 
 
 def test_app_for_faust_command_line_checks_its_servers(ports: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
-    from fluvial.run.worker import worker_app
+    from fluvial.services.worker import worker_app
 
     for variable, value in environment(ports, "kafka").items():
         monkeypatch.setenv(variable, value)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from fluvial.cli.status_summary import UNLIMITED, format_summary
-from fluvial.operations.monitoring.observations import (
+from fluvial.deployment.monitoring.observations import (
     GroupView,
     PipelineRoute,
     PipelineView,
@@ -14,12 +14,12 @@ from fluvial.operations.monitoring.observations import (
     SideTopicsView,
     WatermarkView,
 )
-from fluvial.operations.monitoring.paused_inputs import PausedInput
-from fluvial.operations.monitoring.paused_views import PausedView
-from fluvial.operations.monitoring.problems import assess
-from fluvial.operations.monitoring.stored_tables import StoredTableStatus
-from fluvial.operations.monitoring.view_costs import MeasuredCost, ViewCost
-from fluvial.operations.monitoring.view_health import is_undecided
+from fluvial.deployment.monitoring.paused_inputs import PausedInput
+from fluvial.deployment.monitoring.paused_views import PausedView
+from fluvial.deployment.monitoring.problems import assess
+from fluvial.deployment.monitoring.stored_tables import StoredTableStatus
+from fluvial.deployment.monitoring.view_costs import MeasuredCost, ViewCost
+from fluvial.deployment.monitoring.view_health import is_undecided
 from fluvial.stream_apps.views.freshness.tracking import MISSING_APPLY, MISSING_WORKER, UNFINISHED_APPLY, ViewFreshness
 
 NOW = 1_780_000_000_000

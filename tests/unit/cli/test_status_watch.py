@@ -16,7 +16,7 @@ from cassandra import InvalidRequest
 
 from fluvial.cli import status_view
 from fluvial.cli.status_view import pipeline_as_text
-from fluvial.operations.monitoring.observations import (
+from fluvial.deployment.monitoring.observations import (
     GroupView,
     LedgerView,
     PartitionLag,
@@ -25,8 +25,8 @@ from fluvial.operations.monitoring.observations import (
     SideTopicsView,
     TopicView,
 )
-from fluvial.operations.monitoring.problems import assess
-from fluvial.operations.monitoring.servers import table_sizes
+from fluvial.deployment.monitoring.problems import assess
+from fluvial.deployment.monitoring.servers import table_sizes
 
 LAG = (PartitionLag(0, 5, 12, 7, 90_061.0),)
 OBSERVED = PipelineView(

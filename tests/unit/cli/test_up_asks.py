@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from fluvial.operations.rebuild.changes import Change, ChangePlan
-from fluvial.run.applying import Applied
+from fluvial.operations.apply.planning.changes import Change, ChangePlan
+from fluvial.operations.apply.run import Applied
 from fluvial.settings import DECLARATIONS_FILE, Settings
 from support.commands import Commands, environment
 
@@ -43,9 +43,9 @@ def test_up_asks_when_it_must(tmp_path, change, answer, options, is_applied):
         mock.patch("fluvial.cli.cluster._print_addresses"),
         mock.patch("fluvial.cli.local_declarations.require"),
         mock.patch("fluvial.cli.local_declarations.hold_command_lease", return_value=nullcontext()),
-        mock.patch("fluvial.operations.rebuild.permissions.require_service_permissions"),
+        mock.patch("fluvial.operations.apply.planning.permissions.require_service_permissions"),
         mock.patch("fluvial.cli.change._plan", return_value=(Settings(), CATALOG, ChangePlan((change,)))),
-        mock.patch("fluvial.run.applying.Application") as application,
+        mock.patch("fluvial.operations.apply.run.Application") as application,
     ):
         application.return_value.finish.return_value = Applied()
         output = Commands(environment(Settings()), tmp_path).run("up", "new.sql", *options, code=None)

@@ -6,12 +6,12 @@ from contextlib import closing
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.client import Client, numbering, outbox
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from support.gateway import fake_gateway
 
 

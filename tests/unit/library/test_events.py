@@ -9,10 +9,10 @@ import pyarrow as pa
 import pytest
 
 from fluvial import InvalidEventsError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime
 from fluvial.library.events import encode_events
 from fluvial.producers.gateway.validation import EventValidator
 from support.rooms import NOON, SCHEMA

@@ -7,10 +7,10 @@ import threading
 import pytest
 
 from fluvial import Fluvial
+from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.errors import FluvialError, TransportError
 from fluvial.library import services
-from fluvial.run.lifecycle import stop_on_signal
-from fluvial.transport.deployment import DeploymentRecord
+from fluvial.services.lifecycle import stop_on_signal
 from support.rooms import ROOMS
 
 

@@ -8,12 +8,12 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from fluvial.base.transport.registry import COMPATIBILITY, Registry
+from fluvial.deployment.snapshots import schema_ids
+from fluvial.deployment.snapshots.schema_ids import TopicSchemas
 from fluvial.errors import FluvialError, SchemaError
-from fluvial.formats.avro.registry import COMPATIBILITY, Registry
-from fluvial.operations.files import lost_registry
-from fluvial.operations.files.lost_registry import LostRegistry
-from fluvial.operations.snapshots import schema_ids
-from fluvial.operations.snapshots.schema_ids import TopicSchemas
+from fluvial.operations.backups import lost_registry
+from fluvial.operations.backups.lost_registry import LostRegistry
 from fluvial.settings import settings_from
 from support.fake_registry import fake_registry
 

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from fluvial.operations.stores.losses import LOST_SHARE
-from fluvial.operations.stores.rows import SAMPLE_RECORDS, RowSampler
+from fluvial.deployment.stores.losses import LOST_SHARE
+from fluvial.deployment.stores.rows import SAMPLE_RECORDS, RowSampler
 
 
 @pytest.mark.parametrize("tolerated_share", [0.0, LOST_SHARE])

@@ -2,11 +2,11 @@
 
 from unittest import mock
 
-from fluvial.diagnostics import metrics
-from fluvial.operations.stores.losses import Loss, StoreCheck
-from fluvial.operations.stores.watch import TABLES_PER_CHECK, StoreWatch
+from fluvial.base.diagnostics import metrics
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.deployment.stores.losses import Loss, StoreCheck
+from fluvial.deployment.stores.watch import TABLES_PER_CHECK, StoreWatch
 from fluvial.settings import Settings
-from fluvial.transport.deployment import DeploymentRecord, Rebuild
 
 NAMES = [f"view_{number}" for number in range(TABLES_PER_CHECK + 1)]
 

@@ -4,10 +4,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from fluvial.operations.rebuild import trusted_views
-from fluvial.operations.stores.losses import _is_doubtful
-from fluvial.operations.stores.marks import Marks, TopicMark, WrittenMark
-from fluvial.transport.deployment import DeploymentRecord
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.deployment.stores.losses import _is_doubtful
+from fluvial.deployment.stores.marks import Marks, TopicMark, WrittenMark
+from fluvial.operations.apply.planning import trusted_views
 from support.view_runs import plan_catalog
 
 

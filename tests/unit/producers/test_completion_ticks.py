@@ -8,18 +8,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.declare.tables import Table
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling, Window
+from fluvial.pipelines.oracle.oracle import Record, run
+from fluvial.pipelines.plan.lineage import event_topic_of, lineage
+from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.producers.ticks import NO_TICK, LatestTimes, closing_instant, completion_ticks
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling, Window
-from fluvial.stream_apps.pipelines.oracle.oracle import Record, run
-from fluvial.stream_apps.pipelines.plan.lineage import event_topic_of, lineage
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.transport.partitioner import partition_for
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.plan.graph import Catalog
 from support.shipped import (
     AUTHOR_SESSIONS,
     HASHTAG_MINUTE,

@@ -8,9 +8,9 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.records import Spans
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.records import Spans
 from fluvial.producers import simulation
 from fluvial.producers.simulation import (
     BLOCK_EVENTS,

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.errors import PublishError
 from fluvial.producers.ticks import TIME_PROBE, Ticker
-from fluvial.transport.publisher import ProducerRecord
 
 
 class Delivery:

@@ -7,18 +7,18 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
-from fluvial.formats.avro.schema import read_datum
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.schema import read_datum
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.results.rows import fields_to_cells
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.partitioner import partition_for
 from fluvial.sinks.tables import declared_target
-from fluvial.stream_apps.isolation.suspending import resume, suspend
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.costs import describe_node
+from fluvial.stream_apps.plan.views.nodes import SIGN
 from fluvial.stream_apps.views.messages.marks import REFRESH_HEADER
-from fluvial.stream_apps.views.plan.costs import describe_node
-from fluvial.stream_apps.views.plan.nodes import SIGN
-from fluvial.stream_apps.views.results.rows import fields_to_cells
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.partitioner import partition_for
+from fluvial.stream_apps.worker.isolation.suspending import resume, suspend
 from support.dataflows import find_stateful_runners
 from support.view_recordings import PARTITIONS, SCHEMA_ID_BYTES, ViewWorker, as_published
 from support.view_runs import ViewRun

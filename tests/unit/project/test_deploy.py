@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 import yaml
 
-from fluvial.diagnostics import metrics
+from fluvial.base.archive.profiles import choose_profile
+from fluvial.base.diagnostics import metrics
 from fluvial.errors import SettingsError
 from fluvial.settings import Settings, load_settings
-from fluvial.storage.archive.profiles import choose_profile
 from support.kubernetes import service_variables
 
 ROOT = Path(__file__).parents[3]

@@ -8,10 +8,10 @@ from unittest import mock
 
 import pytest
 
+from fluvial.operations.audit.views.reference import ViewReference, compare_rows, list_rows
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_undeployed_catalog
-from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
-from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.plan.loading import load_undeployed_catalog
+from fluvial.stream_apps.plan.views.database import open_database
 from fluvial.testing.memory import Deployment, EncodedEvent, MemoryWorker
 from support.all_tables import table_differences
 from support.deployment import configured

@@ -5,8 +5,8 @@ from dataclasses import asdict
 
 import pytest
 
-from fluvial.formats.avro.schema import DatumWriter, load_schema
-from fluvial.transport.publisher import ProducerRecord
+from fluvial.base.formats.avro.schema import DatumWriter, load_schema
+from fluvial.base.transport.publisher import ProducerRecord
 from support.trials.checks import Message, check_log
 from support.trials.load import Chunk, Journal, Load, Shape
 from support.trials.report import ENDURANCE_ROW, SIMULATION_ROW, Outcome, page, percentile

@@ -9,8 +9,8 @@ from zipfile import ZipFile
 
 import pytest
 
+from fluvial.base.packages import PackageSet, make_importable
 from fluvial.errors import FluvialError
-from fluvial.operations.packages import PackageSet, make_importable
 
 pytestmark = pytest.mark.slow
 

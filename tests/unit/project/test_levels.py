@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from fluvial import Calendar, Declaration, Pipeline
-from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.declare.topics import READINGS
-from fluvial.stream_apps.pipelines.repair.index import MOST_SLICES, TimeIndex
-from fluvial.stream_apps.shipped import SITE_DAY
+from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
+from fluvial.pipelines.repair.index import MOST_SLICES, TimeIndex
+from fluvial.pipelines.shipped import SITE_DAY
+from fluvial.stream_apps.declare.topics import READINGS
 from support.repairs import SteppedWorker
 from support.trials.ceilings import TIME_INDEX_BYTES, StateArray, measure_state, steady_bytes
 from support.trials.levels import Levels

@@ -14,7 +14,7 @@ from zipfile import ZipFile
 
 import pytest
 
-from fluvial.operations.packages import JAVA, PLOT
+from fluvial.base.packages import JAVA, PLOT
 from support.sources import list_import_statements
 
 ROOT = Path(__file__).parents[3]

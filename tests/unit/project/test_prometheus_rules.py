@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.diagnostics.metrics import BY_NAME, MetricSpec
+from fluvial.base.diagnostics.metrics import BY_NAME, MetricSpec
 
 DOCKER = Path(__file__).parents[3] / "docker"
 RULES = DOCKER / "prometheus" / "rules.yml"

@@ -11,8 +11,8 @@ import pytest
 import typer
 
 from fluvial._released import CURRENT_MODULES
+from fluvial.base.diagnostics.metrics import ALL
 from fluvial.cli import build_app
-from fluvial.diagnostics.metrics import ALL
 from fluvial.serving.api.app import document
 from fluvial.settings import Settings
 

@@ -4,8 +4,8 @@ import asyncio
 
 from starlette.applications import Starlette
 
+from fluvial.base.web.http_server import HttpServer
 from fluvial.processes import is_free
-from fluvial.serving.web.http_server import HttpServer
 from fluvial.settings import ApiSettings
 from support.ports import PORTS
 

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.declare.durations import HOUR_MS
-from fluvial.formats.columnar.columns import longs, spans_from_strings
-from fluvial.formats.columnar.records import RowError
-from fluvial.serving.query.plan import parse_key
+from fluvial.base.formats.columnar.columns import longs, spans_from_strings
+from fluvial.base.formats.columnar.records import RowError
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.query.plan import parse_key
 from fluvial.sinks import series_catalogue as catalogue_module
 from fluvial.sinks.rows import InsertPlan, RowBatches
 from fluvial.sinks.series_catalogue import SeriesCatalogue

@@ -9,9 +9,9 @@ from cassandra import cqltypes
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fluvial.base.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
+from fluvial.base.formats.columnar.records import Column, Spans
 from fluvial.errors import SinkError
-from fluvial.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
-from fluvial.formats.columnar.records import Column, Spans
 from fluvial.sinks.rows import cql_cells
 
 VERSION = 5

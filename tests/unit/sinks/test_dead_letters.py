@@ -7,19 +7,19 @@ import numpy as np
 import pytest
 from cassandra import OperationTimedOut
 
+from fluvial.base.cassandra import CassandraError
+from fluvial.base.formats.avro.schema import DatumWriter, load_schema, read_datum
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import RecordColumns, RowError
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimits
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
+from fluvial.base.transport.registry import Registry
 from fluvial.errors import DeadLetterLimitError
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter, load_schema, read_datum
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import RecordColumns, RowError
-from fluvial.plan.graph import Catalog
-from fluvial.run.sink import DeadLetterWriter, build_sink
+from fluvial.pipelines.shipped import DECLARATION
+from fluvial.services.sink import DeadLetterWriter, build_sink
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import CassandraError
-from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.transport.dead_letter_limit import DeadLetterLimits
-from fluvial.transport.deployment import DeploymentRecord
-from fluvial.transport.offset_bitmaps import OffsetBitmaps
+from fluvial.stream_apps.plan.graph import Catalog
 
 CATALOG = Catalog((DECLARATION,))
 SCHEMA = load_schema("fluvial.DeadLetter")
@@ -71,12 +71,12 @@ def test_sink_reports_a_cassandra_that_is_still_starting(monkeypatch: pytest.Mon
     def prepares(*_: Any, **__: Any) -> None:
         raise OperationTimedOut
 
-    monkeypatch.setattr("fluvial.run.sink.read_deployment", lambda _: DeploymentRecord())
-    monkeypatch.setattr("fluvial.run.sink.read_erased_rows", lambda *_: ({}, {}))
-    monkeypatch.setattr("fluvial.run.sink.read_outdated", lambda *_: OffsetBitmaps())
-    monkeypatch.setattr("fluvial.run.sink.connect", lambda *_: "a session")
-    monkeypatch.setattr("fluvial.run.sink.close", closed.append)
-    monkeypatch.setattr("fluvial.run.sink.WatchedSink", prepares)
+    monkeypatch.setattr("fluvial.services.sink.read_deployment", lambda _: DeploymentRecord())
+    monkeypatch.setattr("fluvial.services.sink.read_erased_rows", lambda *_: ({}, {}))
+    monkeypatch.setattr("fluvial.services.sink.read_outdated", lambda *_: OffsetBitmaps())
+    monkeypatch.setattr("fluvial.services.sink.connect", lambda *_: "a session")
+    monkeypatch.setattr("fluvial.services.sink.close", closed.append)
+    monkeypatch.setattr("fluvial.services.sink.WatchedSink", prepares)
     with pytest.raises(CassandraError, match="does not answer the sink: OperationTimedOut"):
         build_sink(Settings(), CATALOG, cast(Registry, SimpleNamespace(schema_id=lambda *_: 1)))
     assert closed == ["a session"]

@@ -12,10 +12,9 @@ from cassandra.policies import DCAwareRoundRobinPolicy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.declare.tables import Table
+from fluvial.base.formats.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.base.formats.columnar.records import Column, Doubles
 from fluvial.errors import SinkError
-from fluvial.formats.columnar.columns import doubles, longs, spans_from_strings
-from fluvial.formats.columnar.records import Column, Doubles
 from fluvial.sinks.row_kernels import SHARED_BYTES, SHARED_PARTITIONS
 from fluvial.sinks.rows import (
     BATCH_BYTES,
@@ -28,6 +27,7 @@ from fluvial.sinks.rows import (
     writable_rows,
 )
 from fluvial.sinks.tables import event_ids, replica_owner, result_target
+from fluvial.stream_apps.declare.tables import Table
 from support.sink_rows import MINUTE_MS, SMALL, Row, columns_of, read_batches
 
 DAY_MS = 86_400_000

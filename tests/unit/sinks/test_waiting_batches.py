@@ -4,12 +4,12 @@ import time
 
 import numpy as np
 
+from fluvial.base.formats.record_batches import all_headers
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.joined_batches import read_records
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.sinks import waiting_batches
 from fluvial.sinks.waiting_batches import MAX_RECORDS, TAKEN_RECORDS, WaitingBatches, slices_by_key
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.joined_batches import read_records
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.record_batches import all_headers
 
 
 def batch(first, end, partition=0, topic="t", size=1):

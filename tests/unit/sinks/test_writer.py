@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 from cassandra import InvalidRequest, OperationTimedOut, Unavailable
 
-from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
 from fluvial.sinks.flow_control import Backoff, CircuitBreaker
 from fluvial.sinks.packed_batches import PackedBatch, PackedProtocol
 from fluvial.sinks.rows import RowBatches, row_batches
 from fluvial.sinks.tables import result_target
 from fluvial.sinks.writer import YIELDING_SECONDS, CassandraWriter, Urgency
+from fluvial.stream_apps.declare.tables import Table
 from support.sink_rows import SMALL, columns_of
 
 AT_ONCE = Backoff(0.001, 0.002)

@@ -9,7 +9,7 @@ import pytest
 
 from fluvial import Computed, Declaration, Pipeline, Table, Tumbling
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.pipelines.shipped import DECLARATION
 from fluvial.testing import run, simulate
 
 ORDER = {

@@ -7,8 +7,8 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Count, Declaration, Pipeline, Tumbling
-from fluvial.declare.topics import READINGS
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.stream_apps.declare.topics import READINGS
 from fluvial.testing import At, run
 from support.markdown import DOCS, find_file
 

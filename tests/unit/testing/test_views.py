@@ -8,7 +8,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.errors import SchemaError
-from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.plan.views.nodes import SIGN
 from fluvial.testing import run
 from fluvial.testing.view_tables import ViewTable
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from fluvial import Calendar, Declaration, Pipeline, Tumbling, testing
-from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.declare.topics import READINGS
-from fluvial.formats.parsing.timestamps import ms_from_datetime
-from fluvial.stream_apps.pipelines.declare.windows import Window
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime
+from fluvial.pipelines.declare.windows import Window
+from fluvial.stream_apps.declare.topics import READINGS
 from support import sql
 
 DISTINCT_READINGS = "SELECT DISTINCT * FROM readings"

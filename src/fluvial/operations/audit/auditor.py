@@ -7,13 +7,15 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
-from fluvial.declare.topics import DEAD_LETTER_SUFFIX
-from fluvial.diagnostics.progress import ProgressMeter, ProgressStep, ReportProgress
-from fluvial.errors import AuditError
-from fluvial.formats.columnar.records import EVERY_PARTITION
-from fluvial.formats.division import SLOT_BITS
-from fluvial.formats.parsing.timestamps import ms_from_datetime
-from fluvial.operations.audit.ledger import (
+from fluvial.base.cassandra import connected
+from fluvial.base.diagnostics.progress import ProgressMeter, ProgressStep, ReportProgress
+from fluvial.base.formats.columnar.records import EVERY_PARTITION
+from fluvial.base.formats.division import SLOT_BITS
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime
+from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
+from fluvial.base.transport.groups import GroupPosition, GroupProgress, Patience
+from fluvial.deployment.ledger.balance import (
     AuditedLine,
     LedgerLine,
     LogAccount,
@@ -22,6 +24,11 @@ from fluvial.operations.audit.ledger import (
     compare_with_oracle,
     read_ledger,
 )
+from fluvial.deployment.ledger.split_keys import SplitTopic, find_split_topics, split_pipeline
+from fluvial.deployment.monitoring.incomplete import find_incomplete_views
+from fluvial.deployment.stores.losses import find_losses
+from fluvial.deployment.stores.saved_views import SavedViews
+from fluvial.errors import AuditError
 from fluvial.operations.audit.options import RowAuditOptions, RowSelection, WindowStarts
 from fluvial.operations.audit.pipeline_tables import (
     AuditedRows,
@@ -33,30 +40,23 @@ from fluvial.operations.audit.pipeline_tables import (
     unwritten_rows,
     views,
 )
-from fluvial.operations.audit.split_keys import SplitTopic, find_split_topics, split_pipeline
-from fluvial.operations.stores.losses import find_losses
-from fluvial.operations.stores.saved_views import SavedViews
-from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import TopicPlan, plan_topics
-from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.storage.log.replays import MissingReplaysError, ReplayRecord, ReplayRecords
-from fluvial.stream_apps.pipelines.audit.log import AuditReader, Recomputed, SideTopicOffsets, SourceRecompute
-from fluvial.stream_apps.pipelines.oracle.comparison import (
+from fluvial.operations.audit.views.results import AuditedView
+from fluvial.operations.audit.views.task_logs import TaskLog, read_router_generations
+from fluvial.pipelines.audit.log import AuditReader, Recomputed, SideTopicOffsets, SourceRecompute
+from fluvial.pipelines.oracle.comparison import (
     AuditContext,
 )
-from fluvial.stream_apps.pipelines.oracle.split_windows import CombiningReplay
-from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.placement import key_fields
-from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
-from fluvial.stream_apps.views.audit.results import AuditedView
-from fluvial.stream_apps.views.audit.task_logs import TaskLog, read_router_generations
+from fluvial.pipelines.oracle.split_windows import CombiningReplay
+from fluvial.pipelines.plan.lineage import event_topics_of
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
+from fluvial.stream_apps.log.replays import MissingReplaysError, ReplayRecord, ReplayRecords
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.plans import TopicPlan, plan_topics
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
-from fluvial.transport.admin import partition_counts
-from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
-from fluvial.transport.groups import GroupPosition, GroupProgress, Patience
+from fluvial.stream_apps.worker.placement import key_fields
 
 if TYPE_CHECKING:
     from fluvial.operations.audit.copies import AuditedCopy
@@ -175,7 +175,7 @@ class Auditor:
                 yield AuditedView(view.name, doubts=doubts, notes=(incomplete.hint,), is_incomplete=True)
             # A row can depend on all partitions, so one of several divided audits compares all rows.
             elif rows and 0 in self._partitions:
-                from fluvial.stream_apps.views.audit.auditor import ViewAuditor  # loads DuckDB
+                from fluvial.operations.audit.views.auditor import ViewAuditor  # loads DuckDB
 
                 yield ViewAuditor(self._settings, self._catalog, view, rows, self._report).audit()
 

@@ -13,14 +13,18 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.declare.topics import SOURCE_SUFFIX, Topic
-from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressMeter, ReportProgress
+from fluvial.base.formats.avro.decode_kernel import FRAME
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import UnknownSchemaError
+from fluvial.base.formats.columnar.records import I64, RecordColumns, before_offset
+from fluvial.base.formats.record_batches import header_values
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.erased import read_erased, select_records
+from fluvial.base.transport.reading import is_topic_denied
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.dead_letters.letters import FROM_HEADER, DeadLetterLog
 from fluvial.errors import TransportError
-from fluvial.formats.avro.decode_kernel import FRAME
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import UnknownSchemaError
-from fluvial.formats.columnar.records import I64, RecordColumns, before_offset
 from fluvial.operations.audit.copy_comparison import (
     NEVER,
     CopyComparison,
@@ -29,9 +33,6 @@ from fluvial.operations.audit.copy_comparison import (
     Deletions,
     open_comparison,
 )
-from fluvial.operations.dead_letters.letters import FROM_HEADER, DeadLetterLog
-from fluvial.plan.copy_names import letter_topic
-from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import PrivacyRules, dry_run_keys, topic_privacy_rules
 from fluvial.producers.external.conversion import Converter, record_format
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
@@ -40,11 +41,10 @@ from fluvial.producers.external.positions import Position, read_positions
 from fluvial.producers.external.progress import offsets_between
 from fluvial.producers.external.sampling import read_cleanup_policy
 from fluvial.settings import Settings
-from fluvial.storage.log.sources import TopicSource
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.erased import read_erased, select_records
-from fluvial.transport.reading import is_topic_denied
-from fluvial.transport.record_batches import header_values
+from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX, Topic
+from fluvial.stream_apps.log.sources import TopicSource
+from fluvial.stream_apps.plan.copy_names import letter_topic
+from fluvial.stream_apps.plan.graph import Catalog
 
 # The first offset and the end of each partition.
 Ranges = Mapping[int, tuple[int, int]]

@@ -19,14 +19,14 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.formats.avro.decode_kernel import FRAME
+from fluvial.base.formats.columnar.hashing import hash_spans
+from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns, Spans
+from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.base.transport.truncations import find_truncations
 from fluvial.errors import AuditError
-from fluvial.formats.avro.decode_kernel import FRAME
-from fluvial.formats.columnar.hashing import hash_spans
-from fluvial.formats.columnar.records import I64, Mask, RecordColumns, Spans
 from fluvial.producers.external.conversion import EncodedEvents
 from fluvial.producers.external.copier import TRANSACTION_SECONDS
-from fluvial.storage.duckdb_connections import connect_duckdb
-from fluvial.transport.truncations import find_truncations
 
 MEMORY_LIMIT = "1GB"
 TRANSACTION_MS = int(1_000 * TRANSACTION_SECONDS)

@@ -8,15 +8,15 @@ from typing import Any
 from cassandra import ConsistencyLevel, InvalidRequest
 from cassandra.query import SimpleStatement
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.diagnostics.progress import ProgressMeter
+from fluvial.base.cassandra import DRIVER_ERRORS
+from fluvial.base.diagnostics.progress import ProgressMeter
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.formats.parsing.timestamps import bucket_from_ms
+from fluvial.base.transport.groups import GroupPosition
 from fluvial.errors import AuditError
-from fluvial.formats.parsing.timestamps import bucket_from_ms
 from fluvial.operations.audit.options import RowSelection
-from fluvial.settings import CassandraSettings
-from fluvial.storage.cassandra import DRIVER_ERRORS
-from fluvial.stream_apps.pipelines.audit.log import AuditReader, Recomputed
-from fluvial.stream_apps.pipelines.oracle.comparison import (
+from fluvial.pipelines.audit.log import AuditReader, Recomputed
+from fluvial.pipelines.oracle.comparison import (
     NODE_LOCAL,
     AuditContext,
     FoundRow,
@@ -27,10 +27,10 @@ from fluvial.stream_apps.pipelines.oracle.comparison import (
     TableReader,
     plain,
 )
-from fluvial.stream_apps.pipelines.oracle.from_kafka import parse
-from fluvial.stream_apps.pipelines.oracle.split_windows import WindowPart
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.transport.groups import GroupPosition
+from fluvial.pipelines.oracle.from_kafka import parse
+from fluvial.pipelines.oracle.split_windows import WindowPart
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.settings import CassandraSettings
 
 MONTH_MS = 31 * DAY_MS
 NODE_TIMEOUT_SECONDS = 10.0

@@ -21,10 +21,10 @@ from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Protocol
 
-from fluvial.diagnostics.logs import mask_credentials
-from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import ClusterError
 from fluvial.paths import cache_dir
+from fluvial.secret_texts import mask_credentials
 
 if TYPE_CHECKING:
     from requests import Session

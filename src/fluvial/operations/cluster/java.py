@@ -16,10 +16,10 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
-from fluvial.diagnostics.progress import ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ReportProgress, no_report
+from fluvial.base.packages import JAVA, make_importable
 from fluvial.errors import ClusterError
 from fluvial.operations.cluster.artifacts import locked
-from fluvial.operations.packages import JAVA, make_importable
 from fluvial.paths import cache_dir
 
 SYSTEM = "system"

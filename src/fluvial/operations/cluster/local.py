@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP
 
-from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import ClusterError
 from fluvial.operations.cluster.artifacts import read_lock, resolve, unpack
 from fluvial.operations.cluster.java import ClassArchive, find_java

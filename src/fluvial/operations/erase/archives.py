@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from fluvial.base.archive.locations import storage_at
+from fluvial.base.archive.reader import Place, archived_files, archived_partitions, check_chain, open_file
 from fluvial.operations.erase.remaining import Remaining
 from fluvial.paths import local_path, object_url
 from fluvial.settings import Settings
-from fluvial.storage.archive.locations import storage_at
-from fluvial.storage.archive.reader import Place, archived_files, archived_partitions, check_chain, open_file
 
 
 def list_archives(settings: Settings, named: Sequence[Place]) -> list[Place]:

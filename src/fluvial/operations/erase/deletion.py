@@ -11,26 +11,26 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.admin import KafkaAdmin, partition_counts
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.erased import AnnouncedDeletion, announce_deletions
+from fluvial.base.transport.publisher import Publisher
+from fluvial.deployment.provision.lease import hold_command_lease
 from fluvial.errors import DeletionError, FluvialError, PublishError, TransportError
-from fluvial.formats.parsing.timestamps import iso_from_ms
-from fluvial.operations.provision.lease import hold_command_lease
-from fluvial.plan.graph import Catalog
+from fluvial.operations.erase.views.deleted_events import DeletedEvents
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
-from fluvial.stream_apps.shared_state import SOURCE_HISTORY
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
-from fluvial.stream_apps.views.erase.deleted_events import DeletedEvents
 from fluvial.stream_apps.views.messages.deletion_marks import DELETION_FORMAT, DeletionMark
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
-from fluvial.transport.admin import KafkaAdmin, partition_counts
-from fluvial.transport.deployment import read_deployment
-from fluvial.transport.erased import AnnouncedDeletion, announce_deletions
-from fluvial.transport.publisher import Publisher
+from fluvial.stream_apps.worker.shared_state import SOURCE_HISTORY
 
 # Takes all partitions of a table and what they lack. Returns the `ID` and `POSITION` of distinct events.
 SelectEvents = Callable[[list[StoredTable], TableLacks], pa.Table]

@@ -7,7 +7,7 @@ from uuid import UUID
 
 from fluvial.errors import FluvialError
 from fluvial.operations.erase.topics import upstream_topics
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 
 _INTEGER_TYPES = re.compile("U?(TINYINT|SMALLINT|INTEGER|BIGINT)")
 

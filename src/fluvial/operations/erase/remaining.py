@@ -4,10 +4,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from fluvial.diagnostics.logs import mask_credentials
-from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.secret_texts import mask_credentials
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import KafkaAdmin
 
 # Kafka's default, for services that do not show the setting.
 SEGMENT_MS = 7 * 86_400_000

@@ -9,9 +9,30 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.records import I64, RecordColumns
+from fluvial.base.archive.erasing import count_archived, erase_archived
+from fluvial.base.archive.reader import Place
+from fluvial.base.cassandra import DRIVER_ERRORS, cassandra_errors, connected
+from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.formats.columnar.records import I64, RecordColumns
+from fluvial.base.query import describe_table, describe_tables
+from fluvial.base.query.tables import CATALOGUE, no_answer
+from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.transport.admin import existing_topics, partition_counts
+from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.base.transport.erased import (
+    ERASED_TOPIC,
+    NOTHING_ERASED,
+    ErasedWindows,
+    read_erased,
+    read_outdated,
+    select_records,
+    store_erased,
+    without_erased,
+)
+from fluvial.base.transport.messages import write_records
+from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
+from fluvial.base.transport.offsets import PartitionId
+from fluvial.base.transport.registry import Registry
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
 from fluvial.operations.erase.id_fields import as_sql_values, require_id_field
 from fluvial.operations.erase.remaining import (
@@ -27,44 +48,23 @@ from fluvial.operations.erase.remaining import (
 )
 from fluvial.operations.erase.tables import ExpectedRows, SubjectTables, TableRows
 from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics, upstream_topics
-from fluvial.plan.digests import SELECT_OF
-from fluvial.plan.graph import Catalog
+from fluvial.operations.erase.views.run import ViewErasure
+from fluvial.operations.erase.views.stored_rows import StoredRows
+from fluvial.pipelines.erasure import AggregateErasure
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
-from fluvial.serving.query import describe_table, describe_tables
-from fluvial.serving.query.tables import CATALOGUE, no_answer
-from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
-from fluvial.storage.archive.erasing import count_archived, erase_archived
-from fluvial.storage.archive.reader import Place
-from fluvial.storage.cassandra import DRIVER_ERRORS, cassandra_errors, connected
-from fluvial.storage.log.sources import TopicSource
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.segments import segment_topic
-from fluvial.stream_apps.pipelines.erasure import AggregateErasure
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.views.erase.run import ViewErasure
-from fluvial.stream_apps.views.erase.stored_rows import StoredRows
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
-from fluvial.transport.admin import existing_topics, partition_counts
-from fluvial.transport.deployment import DeploymentRecord, read_deployment
-from fluvial.transport.erased import (
-    ERASED_TOPIC,
-    NOTHING_ERASED,
-    ErasedWindows,
-    read_erased,
-    read_outdated,
-    select_records,
-    store_erased,
-    without_erased,
-)
-from fluvial.transport.messages import write_records
-from fluvial.transport.offset_bitmaps import OffsetBitmaps
-from fluvial.transport.offsets import PartitionId
+from fluvial.stream_apps.log.sources import TopicSource
+from fluvial.stream_apps.plan.digests import SELECT_OF
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 
 
 class Erasure:

@@ -3,16 +3,16 @@
 import asyncio
 import logging
 
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.deployment.snapshots.erasures import spread_erasure_number
+from fluvial.deployment.snapshots.keeper import open_keeper
 from fluvial.errors import FluvialError
 from fluvial.operations.erase.remaining import Found, Remaining
-from fluvial.operations.snapshots.erasures import spread_erasure_number
-from fluvial.operations.snapshots.keeper import open_keeper
-from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
-from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
-from fluvial.transport.deployment import read_deployment
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 log = logging.getLogger(__name__)
 

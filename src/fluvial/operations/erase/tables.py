@@ -16,21 +16,21 @@ from typing import Any
 import numpy as np
 from cassandra.concurrent import execute_concurrent_with_args
 
-from fluvial.formats.columnar.arrow import key_value
-from fluvial.formats.columnar.records import EARLIEST_MS, I64, Column, Longs, Spans
-from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.base.cassandra.names import protect_name
+from fluvial.base.formats.columnar.arrow import key_value
+from fluvial.base.formats.columnar.records import EARLIEST_MS, I64, Column, Longs, Spans
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime
+from fluvial.base.formats.row_versions import generation_of, last_version, version_of
+from fluvial.base.query import QueryTable, describe_table, key_text, parse_key
+from fluvial.base.query.table_reader import CqlSelect, read_ahead
+from fluvial.base.query.tables import all_series, catalogues_of
 from fluvial.operations.erase.topics import Subject
-from fluvial.plan.results import ResultTable
-from fluvial.serving.query import QueryTable, describe_table, key_text, parse_key
-from fluvial.serving.query.table_reader import CqlSelect, read_ahead
-from fluvial.serving.query.tables import all_series, catalogues_of
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.sinks.rows import time_buckets
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, read_around_expired, select_partitions
 from fluvial.sinks.series_catalogue import delete_series
-from fluvial.storage.cassandra.names import protect_name
-from fluvial.storage.log.replays import MissingReplaysError, ReplayRecords
-from fluvial.storage.log.versions import generation_of, last_version, version_of
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.log.replays import MissingReplaysError, ReplayRecords
+from fluvial.stream_apps.plan.results import ResultTable
 
 CONCURRENCY = 64
 ALERTS = "alerts"

@@ -10,13 +10,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.declare.alerts import ROW_HEADER
-from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import DatumReader, SchemaSource, load_schema
-from fluvial.formats.avro.sql_arrow import sql_array
-from fluvial.formats.avro.sql_types import SQL_TABLE, SQL_TYPE, parse_sql_type
-from fluvial.formats.columnar.records import (
+from fluvial.base.archive.cells import RECORD, from_arrow
+from fluvial.base.archive.events import column_name
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import DatumReader, SchemaSource, load_schema
+from fluvial.base.formats.avro.sql_arrow import sql_array
+from fluvial.base.formats.avro.sql_types import SQL_TABLE, SQL_TYPE, parse_sql_type
+from fluvial.base.formats.columnar.records import (
     I64,
     Column,
     EventColumns,
@@ -27,20 +27,20 @@ from fluvial.formats.columnar.records import (
     StringLists,
     take,
 )
-from fluvial.formats.division import remove_division_number
-from fluvial.plan.graph import DEAD_LETTER, Catalog
-from fluvial.plan.results import ResultTable
+from fluvial.base.formats.division import remove_division_number
+from fluvial.base.formats.record_batches import header_values
+from fluvial.base.query import parse_key
+from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
+from fluvial.pipelines.declare.joins import RIGHT_PREFIX
+from fluvial.pipelines.operators.alerts.corrections.messages import requests_with_fields
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import DELETIONS
-from fluvial.serving.query import parse_key
-from fluvial.storage.archive.cells import RECORD, from_arrow
-from fluvial.storage.archive.events import column_name
-from fluvial.stream_apps.pipelines.declare.joins import RIGHT_PREFIX
-from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import requests_with_fields
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
-from fluvial.transport.record_batches import header_values
+from fluvial.stream_apps.declare.alerts import ROW_HEADER
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
+from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
+from fluvial.stream_apps.plan.results import ResultTable
+from fluvial.stream_apps.plan.views.id_columns import id_columns_of_view
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 DELETION = "fluvial.social.PostDeletion"
 REPORT_FIELDS = ("payload", "topic", "partition", "offset", "stage")

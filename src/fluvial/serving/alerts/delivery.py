@@ -21,14 +21,14 @@ from typing import Any, Protocol
 
 import httpx
 
-from fluvial.declare.alerts import ALERT, ALERT_ROW, ALERTS_TOPIC, ROW_HEADER, SUPPRESSED
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import MetricFamily
+from fluvial.base.formats.avro.schema import DatumReader, load_schema
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms, iso_millis
+from fluvial.base.transport.alert_consumer import AlertRecord, PendingAlert
 from fluvial.errors import FluvialError, SettingsError
-from fluvial.formats.avro.schema import DatumReader, load_schema
-from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.settings import AlertSettings
-from fluvial.transport.alert_consumer import AlertRecord, PendingAlert
+from fluvial.stream_apps.declare.alerts import ALERT, ALERT_ROW, ALERTS_TOPIC, ROW_HEADER, SUPPRESSED
 
 log = logging.getLogger(__name__)
 

@@ -9,14 +9,14 @@ from typing import Any, Self
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.declare.alerts import FIRING
-from fluvial.formats.parsing.timestamps import parse_time
-from fluvial.serving.query import QueryTable, TimeRange, describe_table, parse_key, plan, read, read_batches
-from fluvial.serving.query.key_ranges import KeyRange
-from fluvial.serving.query.plan import ALL_TIME
-from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
-from fluvial.serving.query.tables import all_series, no_answer
-from fluvial.storage.cassandra import DRIVER_ERRORS
+from fluvial.base.cassandra import DRIVER_ERRORS
+from fluvial.base.formats.parsing.timestamps import parse_time
+from fluvial.base.query import QueryTable, TimeRange, describe_table, parse_key, plan, read, read_batches
+from fluvial.base.query.key_ranges import KeyRange
+from fluvial.base.query.plan import ALL_TIME
+from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader
+from fluvial.base.query.tables import all_series, no_answer
+from fluvial.stream_apps.declare.alerts import FIRING
 
 TABLE = "alerts"
 HISTORY = timedelta(days=7)

@@ -1,1 +1,1 @@
-"""The read-only HTTP API: tables, series, rows, live rows. `fluvial.run.api` runs it."""
+"""The read-only HTTP API: tables, series, rows, live rows. `fluvial.services.api` runs it."""

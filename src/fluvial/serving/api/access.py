@@ -6,16 +6,16 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fluvial.plan.graph import Catalog
+from fluvial.base.query import key_text
+from fluvial.base.web.access_log import log_user
+from fluvial.base.web.keys import Grant, RateLimiter, raw_permission
+from fluvial.pipelines.plan.lineage import event_topic_of, lineage
 from fluvial.serving.alerts.stored import TABLE as ALERTS
 from fluvial.serving.api.problems import ApiError
-from fluvial.serving.query import key_text
 from fluvial.serving.sql import Permissions
-from fluvial.serving.web.access_log import log_user
-from fluvial.serving.web.keys import Grant, RateLimiter, raw_permission
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target
-from fluvial.stream_apps.pipelines.plan.lineage import event_topic_of, lineage
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 MAX_CREDENTIAL_LENGTH = 1_024
 RECHECK_SECONDS = 1.0
@@ -48,7 +48,7 @@ class ReadAccess:
 
     @property
     def begin(self) -> str:
-        """The beginning of all keys that the caller may read, as text (`fluvial.serving.query.key_text`)."""
+        """The beginning of all keys that the caller may read, as text (`fluvial.base.query.key_text`)."""
         return key_text((self.grant.prefix,))
 
     def may_read(self, table: str) -> bool:

@@ -8,15 +8,15 @@ from typing import NamedTuple
 
 import pyarrow.compute as pc
 
-from fluvial.declare.alerts import FIRING
+from fluvial.base.output.json_values import json_rows
+from fluvial.base.query import QueryError, TimeRange, iso
 from fluvial.serving.alerts.stored import TABLE, AlertRanges, clip_ranges
 from fluvial.serving.api import queries
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.context import Api
 from fluvial.serving.api.parameters import AlertsParameters, RowsRequest, parse_rfc3339, span
 from fluvial.serving.api.problems import ApiError
-from fluvial.serving.output.json_values import json_rows
-from fluvial.serving.query import QueryError, TimeRange, iso
+from fluvial.stream_apps.declare.alerts import FIRING
 
 
 class _Alert(NamedTuple):

@@ -13,8 +13,7 @@ from starlette.responses import FileResponse, HTMLResponse, JSONResponse, Respon
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-import fluvial
-from fluvial.diagnostics.metrics import render
+from fluvial.base.diagnostics.metrics import render
 from fluvial.serving import page as pages
 from fluvial.serving.api.context import Api, CurrentApi, RequestMetrics
 from fluvial.serving.api.declaration_route import declaration_router
@@ -23,6 +22,7 @@ from fluvial.serving.api.parameters import NoParameters
 from fluvial.serving.api.problems import ApiError, response
 from fluvial.serving.api.routes import live_router, rows_router, tables_router
 from fluvial.serving.api.sql import sql_router
+from fluvial.version import __version__
 
 _ABOUT = (
     "Rows that fluvial has written to Cassandra, by key and time. All routes are read-only. Times are RFC 3339, time ranges "
@@ -90,7 +90,7 @@ def _answer_head(app: ASGIApp) -> ASGIApp:
 def _routes() -> FastAPI:
     app = FastAPI(
         title="fluvial",
-        version=fluvial.__version__,
+        version=__version__,
         description=_ABOUT,
         openapi_url=None,
         docs_url=None,

@@ -19,10 +19,10 @@ from typing import Any, TypeVar
 
 from starlette.requests import ClientDisconnect, Request
 
+from fluvial.base.query.cancellation import run_cancellable
+from fluvial.base.query.scan_turns import SCAN_TURNS
 from fluvial.serving.api.fair_queue import FairQueue
 from fluvial.serving.api.problems import ApiError
-from fluvial.serving.query.cancellation import run_cancellable
-from fluvial.serving.query.scan_turns import SCAN_TURNS
 
 T = TypeVar("T")
 

@@ -14,8 +14,10 @@ from fastapi.security import HTTPBearer
 from prometheus_client import CollectorRegistry
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import counter, gauge, histogram
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import counter, gauge, histogram
+from fluvial.base.query.key_lookups.views import KeyLookups
+from fluvial.pipelines.declare.windows import Window
 from fluvial.serving.api.access import AccessControl, ReadAccess
 from fluvial.serving.api.capacity import Capacity, run_while_connected
 from fluvial.serving.api.declaration import DeclarationAnswer
@@ -26,8 +28,6 @@ from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
 from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.api.stored_views import StoredViews
-from fluvial.stream_apps.pipelines.declare.windows import Window
-from fluvial.stream_apps.views.key_lookups.views import KeyLookups
 
 T = TypeVar("T")
 ReadinessCheck = Callable[[], Awaitable[str | None]]

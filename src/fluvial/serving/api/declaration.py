@@ -2,15 +2,15 @@
 
 from pydantic import BaseModel, Field
 
-from fluvial.plan.graph import Catalog
+from fluvial.base.query.read_statement import format_read_statement
+from fluvial.base.web.keys import raw_permission
+from fluvial.pipelines.shipped import DECLARATION as SHIPPED
+from fluvial.pipelines.shipped import SENSOR_LATEST
 from fluvial.serving.api.access import ReadAccess, series_by_id
 from fluvial.serving.api.declared_graph import GraphNode, describe_graph
 from fluvial.serving.api.declared_tables import RAW_READINGS, DeclaredTable, describe_declared_tables
-from fluvial.serving.web.keys import raw_permission
 from fluvial.settings import Settings
-from fluvial.stream_apps.shipped import DECLARATION as SHIPPED
-from fluvial.stream_apps.shipped import SENSOR_LATEST
-from fluvial.stream_apps.views.results.read_statement import format_read_statement
+from fluvial.stream_apps.plan.graph import Catalog
 
 
 class DeclaredView(BaseModel):

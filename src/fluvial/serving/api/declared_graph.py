@@ -5,12 +5,12 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.views.declare.definitions import SqlTable, View
-from fluvial.stream_apps.views.plan.costs import describe_node, estimate_costs, name_strategy
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.declare.sql.definitions import SqlTable, View
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.costs import describe_node, estimate_costs, name_strategy
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 NodeKind = Literal["external", "topic", "lookup", "join", "pipeline", "view", "rule"]
 
@@ -129,7 +129,7 @@ def _nodes_of_table(table: SqlTable, catalog: Catalog) -> Iterator[GraphNode]:
 
 def _list_inputs(reader: View, view: PlannedView, result_topics: Mapping[str, str]) -> Iterator[str]:
     """Yield the nodes that a SELECT names. One without a node, such as a plain view, stands for those that it reads."""
-    from fluvial.stream_apps.views.plan.references import find_references  # loads DuckDB
+    from fluvial.stream_apps.plan.views.references import find_references  # loads DuckDB
 
     tables = {name.lower(): table for name, table in view.tables.items()}
     upstream = {other.name.lower(): other for other in view.upstream}

@@ -5,8 +5,8 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.stream_apps.pipelines.aggregates import (
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.pipelines.aggregates import (
     Aggregate,
     Count,
     Distinct,
@@ -23,9 +23,9 @@ from fluvial.stream_apps.pipelines.aggregates import (
     TimeWeightedMean,
     Top,
 )
-from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of
-from fluvial.stream_apps.pipelines.plan.lineage import lineage
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.plan.fingerprints import digest_of
+from fluvial.pipelines.plan.lineage import lineage
+from fluvial.pipelines.plan.planned import PlannedPipeline
 
 Role = Literal["count", "amount", "mean", "least", "greatest", "value", "ranking", "other"]
 WindowKind = Literal["tiling", "overlapping", "session", "latest", "event"]

@@ -14,9 +14,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.ipc
 
+from fluvial.base.output.json_values import instants, is_number, json_cells, json_rows
+from fluvial.base.output.tabular import escape_formulas, escape_names, print_unusual
 from fluvial.serving.api.problems import ApiError
-from fluvial.serving.output.json_values import instants, is_number, json_cells, json_rows
-from fluvial.serving.output.tabular import escape_formulas, escape_names, print_unusual
 
 Format = Literal["json", "columns", "ndjson", "csv", "spreadsheet", "arrow"]
 MEDIA_TYPES: Mapping[Format, str] = {

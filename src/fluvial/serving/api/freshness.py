@@ -5,11 +5,11 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.errors import PipelineError
-from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
-from fluvial.plan.graph import Catalog
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.freshness import POLL_SECONDS, FreshnessObserver, find_awaited_views, now_ms
+from fluvial.stream_apps.plan.graph import Catalog
 
 COMPLETE_THROUGH_HEADER = "Fluvial-Complete-Through"
 # The pause between observations while no request waits, and how long they go on after the last request.

@@ -1,5 +1,7 @@
-"""Answers requests for a few rows of a view in the event loop; see `fluvial.stream_apps.views.key_lookups`."""
+"""Answers requests for a few rows of a view in the event loop; see `fluvial.base.query.key_lookups`."""
 
+from fluvial.base.query import QueryError
+from fluvial.base.query.key_lookups.rows import LookupRows
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.context import Api
 from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format, encode_stream
@@ -15,8 +17,6 @@ from fluvial.serving.api.queries import (
     unavailable,
     wrap_rows,
 )
-from fluvial.serving.query import QueryError
-from fluvial.stream_apps.views.key_lookups.rows import LookupRows
 
 
 async def look_up(

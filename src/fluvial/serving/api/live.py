@@ -10,12 +10,12 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.output.json_values import dumps
 from fluvial.errors import TransportError
-from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.serving.api.live_queues import CatchUp, Subscriber
 from fluvial.serving.api.live_rows import LiveReader, LiveRow, LiveSource, Positions
 from fluvial.serving.api.problems import ApiError
-from fluvial.serving.output.json_values import dumps
 
 MAX_CATCHING_UP = 4
 MAX_LOADING_SNAPSHOTS = 4

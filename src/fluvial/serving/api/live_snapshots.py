@@ -19,12 +19,12 @@ from contextlib import aclosing, asynccontextmanager, closing
 from dataclasses import dataclass
 from typing import Protocol
 
+from fluvial.base.formats.row_versions import generation_of, last_version
+from fluvial.base.output.json_values import dumps
 from fluvial.errors import FluvialError
 from fluvial.serving.api.live import LiveEvent, LiveHub, event_id, parse_last_event_id, ping_event
 from fluvial.serving.api.live_rows import LiveRow, Positions
 from fluvial.serving.api.row_versions import RowVersions, SnapshotTooLargeError
-from fluvial.serving.output.json_values import dumps
-from fluvial.storage.log.versions import generation_of, last_version
 
 log = logging.getLogger(__name__)
 

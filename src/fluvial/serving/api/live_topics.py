@@ -11,28 +11,28 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.archive.erased_values import redact_values
+from fluvial.base.archive.events import field_array, field_type
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import SchemaSource
+from fluvial.base.formats.columnar.records import I64, EventColumns, Longs, Mask, RecordColumns, take
+from fluvial.base.formats.row_versions import MAX_OFFSET, version_of
+from fluvial.base.output.json_values import json_rows
+from fluvial.base.query import key_text
+from fluvial.base.query.plan import limited
+from fluvial.base.results.expiry import compute_expiries
+from fluvial.base.results.layout import GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
+from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.deletions import blank_fields, is_deletion
+from fluvial.base.transport.erased import ErasedRowFilter, ErasedWindows
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.offsets import PartitionId
+from fluvial.base.transport.reading import LogReader
 from fluvial.errors import TransportError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.columnar.records import I64, EventColumns, Longs, Mask, RecordColumns, take
-from fluvial.plan.graph import Catalog
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
-from fluvial.serving.output.json_values import json_rows
-from fluvial.serving.query import key_text
-from fluvial.serving.query.plan import limited
 from fluvial.settings import KafkaSettings
-from fluvial.storage.archive.erased_values import redact_values
-from fluvial.storage.archive.events import field_array, field_type
-from fluvial.storage.log.versions import MAX_OFFSET, version_of
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.views.results.expiry import compute_expiries
-from fluvial.stream_apps.views.results.layout import GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
-from fluvial.transport.admin import partition_counts
-from fluvial.transport.deletions import blank_fields, is_deletion
-from fluvial.transport.erased import ErasedRowFilter, ErasedWindows
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.offsets import PartitionId
-from fluvial.transport.reading import LogReader
+from fluvial.stream_apps.plan.graph import Catalog
 
 WAIT_SECONDS = 1.0
 PARTITION_BYTES = 1 << 20
@@ -147,7 +147,7 @@ class LiveViewEncoder(_Encoder):
         self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
     ) -> LiveBatch:
         """Return the rows of decoded results."""
-        from fluvial.stream_apps.views.results.rows import fields_to_cells  # loads DuckDB
+        from fluvial.base.results.rows import fields_to_cells  # loads DuckDB
 
         layout = self._layout
         good = np.flatnonzero(events.ok)
@@ -171,7 +171,7 @@ def encode_stored_rows(layout: ViewLayout, cells: pa.Table, versions: I64) -> li
 
 
 def _read_view_values(layout: ViewLayout, cells: pa.Table, versions: I64) -> pa.RecordBatch:
-    from fluvial.stream_apps.views.results.values import read_values  # loads DuckDB
+    from fluvial.base.results.values import read_values  # loads DuckDB
 
     batch = read_values(layout, cells, [*dict(layout.columns), ROW])
     generations, offsets = np.divmod(versions, MAX_OFFSET + 1)

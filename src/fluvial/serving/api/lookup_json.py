@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.serving.output.json_values import dumps, json_cells, json_value
-from fluvial.stream_apps.views.key_lookups.rows import LookupRows, PlainColumn
+from fluvial.base.output.json_values import dumps, json_cells, json_value
+from fluvial.base.query.key_lookups.rows import LookupRows, PlainColumn
 
 _CACHED_TEMPLATES = 1_000
 

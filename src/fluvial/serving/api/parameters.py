@@ -19,14 +19,14 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from fluvial.declare.calendars import load_zone
+from fluvial.base.formats.parsing.timestamps import parse_time
+from fluvial.base.query import QueryError, TimeRange, iso, parse_key
+from fluvial.base.query.fill import Method
 from fluvial.errors import FluvialError
-from fluvial.formats.parsing.timestamps import parse_time
+from fluvial.pipelines.declare.windows import Window
 from fluvial.serving.api.formats import Format
 from fluvial.serving.api.problems import ApiError
-from fluvial.serving.query import QueryError, TimeRange, iso, parse_key
-from fluvial.serving.query.fill import Method
-from fluvial.stream_apps.pipelines.declare.windows import Window
+from fluvial.stream_apps.declare.calendars import load_zone
 
 # The values of clustering columns may be long; servers accept URLs of this length.
 MAX_LENGTH = 16_384

@@ -21,21 +21,13 @@ import pyarrow.compute as pc
 from starlette.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from fluvial.declare.calendars import load_zone
-from fluvial.errors import FluvialError
-from fluvial.formats.columnar.arrow import KeyTextError
-from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
-from fluvial.formats.quoting import part_text
-from fluvial.serving.api.access import ReadAccess
-from fluvial.serving.api.capacity import Lane
-from fluvial.serving.api.formats import MEDIA_TYPES, Format, join_texts, json_columns
-from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
-from fluvial.serving.api.problems import ApiError
-from fluvial.serving.api.reader import ApiReader
-from fluvial.serving.output.json_values import dumps, json_rows
-from fluvial.serving.output.tabular import in_zone
-from fluvial.serving.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, plan
-from fluvial.serving.query.fill import (
+from fluvial.base.formats.columnar.arrow import KeyTextError
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.base.formats.quoting import part_text
+from fluvial.base.output.json_values import dumps, json_rows
+from fluvial.base.output.tabular import in_zone
+from fluvial.base.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, plan
+from fluvial.base.query.fill import (
     Fill,
     FillingReader,
     IrregularRowsError,
@@ -43,8 +35,16 @@ from fluvial.serving.query.fill import (
     parse_fill,
     seen_in_catalogue,
 )
-from fluvial.serving.query.plan import NoAnswerError, QueryTooLargeError
-from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow, Window
+from fluvial.base.query.plan import NoAnswerError, QueryTooLargeError
+from fluvial.errors import FluvialError
+from fluvial.pipelines.declare.windows import AlignedWindow, Window
+from fluvial.serving.api.access import ReadAccess
+from fluvial.serving.api.capacity import Lane
+from fluvial.serving.api.formats import MEDIA_TYPES, Format, join_texts, json_columns
+from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
+from fluvial.serving.api.problems import ApiError
+from fluvial.serving.api.reader import ApiReader
+from fluvial.stream_apps.declare.calendars import load_zone
 
 # Columns that are also read, to determine whether the response can still change.
 _SETTLED = ("window_end", "final")

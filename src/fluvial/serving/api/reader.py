@@ -13,10 +13,8 @@ import pyarrow as pa
 from cassandra import ConsistencyLevel
 from cassandra.query import SimpleStatement
 
-from fluvial.errors import FluvialError
-from fluvial.plan.graph import Catalog
-from fluvial.serving.alerts.stored import list_alert_ranges, rules_with_alerts
-from fluvial.serving.query import (
+from fluvial.base.cassandra import DRIVER_ERRORS, prepare_cached
+from fluvial.base.query import (
     Page,
     Query,
     QueryTable,
@@ -27,14 +25,16 @@ from fluvial.serving.query import (
     resolve,
     series,
 )
-from fluvial.serving.query.plan import NoAnswerError
-from fluvial.serving.query.tables import tabulate_series
+from fluvial.base.query.key_lookups.statements import LoopSession
+from fluvial.base.query.key_lookups.views import KeyLookups
+from fluvial.base.query.plan import NoAnswerError
+from fluvial.base.query.tables import tabulate_series
+from fluvial.errors import FluvialError
+from fluvial.serving.alerts.stored import list_alert_ranges, rules_with_alerts
+from fluvial.serving.sql.views.key_search import KeySearch, search_keys
+from fluvial.serving.sql.views.saved_readers import LazyViewReader
 from fluvial.settings import ApiSettings, CassandraSettings
-from fluvial.storage.cassandra import DRIVER_ERRORS, prepare_cached
-from fluvial.stream_apps.views.key_lookups.statements import LoopSession
-from fluvial.stream_apps.views.key_lookups.views import KeyLookups
-from fluvial.stream_apps.views.querying.key_search import KeySearch, search_keys
-from fluvial.stream_apps.views.querying.saved_readers import LazyViewReader
+from fluvial.stream_apps.plan.graph import Catalog
 
 TABLES_SECONDS = 1.0
 FILLED_SECONDS = 10.0
@@ -46,7 +46,7 @@ _QUOTED_NAME = re.compile(r'"[^"]*"')
 
 
 class ApiReader(Protocol):
-    """A source of tables and rows. All methods raise `fluvial.serving.query.QueryError` if it does not respond."""
+    """A source of tables and rows. All methods raise `fluvial.base.query.QueryError` if it does not respond."""
 
     def tables(self) -> Sequence[QueryTable]:
         """Return the tables that can be read by key and time."""

@@ -14,6 +14,8 @@ from fastapi import APIRouter, Query, Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
+from fluvial.base.output.json_values import dumps, json_cells
+from fluvial.base.query import QueryError, QueryTable, iso, key_text
 from fluvial.errors import FluvialError
 from fluvial.serving.api import queries
 from fluvial.serving.api.access import KeyCheck, ReadAccess
@@ -47,8 +49,6 @@ from fluvial.serving.api.queries import (
     plan_query,
     whole_body,
 )
-from fluvial.serving.output.json_values import dumps, json_cells
-from fluvial.serving.query import QueryError, QueryTable, iso, key_text
 
 tables_router = APIRouter(responses=PROBLEMS)
 

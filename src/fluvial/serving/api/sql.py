@@ -14,6 +14,8 @@ from fastapi.exceptions import RequestValidationError
 from pydantic import BaseModel, Field, ValidationError
 from starlette.responses import Response
 
+from fluvial.base.output.json_values import dumps, json_cells
+from fluvial.base.query.key_lookups.rows import LookupRows
 from fluvial.serving.api import formats
 from fluvial.serving.api.access import KeyCheck
 from fluvial.serving.api.capacity import run_while_connected
@@ -33,10 +35,8 @@ from fluvial.serving.api.queries import (
     gzip_chunks,
 )
 from fluvial.serving.api.result_budget import PART_BYTES, SMALL_BYTES, split_result
-from fluvial.serving.output.json_values import dumps, json_cells
 from fluvial.serving.sql import Options
 from fluvial.serving.sql.statements import MAX_LENGTH
-from fluvial.stream_apps.views.key_lookups.rows import LookupRows
 
 ColumnType = Literal["timestamp", "date", "integer", "number", "boolean", "text", "list"]
 

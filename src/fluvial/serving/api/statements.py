@@ -12,13 +12,15 @@ from typing import TypeVar
 
 import pyarrow as pa
 
+from fluvial.base.archive.storage import ArchiveError
+from fluvial.base.query.key_lookups.rows import LookupRows
+from fluvial.base.query.plan import NoAnswerError, QueryTooLargeError
+from fluvial.base.query.scan_turns import SCAN_TURNS
 from fluvial.errors import FluvialError
 from fluvial.serving.api.fair_queue import FairQueue
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import unavailable
 from fluvial.serving.api.result_budget import Reservation, ResultBudget
-from fluvial.serving.query.plan import NoAnswerError, QueryTooLargeError
-from fluvial.serving.query.scan_turns import SCAN_TURNS
 from fluvial.serving.sql import (
     Database,
     ForbiddenTableError,
@@ -28,9 +30,7 @@ from fluvial.serving.sql import (
     UnknownTableError,
 )
 from fluvial.serving.sql.archives import NotArchivedError
-from fluvial.storage.archive.storage import ArchiveError
-from fluvial.stream_apps.views.key_lookups.rows import LookupRows
-from fluvial.stream_apps.views.querying.lookup_text import Dialect
+from fluvial.serving.sql.views.lookup_text import Dialect
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

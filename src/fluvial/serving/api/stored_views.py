@@ -8,16 +8,16 @@ from functools import cached_property
 from threading import Lock
 from typing import Any
 
-from fluvial.plan.graph import Catalog
+from fluvial.base.query.tables import stored_layouts
+from fluvial.base.results.layout import ViewLayout
+from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.base.transport.groups import GroupProgress
 from fluvial.serving.api.live_rows import LiveRow, Positions
 from fluvial.serving.api.live_snapshots import StoredView, StreamEndedError, ViewGeneration
 from fluvial.serving.api.live_topics import encode_stored_rows
-from fluvial.serving.query.tables import stored_layouts
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.layout import ViewLayout
-from fluvial.transport.deployment import DeploymentRecord, read_deployment
-from fluvial.transport.groups import GroupProgress
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 class StoredViews:
@@ -72,7 +72,7 @@ class _StoredView:
         return ViewGeneration(deployment.generation(self.view.name), deployment.is_held(self.view.name))
 
     def read_rows(self) -> Iterator[Sequence[LiveRow]]:
-        from fluvial.stream_apps.views.read.versions import VERSION, read_versions  # loads DuckDB
+        from fluvial.base.query.views.versions import VERSION, read_versions  # loads DuckDB
 
         session = self.views.session
         keyspace = self.views.settings.cassandra.keyspace

@@ -8,19 +8,19 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.declare.topics import Topic
+from fluvial.base.archive.storage import ArchiveError, ArchiveFile
+from fluvial.base.formats.avro.fields import field_kind, field_type
+from fluvial.base.formats.avro.sql_types import TOMBSTONE, parse_sql_type
+from fluvial.base.formats.columnar.arrow import UTC_MS
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.results.layout import GENERATION
 from fluvial.errors import FluvialError
-from fluvial.formats.avro.fields import field_kind, field_type
-from fluvial.formats.avro.sql_types import TOMBSTONE, parse_sql_type
-from fluvial.formats.columnar.arrow import UTC_MS
 from fluvial.serving.sql.conditions import MAX_MS, MIN_MS, Alternative, Condition
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import has_prefix
 from fluvial.serving.sql.sources import BATCH_ROWS, Advance, Permissions, Scan, Source
-from fluvial.storage.archive.storage import ArchiveError, ArchiveFile
-from fluvial.stream_apps.views.results.layout import GENERATION
+from fluvial.stream_apps.declare.topics import Topic
 
 # The estimate is based on at most so many files.
 SAMPLED_FILES = 16
@@ -36,7 +36,7 @@ class NotArchivedError(ArchiveError):
 
 def may_be_archived(location: str, topic: str) -> bool:
     """Return whether an archive has a folder of a topic, or cannot tell. Reading the table then reports why."""
-    from fluvial.storage.archive.locations import storage_at
+    from fluvial.base.archive.locations import storage_at
 
     try:
         return bool(storage_at(location).partitions(topic))
@@ -81,10 +81,10 @@ class ArchivedEvents(Source):
     """The decoded events of a topic as the log had them, including duplicates, with their place in it."""
 
     def __init__(self, location: str, name: str, topic: Topic, avro: Mapping[str, Any]) -> None:
-        from fluvial.formats.avro.sql_arrow import sql_array
-        from fluvial.formats.avro.sql_values import column_of
-        from fluvial.formats.avro.tables import TableRules
-        from fluvial.storage.archive.events import column_name  # loads the decoder
+        from fluvial.base.archive.events import column_name  # loads the decoder
+        from fluvial.base.formats.avro.sql_arrow import sql_array
+        from fluvial.base.formats.avro.sql_values import column_of
+        from fluvial.base.formats.avro.tables import TableRules
 
         self._archive = ArchivedTopic(location, name, "events", f"fluvial archive {name} --to ARCHIVE --decoded")
         if table := TableRules.of(avro):
@@ -130,8 +130,8 @@ class ArchiveScan(Scan):
         prefix: str,
         in_files: Mapping[str, str],
     ) -> None:
-        from fluvial.storage.archive.locations import storage_at
-        from fluvial.storage.archive.reader import archived_files
+        from fluvial.base.archive.locations import storage_at
+        from fluvial.base.archive.reader import archived_files
 
         self._archive = archive
         self._source = source
@@ -161,7 +161,7 @@ class ArchiveScan(Scan):
 
     def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
         """Yield the rows, file after file."""
-        from fluvial.storage.archive.reader import damaged_file
+        from fluvial.base.archive.reader import damaged_file
 
         for partition, file in self._files:
             with self._open(partition, file) as parquet:
@@ -176,7 +176,7 @@ class ArchiveScan(Scan):
             advance(1 / len(self._files))
 
     def _open(self, partition: int, file: ArchiveFile) -> Any:
-        from fluvial.storage.archive.reader import open_file
+        from fluvial.base.archive.reader import open_file
 
         parquet, footer = open_file(file, self._archive.topic, partition)
         if footer.content != self._archive.content:

@@ -15,9 +15,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.formats.parsing.timestamps import ms_from_datetime
-from fluvial.serving.query.plan import ALL_TIME
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime
+from fluvial.base.query.plan import ALL_TIME
 
 MIN_MS, MAX_MS = ms_from_datetime(ALL_TIME.begin), ms_from_datetime(ALL_TIME.end)
 MAX_ALTERNATIVES = 1_000

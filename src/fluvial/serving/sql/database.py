@@ -14,10 +14,14 @@ from typing import Any, Self
 
 import pyarrow as pa
 
-from fluvial.diagnostics.progress import REPORT_SECONDS, ProgressStep, ReportProgress, no_report
+from fluvial.base.cassandra import connected
+from fluvial.base.diagnostics.progress import REPORT_SECONDS, ProgressStep, ReportProgress, no_report
+from fluvial.base.formats.quoting import quote_name
+from fluvial.base.query.key_lookups.rows import LookupRows
+from fluvial.base.query.key_lookups.statements import BlockingSession, LoopSession, run_blocking
+from fluvial.base.query.key_lookups.views import KeyLookups
+from fluvial.base.web.keys import RAW_PREFIX, raw_permission
 from fluvial.errors import LostFileError
-from fluvial.formats.quoting import quote_name
-from fluvial.plan.graph import Catalog
 from fluvial.serving.sql.demands import LOCAL_TIME_MACROS, Demand, find_demands
 from fluvial.serving.sql.errors import (
     ForbiddenTableError,
@@ -34,17 +38,13 @@ from fluvial.serving.sql.sources import Permissions, Scan, Source, WholeTable
 from fluvial.serving.sql.statements import References, check_text, find_position, find_references, nested_too_deeply
 from fluvial.serving.sql.store import CassandraStore, Store
 from fluvial.serving.sql.tables import SqlTable, StoredTables, find_tables
+from fluvial.serving.sql.views.key_lookups import look_up_statement
+from fluvial.serving.sql.views.lookup_text import Dialect, parse_lookup
+from fluvial.serving.sql.views.saved_readers import list_view_readers
 from fluvial.serving.sql.zones import default_zone, duckdb_zone, likely_zone, name_offset
-from fluvial.serving.web.keys import RAW_PREFIX, raw_permission
 from fluvial.settings import Settings
-from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.views.declare.functions import Function
-from fluvial.stream_apps.views.key_lookups.rows import LookupRows
-from fluvial.stream_apps.views.key_lookups.statements import BlockingSession, LoopSession, run_blocking
-from fluvial.stream_apps.views.key_lookups.views import KeyLookups
-from fluvial.stream_apps.views.querying.key_lookups import look_up_statement
-from fluvial.stream_apps.views.querying.lookup_text import Dialect, parse_lookup
-from fluvial.stream_apps.views.querying.saved_readers import list_view_readers
+from fluvial.stream_apps.declare.sql.functions import Function
+from fluvial.stream_apps.plan.graph import Catalog
 
 log = logging.getLogger(__name__)
 
@@ -341,7 +341,7 @@ class Database:
         tables = {name: source for name, source in sources.items() if name in named}
         ddl = options.macros + "".join(_create_table(name, source) for name, source in sources.items())
         if references.uses_windows:
-            from fluvial.stream_apps.views.plan.database import WINDOW_MACROS  # loads DuckDB
+            from fluvial.stream_apps.plan.views.database import WINDOW_MACROS  # loads DuckDB
 
             ddl += WINDOW_MACROS
         if saved_ddl:
@@ -503,7 +503,7 @@ def connect(
     Raises:
         FluvialError: Cassandra does not answer, or the declarations cannot be loaded.
     """
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     catalog = catalog or load_catalog(settings)
     with (

@@ -10,7 +10,7 @@ from datetime import date
 from typing import Any, Protocol
 from uuid import UUID
 
-from fluvial.declare.durations import DAY_MS
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.serving.sql.conditions import (
     ALWAYS,
     MAX_MS,

@@ -1,6 +1,6 @@
-"""Errors of statements. All are a `fluvial.serving.query.QueryError`."""
+"""Errors of statements. All are a `fluvial.base.query.QueryError`."""
 
-from fluvial.serving.query.plan import QueryError, QueryTooLargeError
+from fluvial.base.query.plan import QueryError, QueryTooLargeError
 
 
 class StatementError(QueryError):

@@ -7,7 +7,7 @@ import pyarrow as pa
 
 from fluvial.errors import ViewMemoryError
 from fluvial.serving.sql.errors import LimitError, StatementError
-from fluvial.stream_apps.views.declare.functions import Function
+from fluvial.stream_apps.declare.sql.functions import Function
 
 
 def answer_call(function: Function[..., Any], arguments: pa.Table) -> pa.Array | str:
@@ -17,8 +17,8 @@ def answer_call(function: Function[..., Any], arguments: pa.Table) -> pa.Array |
         LimitError: it has run out of memory. The sandbox would let ``TRY`` hide that.
     """
     # These load DuckDB.
-    from fluvial.stream_apps.views.plan.function_registry import FunctionError, call_explaining_errors
-    from fluvial.stream_apps.views.plan.syntax import export_type
+    from fluvial.stream_apps.plan.views.function_registry import FunctionError, call_explaining_errors
+    from fluvial.stream_apps.plan.views.syntax import export_type
 
     signature = function.signature
     *kinds, result_kind = (export_type(one.sql)[1] for one in (*signature.parameters, signature.result))

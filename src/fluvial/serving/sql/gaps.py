@@ -1,4 +1,4 @@
-"""``fill_gaps`` in SQL: a row for every window of every series. `fluvial.serving.query.fill` defines their values."""
+"""``fill_gaps`` in SQL: a row for every window of every series. `fluvial.base.query.fill` defines their values."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -7,10 +7,11 @@ from itertools import groupby
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms
+from fluvial.base.query import Query, TimeRange, key_text
+from fluvial.base.query.fill import FillingReader, filled_table, parse_fill
 from fluvial.errors import FluvialError
-from fluvial.formats.parsing.timestamps import datetime_from_ms
-from fluvial.serving.query import Query, TimeRange, key_text
-from fluvial.serving.query.fill import FillingReader, filled_table, parse_fill
+from fluvial.pipelines.declare.windows import AlignedWindow
 from fluvial.serving.sql.conditions import MAX_MS, MIN_MS
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.errors import StatementError
@@ -19,7 +20,6 @@ from fluvial.serving.sql.series import Series, catalogued_series, series_filter
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.statements import FilledTable
 from fluvial.serving.sql.store import SERIES_SCHEMA
-from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow
 
 
 class FilledResultTable(Source):

@@ -8,19 +8,19 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.tables import MAX_PARTITION_ROWS
-from fluvial.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import I64
+from fluvial.base.query import QueryTable
+from fluvial.base.query.plan import limited, limits
+from fluvial.base.query.tables import SHARDS
+from fluvial.base.results.layout import BUCKET_DTYPES
+from fluvial.pipelines.declare.windows import Window
 from fluvial.serving.alerts.stored import TABLE as ALERTS
-from fluvial.serving.query import QueryTable
-from fluvial.serving.query.plan import limited, limits
-from fluvial.serving.query.tables import SHARDS
 from fluvial.serving.sql.conditions import Condition, listed_keys
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.series import Series, catalogued_series, listed_series, series_filter
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.store import Partitions, Reading, Store
-from fluvial.stream_apps.pipelines.declare.windows import Window
-from fluvial.stream_apps.views.results.layout import BUCKET_DTYPES
+from fluvial.stream_apps.declare.tables import MAX_PARTITION_ROWS
 
 # Up to this number of buckets per key, reading them all is quicker than asking the catalogue which ones exist.
 FEW_BUCKETS = 8

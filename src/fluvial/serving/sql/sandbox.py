@@ -14,13 +14,13 @@ from typing import Any, Literal
 import pyarrow as pa
 import pyarrow.ipc
 
-from fluvial.formats.duckdb_extensions import explain_missing_extension
-from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
-from fluvial.serving.query.scan_turns import SCAN_TURNS
+from fluvial.base.formats.duckdb_extensions import explain_missing_extension
+from fluvial.base.formats.parsing.duckdb_json import parse_duckdb_json
+from fluvial.base.query.scan_turns import SCAN_TURNS
 from fluvial.serving.sandbox_start import start_sandbox
 from fluvial.serving.sql.errors import LimitError, StatementError
 from fluvial.serving.sql.functions import answer_call
-from fluvial.stream_apps.views.declare.functions import Function
+from fluvial.stream_apps.declare.sql.functions import Function
 
 # plain: types that CSV and JSON lack become DOUBLE or VARCHAR. Decimals stay if a double could round them.
 # decimals: like plain, but all decimals stay.

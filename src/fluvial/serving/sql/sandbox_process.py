@@ -29,8 +29,8 @@ import duckdb
 import pyarrow as pa
 import pyarrow.ipc
 
-from fluvial.formats.quoting import quote_name, quote_text
-from fluvial.storage.duckdb_connections import connect_duckdb, create_arrow_function
+from fluvial.base.formats.duckdb_connections import connect_duckdb, create_arrow_function
+from fluvial.base.formats.quoting import quote_name, quote_text
 
 BATCH_ROWS = 20_000
 # For the stack of a thread, and the memory that allocators reserve for it.

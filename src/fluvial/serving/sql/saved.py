@@ -7,10 +7,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from fluvial.formats.quoting import quote_name
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.quoting import quote_name
 from fluvial.serving.sql.statements import Node, References, find_references
-from fluvial.stream_apps.views.plan.references import list_plain_tables
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.references import list_plain_tables
 
 # Returns DuckDB's syntax tree of a query.
 Parse = Callable[[str], Node]

@@ -9,11 +9,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.declare.durations import HOUR_MS
-from fluvial.formats.columnar.arrow import arrow_type
-from fluvial.formats.columnar.records import I64, Mask
-from fluvial.formats.parsing.timestamps import datetime_from_ms
-from fluvial.serving.query import QueryError, QueryTable, key_text, parse_key
+from fluvial.base.formats.columnar.arrow import arrow_type
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.formats.parsing.timestamps import datetime_from_ms
+from fluvial.base.query import QueryError, QueryTable, key_text, parse_key
 from fluvial.serving.sql.conditions import MAX_MS, MIN_MS, Condition, listed_keys, time_ranges
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source

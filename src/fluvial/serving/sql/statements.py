@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from fluvial.formats.duckdb_extensions import explain_missing_extension
+from fluvial.base.formats.duckdb_extensions import explain_missing_extension
 from fluvial.serving.sql.errors import NotUnderstoodError, StatementError
 
 MAX_LENGTH = 200_000

@@ -11,12 +11,14 @@ from typing import Any, Protocol
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.arrow import UTC_MS, arrow_array
-from fluvial.serving.query import Page, Query, QueryError, QueryTable, describe_tables, key_text, read_pages
-from fluvial.serving.query.cells import RawPage, decoded, execute_raw, time_bound, to_driver
-from fluvial.serving.query.key_ranges import FIRST_TOKEN, KeyRange
-from fluvial.serving.query.pages import AHEAD, AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS
-from fluvial.serving.query.table_reader import (
+from fluvial.base.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
+from fluvial.base.cassandra.names import protect_name
+from fluvial.base.formats.columnar.arrow import UTC_MS, arrow_array
+from fluvial.base.query import Page, Query, QueryError, QueryTable, describe_tables, key_text, read_pages
+from fluvial.base.query.cells import RawPage, decoded, execute_raw, time_bound, to_driver
+from fluvial.base.query.key_ranges import FIRST_TOKEN, KeyRange
+from fluvial.base.query.pages import AHEAD, AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS
+from fluvial.base.query.table_reader import (
     ABORTED_READS,
     PAGE_ROWS,
     CqlSelect,
@@ -25,7 +27,7 @@ from fluvial.serving.query.table_reader import (
     list_partitions,
     read_ahead,
 )
-from fluvial.serving.query.tables import (
+from fluvial.base.query.tables import (
     CATALOGUE,
     SHARDS,
     all_series,
@@ -34,9 +36,7 @@ from fluvial.serving.query.tables import (
     from_driver,
     no_answer,
 )
-from fluvial.storage.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
-from fluvial.storage.cassandra.names import protect_name
-from fluvial.stream_apps.views.results.layout import BUCKET_DTYPES
+from fluvial.base.results.layout import BUCKET_DTYPES
 
 SERIES_SCHEMA = pa.schema([("key", pa.string()), ("first_seen", UTC_MS), ("last_seen", UTC_MS)])
 # Small partitions are requested together, up to about this number of rows: a request costs as much as fifty rows.
@@ -80,7 +80,7 @@ class Reading:
 
 
 class Store(Protocol):
-    """The result tables. All methods raise `fluvial.serving.query.QueryError` if they cannot be read."""
+    """The result tables. All methods raise `fluvial.base.query.QueryError` if they cannot be read."""
 
     def tables(self) -> Sequence[QueryTable]:
         """Return the tables."""
@@ -118,8 +118,8 @@ class CassandraStore:
 
     def scan(self, table: QueryTable, columns: Sequence[str]) -> Iterator[tuple[pa.Table, float]]:
         """Yield some cells of all rows of a view, in the order of their tokens."""
-        from fluvial.stream_apps.views.read.partitions import scan_cells  # loads DuckDB
-        from fluvial.stream_apps.views.read.sorting import RANK
+        from fluvial.base.query.views.partitions import scan_cells  # loads DuckDB
+        from fluvial.base.query.views.sorting import RANK
 
         share = 0.0
         with _answered(table.name):

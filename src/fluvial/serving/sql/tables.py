@@ -7,21 +7,21 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
-from fluvial.plan.graph import Catalog
-from fluvial.serving.query import QueryTable
-from fluvial.serving.query.view_table import ViewQueryTable
+from fluvial.base.query import QueryTable
+from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.web.keys import raw_permission
+from fluvial.pipelines.declare.lookups import Lookup
 from fluvial.serving.sql.archives import ArchivedEvents, ArchivedResults, may_be_archived
 from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import SeriesList
 from fluvial.serving.sql.sources import Source, WholeTable
 from fluvial.serving.sql.store import Store
-from fluvial.serving.web.keys import raw_permission
+from fluvial.serving.sql.views.saved_readers import LazyViewReader
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.declare.lookups import Lookup
-from fluvial.stream_apps.views.querying.saved_readers import LazyViewReader
+from fluvial.stream_apps.plan.graph import Catalog
 
 if TYPE_CHECKING:
-    from fluvial.stream_apps.views.querying.tables import StoredTableSource
+    from fluvial.serving.sql.views.tables import StoredTableSource
 
 SERIES = "series"
 
@@ -68,7 +68,7 @@ class StoredTables:
                 source.close()
 
     def _open(self, name: str) -> Source:
-        from fluvial.stream_apps.views.querying.tables import StoredTableSource  # loads DuckDB
+        from fluvial.serving.sql.views.tables import StoredTableSource  # loads DuckDB
 
         with self._lock:
             if name not in self._sources:
@@ -113,7 +113,7 @@ def find_tables(
 def _view_tables(
     store: Store, table: QueryTable, settings: Settings, catalog: Catalog, reader: LazyViewReader | None
 ) -> dict[str, SqlTable]:
-    from fluvial.stream_apps.views.querying.sql import ArchivedView, ViewTable  # loads DuckDB
+    from fluvial.serving.sql.views.sql import ArchivedView, ViewTable  # loads DuckDB
 
     tables = {table.name.lower(): SqlTable(partial(ViewTable, store, table, reader), table.name)}
     topic = next((view.result_topic for view in catalog.views if view.name == table.name), None)
@@ -125,7 +125,7 @@ def _view_tables(
 
 
 def _lookup_table(settings: Settings, catalog: Catalog, lookup: Lookup) -> Source:
-    from fluvial.stream_apps.pipelines.lookups.versions import (  # loads the clients of Kafka and the registry
+    from fluvial.pipelines.lookups.versions import (  # loads the clients of Kafka and the registry
         read_versions,
         versions_schema,
     )

@@ -9,11 +9,11 @@ from collections.abc import Mapping
 
 import pyarrow as pa
 
-from fluvial.declare.calendars import load_zone
 from fluvial.errors import PipelineError
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.errors import StatementError
 from fluvial.serving.sql.sources import Source
+from fluvial.stream_apps.declare.calendars import load_zone
 
 _OFFSET = re.compile(r"[+-]((0[0-9]|1[0-3]):[0-5][0-9]|14:00)")
 

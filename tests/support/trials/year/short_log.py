@@ -2,15 +2,15 @@
 
 import time
 
-from fluvial.operations.rebuild.deployed import read_deployed
-from fluvial.plan.graph import Catalog
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_storage
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.routing.positions import find_stored_offsets, router_group
 from fluvial.stream_apps.views.saved.folder import ViewFolder
 from fluvial.stream_apps.views.saved.selection import select_saved_views
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.groups import GroupProgress
 
 KEPT_SECONDS = 60
 

@@ -4,9 +4,9 @@ import random
 import time
 from collections import deque
 
-from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
 from support.all_tables import Event
 from support.trials.plain_producer import AvroProducer
 from support.trials.year.application import MAX_DEFECTS

@@ -14,17 +14,17 @@ from statistics import median
 
 from confluent_kafka.admin import NewPartitions
 
+from fluvial.base.cassandra import connected
+from fluvial.base.transport.admin import admin_client, partition_counts
+from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.cli.change import EXIT_UNFINISHED
 from fluvial.errors import FluvialError
+from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.operations.cluster import LocalCluster
 from fluvial.serving.freshness import wait_for_views
 from fluvial.settings import Settings, WorkerSettings
-from fluvial.storage.cassandra import connected
-from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
-from fluvial.transport.admin import admin_client, partition_counts
-from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.stream_apps.log.bounds import read_logs
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.metrics_port import free_port

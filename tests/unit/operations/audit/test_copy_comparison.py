@@ -5,11 +5,11 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 
-from fluvial.formats.avro.schema import frame
-from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.avro.schema import frame
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.operations.audit.copy_comparison import CopyDifference, CopyOutcome, Deletions, open_comparison
 from fluvial.producers.external.conversion import EncodedEvents
-from fluvial.transport.messages import PlainRecord, columns_of
 
 pytestmark = pytest.mark.slow
 

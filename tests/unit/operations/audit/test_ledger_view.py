@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from fluvial.base.diagnostics.progress import ProgressMeter, format_duration
 from fluvial.cli.audit import _table
-from fluvial.diagnostics.progress import ProgressMeter, format_duration
-from fluvial.operations.audit.ledger import LedgerLine, LogAccount, SideTopicCount, check_account, compare_with_oracle
+from fluvial.deployment.ledger.balance import LedgerLine, LogAccount, SideTopicCount, check_account, compare_with_oracle
 
 LEDGER = LedgerLine(
     "readings", 0, "minute", 100, 120, records=95, ticks=5, aggregated=80, duplicates=4, late=4, dead_lettered=2

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.diagnostics.progress import ProgressStep
+from fluvial.base.diagnostics.progress import ProgressStep
 from fluvial.errors import ClusterError
 from fluvial.operations.cluster.artifacts import Artifact, read_lock, resolve, unpack
 from fluvial.paths import cache_dir

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.errors import ClusterError
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.operations.cluster.local import Starter

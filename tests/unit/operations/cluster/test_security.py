@@ -10,16 +10,16 @@ import jwt
 import pytest
 from starlette.testclient import TestClient
 
+from fluvial.base.transport.connection import aiokafka_config, librdkafka_config
+from fluvial.deployment.provision.rights import service_rights
 from fluvial.errors import ClusterError
 from fluvial.operations.cluster.security import ADMIN, AUDIENCE, ISSUER, SERVICES, USERS, Security
 from fluvial.operations.cluster.servers.cassandra import CassandraNode
 from fluvial.operations.cluster.servers.kafka import KafkaBroker
 from fluvial.operations.cluster.state import ClusterSpec, ClusterState, write_state
 from fluvial.operations.cluster.tokens import token_app
-from fluvial.operations.provision.rights import service_rights
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.connection import aiokafka_config, librdkafka_config
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands
 
 pytestmark = pytest.mark.slow

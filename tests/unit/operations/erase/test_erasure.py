@@ -8,21 +8,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.declare.durations import DAY_MS
+from fluvial.base.formats.columnar.columns import longs, spans_from_strings, string_lists
+from fluvial.base.formats.columnar.records import EventColumns
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.formats.record_batches import parse, readable, walk
+from fluvial.base.transport.erased import ErasedWindows, _packed, _unpacked, erased_rows, without_erased
 from fluvial.errors import SettingsError
-from fluvial.formats.columnar.columns import longs, spans_from_strings, string_lists
-from fluvial.formats.columnar.records import EventColumns
 from fluvial.operations.erase import Erasure, ErasureError
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
 from fluvial.operations.erase.remaining import deletion_date
 from fluvial.operations.erase.tables import ExpectedRows
 from fluvial.operations.erase.topics import has_id, rows_with_key, searched_topics
-from fluvial.plan.graph import Catalog
+from fluvial.pipelines.shipped import DECLARATION
 from fluvial.producers.convert.privacy import pseudonym_keys, stored_ids
 from fluvial.settings import GatewaySettings, KafkaSettings, Settings
-from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.transport.erased import ErasedWindows, _packed, _unpacked, erased_rows, without_erased
-from fluvial.transport.record_batches import parse, readable, walk
+from fluvial.stream_apps.plan.graph import Catalog
 from support.record_batches import Rec, build
 
 

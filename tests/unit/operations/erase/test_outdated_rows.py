@@ -9,15 +9,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fluvial import Declaration
+from fluvial.base.archive.erased_values import redact_values
+from fluvial.base.results.layout import ViewLayout
+from fluvial.base.transport.erased import ErasedWindows
+from fluvial.base.transport.offset_bitmaps import BLOCK_OFFSETS, OffsetBitmaps
 from fluvial.operations.erase.topics import Subject
-from fluvial.plan.graph import Catalog
+from fluvial.operations.erase.views.history import _COLUMNS, _KAFKA, open_history
 from fluvial.serving.api.live_rows import LiveBatch, LiveRow
-from fluvial.storage.archive.erased_values import redact_values
-from fluvial.stream_apps.views.erase.history import _COLUMNS, _KAFKA, open_history
-from fluvial.stream_apps.views.plan.id_columns import list_computed_keys
-from fluvial.stream_apps.views.results.layout import ViewLayout
-from fluvial.transport.erased import ErasedWindows
-from fluvial.transport.offset_bitmaps import BLOCK_OFFSETS, OffsetBitmaps
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.id_columns import list_computed_keys
 
 OFFSETS = [0, 1, 7, 8, BLOCK_OFFSETS - 1, BLOCK_OFFSETS, 3 * BLOCK_OFFSETS + 9]
 

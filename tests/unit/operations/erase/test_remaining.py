@@ -6,8 +6,8 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.operations.erase import Erasure, remaining, run
-from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
 from support.stages import Stages
 
 SQL = """

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.columns import string_lists
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.columns import string_lists
 from fluvial.producers.convert.hashtags import normalise_hashtags, with_normal_hashtags
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.feeds.messages import parse_mastodon

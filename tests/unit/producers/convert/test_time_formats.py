@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check_format
 from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.files.rejections import InvalidRows

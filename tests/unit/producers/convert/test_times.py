@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.producers.convert.times import (
     EpochUnit,
     TimeRules,

@@ -7,15 +7,15 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial import Declaration, testing
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.library.events import InvalidEventsError, encode_events, encode_table_rows
 from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.stream_apps.views.plan.step import TableStep
-from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.plan.views.step import TableStep
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from support.external_tables import declare_external, follow
 from support.table_imports import import_table, write_records
 from support.table_rows import decode, rows_of

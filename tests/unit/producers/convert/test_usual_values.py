@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.formats.avro.sql_types import parse_sql_type
-from fluvial.formats.avro.sql_values import stored_values
+from fluvial.base.formats.avro.sql_types import parse_sql_type
+from fluvial.base.formats.avro.sql_values import stored_values
 from fluvial.producers.convert import sql_columns
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.usual_values import convert_usual_values

@@ -2,17 +2,17 @@
 
 import pytest
 
+from fluvial.base.formats.avro.sql_types import parse_sql_type
+from fluvial.base.formats.avro.sql_values import stored_values
 from fluvial.cli.publish import _parse_event
 from fluvial.client.outbox import _json
-from fluvial.formats.avro.sql_types import parse_sql_type
-from fluvial.formats.avro.sql_values import stored_values
 from fluvial.producers.convert.json_values import parse_event_json
 from fluvial.producers.convert.mapping import PayloadMapping
 from fluvial.producers.event_topics import sql_field
 from fluvial.producers.external.inference import suggest
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.files.rejections import InvalidRows
-from fluvial.stream_apps.views.declare.definitions import SqlColumn
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn
 from support.external_tables import as_records, declare_external, follow
 from support.gateway_ingest import read_live_message
 from support.table_imports import import_table, infer_and_import, write_lines

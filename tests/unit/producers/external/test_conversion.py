@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial import External
+from fluvial.base.transport.messages import PlainRecord
 from fluvial.errors import PipelineError
 from fluvial.producers.convert.privacy import PrivacyRules, PseudonymKey
-from fluvial.transport.messages import PlainRecord
 from support.external import NOON, NOON_MS, convert, schema_with
 
 ORDER = {"id": "o1", "event_time": NOON}

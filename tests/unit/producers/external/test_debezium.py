@@ -13,9 +13,9 @@ import pytest
 from google.protobuf import message_factory
 
 from fluvial import Declaration
+from fluvial.base.formats.avro.change_fields import Doubt
+from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.errors import PipelineError
-from fluvial.formats.avro.change_fields import Doubt
-from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.change_inference import suggest_change_table
 from fluvial.producers.external.detected_format import DetectedFormat

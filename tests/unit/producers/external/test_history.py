@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 
 from fluvial import External, Topic
+from fluvial.base.transport.erased import hash_id
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, ErasedIds
 from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.positions import Position
 from fluvial.producers.external.resuming import continue_history
-from fluvial.transport.erased import hash_id
 from support.external import NOON_MS, schema_with, source_records
 
 OTHER_VALUES = {

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
+from fluvial.base.transport.messages import PlainRecord
 from fluvial.cli.infer import declaration_text
-from fluvial.plan.graph import Catalog
 from fluvial.producers.external.inference import Suggestion, suggest
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.sampling import InferenceError, detect_format
-from fluvial.transport.messages import PlainRecord
+from fluvial.stream_apps.plan.graph import Catalog
 from support.external import NOON, NOON_MS, TIME, source_records
 
 

@@ -11,8 +11,8 @@ import pytest
 from google.protobuf import message_factory
 
 from fluvial import External, Topic
+from fluvial.base.formats.avro.schema import StaticSchemas, frame
 from fluvial.errors import PipelineError
-from fluvial.formats.avro.schema import StaticSchemas, frame
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.conversion import Converter

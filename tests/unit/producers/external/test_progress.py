@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 
 from fluvial import External, Topic
+from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.errors import PipelineError
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.positions import Position
 from fluvial.producers.external.progress import QUIET_MS, Completeness, CopyCounts
 from fluvial.producers.external.resuming import SourceLostError, resume
-from fluvial.transport.gaps import AcceptedGaps
 from support.external import NOON, NOON_MS, schema_with, source_records
 
 CURRENT, ENDS = Position("orders", "s1", "t1", {0: 10, 1: 0}), {0: 50, 1: 20}

@@ -13,10 +13,10 @@ import pytest
 from google.protobuf import json_format, message_factory
 
 from fluvial import External
-from fluvial.formats.avro.schema import StaticSchemas, UnknownSchemaError, frame
+from fluvial.base.formats.avro.schema import StaticSchemas, UnknownSchemaError, frame
+from fluvial.base.transport.messages import PlainRecord
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.protobuf_format import ProtobufFormat
-from fluvial.transport.messages import PlainRecord
 from support.external import NOON, NOON_MS, convert, schema_with
 from support.protobuf import compile_file
 

@@ -14,7 +14,7 @@ from confluent_kafka.serialization import SerializationContext
 from google.protobuf import message_factory
 
 from fluvial import External
-from fluvial.formats.avro.schema import StaticSchemas, frame
+from fluvial.base.formats.avro.schema import StaticSchemas, frame
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.inference import suggest

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.transport.dead_letters import DeadLetter
 from fluvial.producers.external import time_order
 from fluvial.producers.external.conversion import EncodedEvents
 from fluvial.producers.external.time_order import Portion, TimeOrder
-from fluvial.transport.dead_letters import DeadLetter
 
 # For each offset, the times of its events; None is a dead letter.
 Log = Sequence[Sequence[int] | None]

@@ -5,9 +5,10 @@ import random
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.avro.change_fields import CHANGE_TYPES, Doubt
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.transport.messages import PlainRecord
 from fluvial.cli.infer import sql_text
-from fluvial.formats.avro.change_fields import CHANGE_TYPES, Doubt
-from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.change_inference import suggest_change_table
 from fluvial.producers.external.conversion import Converter
@@ -17,9 +18,8 @@ from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.progress import CopyCounts
 from fluvial.producers.external.time_order import TimeOrder
 from fluvial.producers.table_text import format_table
-from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from fluvial.testing import ExternalRecord
-from fluvial.transport.messages import PlainRecord
 from support.batches import framed
 from support.external import source_records
 from support.external_tables import UNAVAILABLE, as_records, declare_external, follow

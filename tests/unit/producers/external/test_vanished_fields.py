@@ -5,10 +5,10 @@ import logging
 import pytest
 
 from fluvial import Declaration
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas
 from fluvial.producers.external.vanished_fields import LONG_ABSENCE_EVENTS, BatchFields, FieldSample, VanishedFields
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing import ExternalRecord, run
 from support.external import source_records
 

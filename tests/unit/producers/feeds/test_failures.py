@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from fluvial.formats.avro.schema import load_schema
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.transport.control import ControlTopic
 from fluvial.producers.convert.privacy import PrivacyRules, PseudonymKey, topic_privacy_rules
 from fluvial.producers.feeds import sources
 from fluvial.producers.feeds.connector import FeedCursors
 from fluvial.producers.feeds.messages import FeedMessage, parse_jetstream, parse_jetstream2
 from fluvial.producers.feeds.sources import EventStreamSource, JetstreamSource, NdjsonSource
-from fluvial.run import feed as feeding
+from fluvial.services import feed as feeding
 from fluvial.settings import GatewaySettings, KafkaSettings, Settings
-from fluvial.transport.control import ControlTopic
+from fluvial.stream_apps.plan.graph import Catalog
 from support.feed_servers import BEGUN_US, SECOND_US, jetstream_server, recorded_commits, sse_server
 from support.feeds import MemoryCursors, deletions, feeder, published, run_until
 from support.gateway_ingest import POSTS, HeldPublisher

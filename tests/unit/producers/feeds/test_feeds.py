@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from websockets.asyncio.server import ServerConnection, serve
 
+from fluvial.base.formats.columnar.records import Spans
 from fluvial.errors import PublishError
-from fluvial.formats.columnar.records import Spans
 from fluvial.producers.feeds import sources
 from fluvial.producers.feeds.messages import parse_jetstream, parse_mastodon, parse_post, parse_wikimedia, plain_text
 from fluvial.producers.feeds.sources import EventStreamSource, JetstreamSource, NdjsonSource

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.avro.schema import read_datum
 from fluvial.errors import SettingsError
-from fluvial.formats.avro.schema import read_datum
-from fluvial.plan.graph import Catalog
 from fluvial.producers.feeds.connector import FeedConnector
 from fluvial.producers.feeds.messages import POSTS, parse_jetstream, parse_mastodon
 from fluvial.producers.feeds.post_table import find_post_table
-from fluvial.run.feed import table_validators
+from fluvial.services.feed import table_validators
 from fluvial.settings import GatewaySettings, load_settings
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing import run
 from support.deployment import configured
 from support.feeds import MemoryCursors, deletions, published

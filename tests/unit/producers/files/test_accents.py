@@ -9,9 +9,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import stored_ids
 from fluvial.settings import GatewaySettings, Settings
+from fluvial.stream_apps.plan.graph import Catalog
 from support.commands import Commands, environment
 from support.table_producers import import_file, read_back
 

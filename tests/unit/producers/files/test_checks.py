@@ -9,22 +9,22 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.records import Spans
+from fluvial.base.formats.durations import MINUTE_MS
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.cli import build_app
-from fluvial.declare.durations import MINUTE_MS
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.records import Spans
-from fluvial.plan.plans import plan_topics
+from fluvial.operations.imports import importing
+from fluvial.operations.imports.event_check import ImportCheck
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import PseudonymKey, privacy_rules
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.importing import FileSummary, Importer
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.ticks import TIME_PROBE, broker_clock, completion_ticks
-from fluvial.run import importing
-from fluvial.stream_apps.import_check import ImportCheck
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.transport.publisher import ProducerRecord
+from fluvial.stream_apps.plan.plans import plan_topics
 from support.importing import POST, READING, open_source, plan
 from support.shipped import SENSOR_MINUTE
 

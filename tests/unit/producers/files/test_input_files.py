@@ -24,9 +24,9 @@ import pyarrow.parquet as pq
 import pytest
 import zstandard
 
+from fluvial.operations.imports.importing import rejected_path
 from fluvial.producers.files import record_file
 from fluvial.producers.files.input_files import input_files
-from fluvial.run.importing import rejected_path
 from support.import_command import T0, T1, ImportCommand
 
 HEADER = "sensor_id,metric,event_time,value\n"

@@ -3,8 +3,8 @@
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
 from fluvial.producers.files.source_files import ImportFileError
+from fluvial.stream_apps.plan.graph import Catalog
 from support.table_producers import import_file
 
 TABLE = Catalog([Declaration.from_sql("CREATE TABLE t (id INT NOT NULL, day DATE, celsius DOUBLE)")]).tables["t"]

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
-from fluvial.formats.columnar.records import Column, Spans
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
+from fluvial.base.formats.columnar.records import Column, Spans
 from fluvial.producers.files import csv_file, event_order
 from fluvial.producers.files.checks import check_ordered_files
 from fluvial.producers.files.event_order import EventSorter

@@ -9,15 +9,18 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import Spans
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.cli import build_app
-from fluvial.declare.declaration import Declaration
-from fluvial.declare.tables import Table
 from fluvial.errors import FluvialError
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import Spans
-from fluvial.plan.graph import Catalog
+from fluvial.operations.imports import importing
+from fluvial.operations.imports.importing import import_files, import_plan, rejected_path
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.declare.windows import Tumbling
+from fluvial.pipelines.shipped import DECLARATION
 from fluvial.producers.event_topics import completing_pipelines, event_topic
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
@@ -25,13 +28,10 @@ from fluvial.producers.files.importing import FileProgress, FileSummary, Importe
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.ticks import NO_TICK, CompletionTicks
-from fluvial.run import importing
-from fluvial.run.importing import import_files, import_plan, rejected_path
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.declare.windows import Tumbling
-from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.transport.publisher import ProducerRecord
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.plan.graph import Catalog
 from support.importing import DATA, EDITS, MICROCLIMATE, POST, READING, open_source, plan
 
 CATALOG = Catalog([DECLARATION])

@@ -8,9 +8,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.producers.files.source_files import ImportFileError
-from fluvial.stream_apps.views.declare.definitions import SqlColumn
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn
 from support.importing import open_source
 from support.table_imports import import_table, write_column, write_lines, write_records
 from support.table_rows import table_of

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fluvial.formats.avro.schema import load_schema
+from fluvial.base.formats.avro.schema import load_schema
 from fluvial.producers.convert.json_values import parse_json_lines
 from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.bodies import PARSERS, decompress_body, parse_body

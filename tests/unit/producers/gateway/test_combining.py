@@ -5,10 +5,10 @@ import random
 
 import pytest
 
+from fluvial.base.web.keys import Grant
 from fluvial.producers.gateway.combining import EventList, validate_objects
 from fluvial.producers.gateway.idempotency import RequestId
 from fluvial.producers.gateway.ingest import SMALL_BATCH_EVENTS, UnacknowledgedError
-from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import NOW_MS, READINGS, HeldPublisher, ingest_service, published_readings, reading
 from support.transport import eventually
 

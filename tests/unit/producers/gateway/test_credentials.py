@@ -10,10 +10,10 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from fluvial.base.web.keys import KeyFile
 from fluvial.producers.gateway.auth import authenticator
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
-from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import GatewaySettings
 from support.gateway_endpoints import Endpoints, channel, endpoints
 from support.gateway_ingest import NOW_MS, reading

@@ -6,8 +6,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.web.keys import Grant
 from fluvial.errors import PipelineError, SettingsError
-from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.producers.convert.mapping import PayloadMapping
 from fluvial.producers.gateway.device_times import LiveMessages, Receipt
 from fluvial.producers.gateway.influx import _choose_topics
@@ -15,7 +16,6 @@ from fluvial.producers.gateway.line_protocol import parse_points
 from fluvial.producers.gateway.mqtt_routes import parse_routes
 from fluvial.producers.gateway.notices import MAX_LOGGED_FIELDS, DroppedFieldLog, HourlyWarnings
 from fluvial.producers.gateway.writer_schemas import FurtherFieldReporter
-from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import NOW_MS, READINGS, event_validator, read_live_message, reading
 from support.ways_in import EVENTS_PATH, MAPPINGS, Destination
 

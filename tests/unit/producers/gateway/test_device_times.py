@@ -6,6 +6,7 @@ from typing import Any
 import httpx
 import pytest
 
+from fluvial.base.web.keys import Grant
 from fluvial.producers.convert.mapping import PayloadMapping, load_mappings
 from fluvial.producers.convert.written_values import EpochMs
 from fluvial.producers.gateway.http_app import http_app
@@ -17,7 +18,6 @@ from fluvial.producers.gateway.mqtt_routes import parse_routes
 from fluvial.producers.gateway.sparkplug import SparkplugDecoder
 from fluvial.producers.gateway.validation import UNSET_CLOCK_MS
 from fluvial.schemas import sparkplug_pb2
-from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import (
     NOW_MS,
     READINGS,

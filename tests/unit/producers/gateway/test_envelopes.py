@@ -5,9 +5,9 @@ import json
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
 from fluvial.producers.gateway.bodies import parse_body
 from fluvial.producers.gateway.ingest import BatchRejectedError
+from fluvial.stream_apps.plan.graph import Catalog
 from support.gateway_ingest import read_live_message
 from support.table_producers import NOW_MS, read_back, validator_of
 

@@ -9,12 +9,12 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
+from fluvial.base.web.keys import Grant
 from fluvial.producers.gateway import grpc_service
 from fluvial.producers.gateway.grpc_service import BATCH_BYTES, grpc_server, set_serving
 from fluvial.producers.gateway.ingest import IngestService
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
-from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import NOW_MS, HeldPublisher, ingest_service
 from support.transport import eventually
 

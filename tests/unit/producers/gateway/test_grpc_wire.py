@@ -12,11 +12,11 @@ import grpc
 import psutil
 import pytest
 
+from fluvial.base.web.keys import Grant
 from fluvial.producers.gateway.grpc_service import BATCH_BYTES, _batch_check
 from fluvial.producers.gateway.ingest import MEDIUM_BATCH_EVENTS, BatchRejectedError
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
-from fluvial.serving.web.keys import Grant
 from fluvial.settings import GatewaySettings
 from support.gateway_endpoints import channel, endpoints
 from support.gateway_ingest import NOW_MS, HeldPublisher, ingest_service

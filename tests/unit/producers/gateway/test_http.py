@@ -12,9 +12,9 @@ import pytest
 from jsonschema import Draft7Validator
 from openapi_spec_validator import validate
 
-from fluvial.formats.avro.schema import load_schema
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.web.keys import Grant
 from fluvial.producers.gateway.http_app import api_description, http_app
-from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import HeldPublisher, http_client, ingest_service, reading
 from support.transport import eventually
 

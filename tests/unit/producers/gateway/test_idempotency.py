@@ -8,6 +8,8 @@ import grpc
 import httpx
 import pytest
 
+from fluvial.base.transport.bulk import BulkPublisher
+from fluvial.base.web.keys import Grant
 from fluvial.producers.gateway import mqtt_delivery
 from fluvial.producers.gateway.grpc_service import grpc_server
 from fluvial.producers.gateway.http_app import http_app
@@ -16,9 +18,7 @@ from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt_delivery import MqttDelivery, MqttMessage
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
-from fluvial.serving.web.keys import Grant
 from fluvial.settings import GatewaySettings
-from fluvial.transport.bulk import BulkPublisher
 from support.gateway_ingest import NOW_MS, READINGS, HeldPublisher, ingest_service, reading
 from support.messages import read_to_end
 from support.mock_kafka import mock_kafka

@@ -10,9 +10,9 @@ from typing import Any
 import httpx
 import pytest
 
+from fluvial.base.web.keys import Grant
 from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.line_protocol import parse_points, to_readings
-from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import NOW_MS, READINGS, HeldPublisher, http_client, published_readings
 from support.importing import DATA
 

@@ -13,9 +13,9 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from fluvial.base.web.keys import ApiKeyError, Grant, KeyFile, RateLimiter
 from fluvial.errors import SettingsError
 from fluvial.producers.gateway.auth import authenticator
-from fluvial.serving.web.keys import ApiKeyError, Grant, KeyFile, RateLimiter
 from fluvial.settings import GatewaySettings
 
 
@@ -71,7 +71,7 @@ def test_key_expires_and_can_then_be_replaced(tmp_path: Path, monkeypatch: pytes
         def now(cls, tz: Any = None) -> "Later":
             return cls.fromtimestamp(soon.timestamp(), tz)
 
-    monkeypatch.setattr("fluvial.serving.web.keys.datetime", Later)
+    monkeypatch.setattr("fluvial.base.web.keys.datetime", Later)
     assert keys.grant(key) is None
     assert keys.grant(forever) is not None
     with pytest.raises(ApiKeyError, match="would already have expired"):

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from fluvial.formats.avro.schema import load_schema
+from fluvial.base.formats.avro.schema import load_schema
 from fluvial.producers.convert.privacy import PseudonymKey, privacy_rules
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.gateway import mqtt, mqtt_delivery

@@ -14,7 +14,7 @@ from fluvial.errors import SettingsError
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt import MqttBridge, PublishPacket, parse_publishes
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
-from fluvial.run.gateway import _run_bridge
+from fluvial.services.gateway import _run_bridge
 from fluvial.settings import GatewaySettings
 from support.gateway_endpoints import Authority
 from support.gateway_ingest import READINGS, HeldPublisher, ingest_service, published_readings

@@ -11,12 +11,12 @@ from typing import Any
 import paho.mqtt.client as paho
 import pytest
 
+from fluvial.base.formats.avro.schema import load_schema, read_datum
 from fluvial.errors import FluvialError
-from fluvial.formats.avro.schema import load_schema, read_datum
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt import MqttBridge, SubscriptionFile
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
-from fluvial.run import gateway as services
+from fluvial.services import gateway as services
 from fluvial.settings import GatewaySettings
 from support.gateway_ingest import READINGS, HeldPublisher, ingest_service
 from support.mosquitto import Mosquitto

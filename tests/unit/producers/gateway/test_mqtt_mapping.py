@@ -9,13 +9,13 @@ import httpx
 import pytest
 from typer.testing import CliRunner
 
+from fluvial.base.web.keys import Grant
 from fluvial.cli import build_app
 from fluvial.errors import SettingsError
 from fluvial.producers.convert.mapping import PayloadMapping, load_mappings
 from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_routes
-from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import (
     NOW_MS,
     HeldPublisher,

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from fluvial.base.web.keys import Grant
 from fluvial.producers.gateway.http_app import http_app
-from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import HeldPublisher, ingest_service
 
 pytestmark = pytest.mark.slow

@@ -9,15 +9,15 @@ from typing import Any
 import fastavro
 import pytest
 
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.transport.registry import Registry
 from fluvial.errors import SettingsError
-from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import load_schema
 from fluvial.producers.convert.privacy import PseudonymKey, check_private_fields, privacy_rules, pseudonym_keys
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.gateway.validation import ValidatedBatch, event_validators, frame_events
-from fluvial.run.feed import feed_validators
+from fluvial.services.feed import feed_validators
 from fluvial.settings import GatewaySettings, RegistrySettings, Settings, load_settings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.fake_registry import fake_registry
 from support.gateway_ingest import NOW_MS, POSTS, event_validator
 

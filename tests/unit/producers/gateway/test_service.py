@@ -12,11 +12,11 @@ import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from fluvial.plan.graph import Catalog
+from fluvial.base.transport.bulk import BulkPublisher
 from fluvial.producers.ticks import clock_from
-from fluvial.run import gateway as service
+from fluvial.services import gateway as service
 from fluvial.settings import GatewaySettings, KafkaSettings, Settings
-from fluvial.transport.bulk import BulkPublisher
+from fluvial.stream_apps.plan.graph import Catalog
 from support.gateway_ingest import READINGS, event_validator, reading
 from support.ports import PORTS
 from support.transport import eventually

@@ -12,7 +12,7 @@ from typing import Any
 import paho.mqtt.client as paho
 import pytest
 
-from fluvial.formats.avro.schema import load_schema, read_datum
+from fluvial.base.formats.avro.schema import load_schema, read_datum
 from fluvial.producers.gateway import mqtt, sparkplug
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt import MqttBridge

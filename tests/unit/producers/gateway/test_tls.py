@@ -13,9 +13,9 @@ import pytest
 
 from fluvial.client import AsyncClient
 from fluvial.errors import SettingsError
-from fluvial.run.gateway import _check
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
+from fluvial.services.gateway import _check
 from fluvial.settings import GatewaySettings
 from support.gateway_endpoints import Authority, channel, endpoints
 from support.gateway_ingest import NOW_MS, reading

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import Doubles, Spans
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import Doubles, Spans
 from fluvial.producers.convert.written_values import EpochMs
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.rejections import InvalidRows

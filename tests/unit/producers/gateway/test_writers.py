@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from fluvial.formats.avro.schema import RegistryUnavailableError, load_schema
+from fluvial.base.formats.avro.schema import RegistryUnavailableError, load_schema
+from fluvial.base.web.keys import ANONYMOUS
 from fluvial.producers.gateway import writer_schemas
 from fluvial.producers.gateway.ingest import BatchRejectedError, IngestService
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch, frame_events
 from fluvial.producers.gateway.writer_schemas import CachedSchemas, SchemaNotCachedError
-from fluvial.serving.web.keys import ANONYMOUS
 from support.gateway_ingest import READINGS, HeldPublisher, event_validator, ingest_service, reading
 from support.transport import eventually
 

@@ -9,9 +9,9 @@ from aiokafka import TopicPartition as Assigned
 from aiokafka.protocol.commit import OffsetFetchRequest, OffsetFetchResponse_v3
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from fluvial.declare.alerts import ALERTS_TOPIC
+from fluvial.base.transport.alert_consumer import AlertConsumer, PendingAlert
 from fluvial.settings import AlertSettings
-from fluvial.transport.alert_consumer import AlertConsumer, PendingAlert
+from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from support.mock_kafka import MockKafka, mock_kafka
 
 pytestmark = pytest.mark.slow

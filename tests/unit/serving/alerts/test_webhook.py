@@ -19,9 +19,10 @@ from aiokafka import TopicPartition
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.declare.alerts import ALERT, ROW_HEADER
+from fluvial.base.formats.avro.schema import DatumWriter, load_schema
+from fluvial.base.transport.alert_consumer import AlertConsumer, PendingAlert
+from fluvial.base.transport.fetch import FinishedPrefix
 from fluvial.errors import PublishError, TransportError
-from fluvial.formats.avro.schema import DatumWriter, load_schema
 from fluvial.serving.alerts.delivery import (
     Accepted,
     AlertDelivery,
@@ -37,8 +38,7 @@ from fluvial.serving.alerts.delivery import (
     signature,
 )
 from fluvial.settings import AlertSettings, KafkaSettings
-from fluvial.transport.alert_consumer import AlertConsumer, PendingAlert
-from fluvial.transport.fetch import FinishedPrefix
+from fluvial.stream_apps.declare.alerts import ALERT, ROW_HEADER
 from support.transport import eventually
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -467,7 +467,7 @@ def test_records_fetched_before_a_rebalance_are_dropped(
             async def commit(self, _: Any) -> None:
                 return
 
-        monkeypatch.setattr("fluvial.transport.alert_consumer.AIOKafkaConsumer", lambda **_: Consumer())
+        monkeypatch.setattr("fluvial.base.transport.alert_consumer.AIOKafkaConsumer", lambda **_: Consumer())
         notifier: Any = AlertConsumer(KafkaSettings(), "group", "fluvial.alerts", Lanes())  # type: ignore[arg-type]
         fetching = asyncio.create_task(notifier._fetch())
         for _ in range(20):
@@ -498,8 +498,8 @@ def test_notifier_stops_although_kafka_is_unreachable(monkeypatch: pytest.Monkey
         stop = commit
         _client = SimpleNamespace(close=None)
 
-    monkeypatch.setattr("fluvial.transport.alert_consumer.AIOKafkaConsumer", lambda **_: Away())
-    monkeypatch.setattr("fluvial.transport.alert_consumer.STOP_SECONDS", 0.01)
+    monkeypatch.setattr("fluvial.base.transport.alert_consumer.AIOKafkaConsumer", lambda **_: Away())
+    monkeypatch.setattr("fluvial.base.transport.alert_consumer.STOP_SECONDS", 0.01)
 
     async def asked() -> None:
         settings = AlertSettings(webhook_url="http://here")

@@ -11,9 +11,9 @@ import httpx
 import pytest
 from structlog.testing import capture_logs
 
+from fluvial.base.web.access_log import access_log
+from fluvial.base.web.keys import Grant
 from fluvial.serving.api.app import api_app
-from fluvial.serving.web.access_log import access_log
-from fluvial.serving.web.keys import Grant
 from support.api import ROWS, Clock, FakeReader, api_client, asked, create_api, minute, rfc, served
 
 RANGE = {"from": rfc(0), "to": rfc(60)}

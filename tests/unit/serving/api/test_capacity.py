@@ -7,12 +7,12 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
+from fluvial.base.query.cancellation import check_cancelled
+from fluvial.base.web.keys import Grant
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.capacity import Capacity, count_scan_threads
 from fluvial.serving.api.fair_queue import FairQueue
 from fluvial.serving.api.problems import ApiError
-from fluvial.serving.query.cancellation import check_cancelled
-from fluvial.serving.web.keys import Grant
 from support.api import Client, FakeReader, api_client, asked, create_api, minute
 from support.transport import eventually
 

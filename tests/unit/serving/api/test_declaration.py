@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from fluvial import AlertRule, Count, Declaration, External, Join, Lookup, Max, Mean, Pipeline, Sum, Threshold, Tumbling
+from fluvial.base.web.keys import Grant
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.declaration import DeclarationAnswer, describe_declaration
-from fluvial.serving.web.keys import Grant
 from fluvial.settings import settings_from
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.api import FakeReader, api_client, create_api
 from support.rooms import READINGS, ROOM_MINUTE, SCHEMA
 

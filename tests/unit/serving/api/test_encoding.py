@@ -13,9 +13,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from fluvial.base.output.json_values import json_rows
 from fluvial.serving.api import formats
 from fluvial.serving.api.formats import join_texts, json_columns
-from fluvial.serving.output.json_values import json_rows
 
 UTC_MS = pa.timestamp("ms", tz="UTC")
 MOMENTS = st.integers(0, 253_370_764_799_999).map(

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from fluvial.base.web.keys import Grant
 from fluvial.errors import TransportError
 from fluvial.serving.api import access, live_queues
 from fluvial.serving.api.app import api_app
@@ -18,7 +19,6 @@ from fluvial.serving.api.live_queues import Subscriber
 from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import ChunkReader
-from fluvial.serving.web.keys import Grant
 from support.api import Client, FakeReader, asked, create_api, minute
 from support.transport import eventually
 

@@ -8,14 +8,14 @@ import fastavro
 import numpy as np
 import pytest
 
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.offsets import PartitionId
 from fluvial.errors import TransportError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import RecordColumns
 from fluvial.serving.api.live_topics import LiveRowEncoder, _TopicReader
-from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.offsets import PartitionId
 from support.running_sink import CATALOG, SCHEMA_ID, deletions, fetched
 
 PIPELINES = {p.name: p for p in CATALOG.pipelines}

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, closing
 
 import pytest
 
+from fluvial.base.formats.row_versions import last_version, version_of
 from fluvial.errors import TransportError
 from fluvial.serving.api import live_snapshots, row_versions
 from fluvial.serving.api.live import LiveEvent, LiveHub
@@ -15,7 +16,6 @@ from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
 from fluvial.serving.api.live_snapshots import SnapshotStream, ViewGeneration
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.row_versions import RowVersions
-from fluvial.storage.log.versions import last_version, version_of
 
 PARTITIONS = (0, 1)
 

@@ -13,10 +13,10 @@ import httpx
 import pyarrow.ipc
 import pytest
 
-from fluvial.plan.graph import Catalog
+from fluvial.base.web.keys import Grant, KeyFile
+from fluvial.pipelines.shipped import DECLARATION
 from fluvial.serving.api.access import SeriesById, series_by_id
-from fluvial.serving.web.keys import Grant, KeyFile
-from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.stream_apps.plan.graph import Catalog
 from support.api import ROWS, FakeReader, asked, minute, rfc, served
 
 GRANTS = {

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fluvial.base.query import key_text
 from fluvial.serving.api.formats import MEDIA_TYPES, accepts_gzip, negotiate
 from fluvial.serving.api.parameters import CursorSigner, keys, parse_rfc3339
 from fluvial.serving.api.problems import KINDS, ApiError, response
-from fluvial.serving.query import key_text
 from support.api import Clock
 
 PLACES = st.recursive(

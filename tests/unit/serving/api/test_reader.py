@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from cassandra import ConsistencyLevel
 
+from fluvial.base.query import QueryTable, TimeRange
 from fluvial.errors import SettingsError
-from fluvial.run.api import check_settings
+from fluvial.services.api import check_settings
 from fluvial.serving.api import reader as api_reader
 from fluvial.serving.api.reader import CassandraReader, NotASelectError, SelectSession, reading_settings
-from fluvial.serving.query import QueryTable, TimeRange
 from fluvial.settings import ApiSettings, CassandraSettings
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)

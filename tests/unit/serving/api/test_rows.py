@@ -15,8 +15,8 @@ import httpx
 import pyarrow.ipc
 import pytest
 
+from fluvial.base.query import QueryError
 from fluvial.serving.api.app import api_app
-from fluvial.serving.query import QueryError
 from support.api import ROWS, SENSOR_MINUTE, Clock, FakeReader, api_client, asked, create_api, minute, rfc, served
 
 

@@ -3,11 +3,11 @@
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
+from fluvial.base.web.keys import Grant
 from fluvial.serving.api.access import ReadAccess, series_by_id
 from fluvial.serving.api.declaration import describe_declaration
-from fluvial.serving.web.keys import Grant
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
 
 DECLARATIONS = """
 CREATE TABLE sales (shop VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, item VARCHAR)

@@ -7,19 +7,19 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.declare.declaration import Declaration
-from fluvial.formats.columnar.arrow import UTC_MS
-from fluvial.formats.columnar.records import RecordColumns, Spans
-from fluvial.plan.graph import Catalog
+from fluvial.base.archive.reader import ArchiveError
+from fluvial.base.archive.writer import PartitionWriter, RowFormat
+from fluvial.base.formats.columnar.arrow import UTC_MS
+from fluvial.base.formats.columnar.records import RecordColumns, Spans
+from fluvial.base.query.tables import describe_view
+from fluvial.base.web.keys import Grant
 from fluvial.serving.api.access import ReadAccess, series_by_id
 from fluvial.serving.api.app import api_app
-from fluvial.serving.query.tables import describe_view
 from fluvial.serving.sql import Database, ForbiddenTableError, Options, TooMuchToReadError
 from fluvial.serving.sql.results import table_schema
-from fluvial.serving.web.keys import Grant
 from fluvial.settings import CassandraSettings, Settings, SqlSettings
-from fluvial.storage.archive.reader import ArchiveError
-from fluvial.storage.archive.writer import PartitionWriter, RowFormat
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
 from support.api import api_client
 from support.sql_tables import START, TABLES, MemoryStore, energy_catalog, row_of, sql_api
 

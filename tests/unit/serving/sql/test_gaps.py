@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fluvial.base.query import iso, key_text
 from fluvial.serving.api.app import api_app
-from fluvial.serving.query import iso, key_text
 from fluvial.serving.sql import StatementError
 from support.api import api_client
 from support.sql_tables import START, sql_api
@@ -76,7 +76,7 @@ async def http(database, store):
 @pytest.mark.parametrize("order", ["oldest", "newest"])
 @pytest.mark.parametrize(("method", "page_windows"), [("previous", 5_000), ("linear", 7), ("zero", 60)])
 async def test_pages_of_the_api_have_the_same_rows(http, store, monkeypatch, order, method, page_windows):
-    monkeypatch.setattr("fluvial.serving.query.fill.PAGE_WINDOWS", page_windows)
+    monkeypatch.setattr("fluvial.base.query.fill.PAGE_WINDOWS", page_windows)
     keys = [("a,b", "heat"), ("never seen", "heat"), ("a/1", "rain")]
     parameters = {
         "table": "sensor_hour",

@@ -9,10 +9,10 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
+from fluvial.base.web.keys import Grant
 from fluvial.serving.api.access import ReadAccess, series_by_id
 from fluvial.serving.sql import ForbiddenTableError, LimitError, Options, StatementError, UnknownTableError
 from fluvial.serving.sql.sandbox import Deadline, Sandbox
-from fluvial.serving.web.keys import Grant
 from support.sql_tables import CompleteTables, energy_catalog, memory_database, unordered
 
 ENDLESS = "SELECT sum(hash(a.range, b.range) % 2) FROM range(10000000) a, range(10000000) b"

@@ -11,8 +11,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from fluvial.base.web.keys import Grant
 from fluvial.serving.api.app import api_app
-from fluvial.serving.web.keys import Grant
 from fluvial.settings import Settings
 from support.api import api_client
 from support.commands import Commands, environment

@@ -7,10 +7,10 @@ import pytest
 
 import fluvial
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
+from fluvial.pipelines.shipped import DECLARATION
 from fluvial.serving.sql import Database, LimitError, StatementError
 from fluvial.settings import Settings
-from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.stream_apps.plan.graph import Catalog
 
 
 @fluvial.function

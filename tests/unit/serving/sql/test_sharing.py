@@ -10,9 +10,9 @@ import pytest
 from pymysql.constants import COMMAND
 from structlog.testing import capture_logs
 
+from fluvial.base.web.access_log import observed_logins
+from fluvial.base.web.keys import Grant
 from fluvial.serving.api.app import api_app
-from fluvial.serving.web.access_log import observed_logins
-from fluvial.serving.web.keys import Grant
 from support.api import api_client
 from support.mysql import ENDLESS, GRANTS, KEY, connect, fetch, serving
 from support.sql_tables import memory_database, sql_api

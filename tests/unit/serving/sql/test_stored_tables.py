@@ -10,22 +10,22 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.web.keys import Grant
 from fluvial.errors import LostFileError
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.plan.graph import Catalog
 from fluvial.serving.api.access import ReadAccess, series_by_id
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.declaration import describe_declaration
 from fluvial.serving.sql import Database, ForbiddenTableError, Options, StatementError, TooMuchToReadError
-from fluvial.serving.web.keys import Grant
+from fluvial.serving.sql.views.tables import StoredTableSource
 from fluvial.settings import Settings, SqlSettings
-from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.querying.tables import StoredTableSource
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.database import open_database
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.storage.runs import Page
 from fluvial.stream_apps.views.tables import events
 from fluvial.stream_apps.views.tables.completeness import TableLacks
-from fluvial.transport.partitioner import partition_for
 from support import mysql
 from support.api import api_client
 from support.commands import Commands, environment
@@ -202,7 +202,7 @@ def test_a_paused_result_keeps_its_files(database, tables, monkeypatch):
         leases.clear()
 
     monkeypatch.setattr("fluvial.stream_apps.checkpoints.opening.lease_files", lease_files)
-    monkeypatch.setattr("fluvial.stream_apps.views.querying.tables.LEASE_AFTER_SECONDS", 0)
+    monkeypatch.setattr("fluvial.serving.sql.views.tables.LEASE_AFTER_SECONDS", 0)
     with database.stream("SELECT power FROM readings"):
         until(lambda: leases, 30)
     assert not leases

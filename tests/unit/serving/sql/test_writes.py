@@ -12,16 +12,16 @@ import pyarrow as pa
 import pymysql
 import pytest
 
+from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.base.web.keys import Grant
 from fluvial.errors import CheckpointError, PublishError
-from fluvial.run.writing import table_writer
+from fluvial.operations.writing import table_writer
 from fluvial.serving.api.app import api_app
 from fluvial.serving.sql import Database
-from fluvial.serving.web.keys import Grant
+from fluvial.serving.sql.views.tables import StoredTableSource
 from fluvial.settings import Settings, WorkerSettings
-from fluvial.storage.duckdb_connections import connect_duckdb
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.table_reader import PendingRead, TablePartition
-from fluvial.stream_apps.views.querying.tables import StoredTableSource
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow

@@ -7,7 +7,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial.errors import LostFileError
-from fluvial.operations.files.checking import FileChecker
+from fluvial.operations.backups.checking import FileChecker
 from fluvial.stream_apps.checkpoints import segments
 from fluvial.stream_apps.checkpoints.links import is_link
 from fluvial.stream_apps.checkpoints.list_writer import LIST_SECONDS

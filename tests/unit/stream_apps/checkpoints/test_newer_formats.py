@@ -8,8 +8,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from fluvial.base.formats.versions import CHECKPOINT
 from fluvial.errors import UnknownFormatError
-from fluvial.formats.versions import CHECKPOINT
 from fluvial.stream_apps.checkpoints import format as checkpoint_format
 from fluvial.stream_apps.checkpoints import table_lists
 from fluvial.stream_apps.checkpoints.reading import group_by_place
@@ -81,7 +81,7 @@ def test_list_of_a_newer_state_is_refused_without_its_checkpoint():
 PROGRAM_OF_0_4 = """
 import asyncio, json
 from fluvial.settings import KafkaSettings
-from fluvial.storage.archive.locations import file_client_at
+from fluvial.base.archive.locations import file_client_at
 from fluvial.stream_apps.checkpoints.reading import group_by_place
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord

@@ -4,9 +4,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from fluvial.base.transport.client_pool import ClientPool
 from fluvial.stream_apps.checkpoints import recent_reads
 from fluvial.stream_apps.checkpoints.index import StoredRecord
-from fluvial.transport.client_pool import ClientPool
 
 
 def compact(records):

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fluvial.stream_apps.pipelines.engine.windows import Aggregation
+from fluvial.pipelines.engine.windows import Aggregation
 from support.engine import batch_of, rows_of
 from support.logs import FIELDS
 from support.released_checkpoints import PIPELINES, records

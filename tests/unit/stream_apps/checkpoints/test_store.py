@@ -9,7 +9,11 @@ import pytest
 from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.errors import CheckpointError
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.declare.windows import Hopping, Session, Tumbling
+from fluvial.pipelines.engine.windows import Aggregation
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.format import (
     Manifest,
@@ -24,10 +28,6 @@ from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.reading import read_clocks
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, stored_field
 from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore, StoredRecord
-from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session, Tumbling
-from fluvial.stream_apps.pipelines.engine.windows import Aggregation
-from fluvial.transport.publisher import ProducerRecord
 from support.engine import batch_of, rows_of
 from support.logs import FIELDS, batchings, cut, logs, pipelines
 

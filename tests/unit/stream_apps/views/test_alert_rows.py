@@ -6,17 +6,17 @@ from types import SimpleNamespace
 import pytest
 
 from fluvial import Declaration
-from fluvial.declare.alerts import ALERT, ALERTS_TOPIC, ROW_HEADER
-from fluvial.formats.avro.schema import DatumWriter, StaticSchemas, load_schema
+from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas, load_schema
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics
-from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.serving.alerts.delivery import DEAD_LETTERS, alert_dead_letter
-from fluvial.stream_apps.encoding import _encode_alerts
-from fluvial.stream_apps.operators.protocol import EncodedRecords
+from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC, ROW_HEADER
+from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.runtime.alert_rows import MAX_ROW_BYTES
+from fluvial.stream_apps.worker.encoding import _encode_alerts
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
 from fluvial.testing.memory import PARTITIONS
-from fluvial.transport.messages import PlainRecord, columns_of
 from support.epoch_cluster import Cluster
 from support.view_values import VALUES
 

@@ -10,19 +10,19 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.row_versions import MAX_OFFSET
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.errors import PipelineError
-from fluvial.plan.graph import Catalog
 from fluvial.serving.api.access import series_by_id
-from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints import chunked_dict
-from fluvial.stream_apps.operators.protocol import EncodedRecords
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC
 from fluvial.stream_apps.views.messages.marks import AlertMark, ErasureMark
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
 from fluvial.testing import run
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
-from fluvial.transport.deployment import DeploymentRecord, Rebuild
 from support.checkpoint_owners import HERE, Kafka, Owner
 from support.epoch_cluster import Cluster
 from support.markdown import find_file, tutorial_views
@@ -179,7 +179,9 @@ def test_rows_that_come_and_go_during_apply_fire_unless_the_predecessor_has_seen
     earlier_digests, keys, monkeypatch
 ):
     rebuilds = {"low": Rebuild("digest", 0, earlier_digests=earlier_digests)}
-    monkeypatch.setattr("fluvial.stream_apps.stage.DeploymentRecord", partial(DeploymentRecord, rebuilds=rebuilds))
+    monkeypatch.setattr(
+        "fluvial.stream_apps.worker.stage.DeploymentRecord", partial(DeploymentRecord, rebuilds=rebuilds)
+    )
     cluster = Cluster(declare("SELECT id FROM tanks WHERE level < 5"))
     plan = cluster.deployment.plans[SHARED_SHUFFLE_TOPIC]
     for tank, mark in ((1, AlertMark()), (2, AlertMark(through=MAX_OFFSET))):

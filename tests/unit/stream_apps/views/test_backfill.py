@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.storage import portions
 from fluvial.stream_apps.views.storage.runs import Page
 from fluvial.stream_apps.views.tables import events

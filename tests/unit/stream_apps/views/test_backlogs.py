@@ -10,14 +10,14 @@ from unittest import mock
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.spare_thread import offer_threads
+from fluvial.base.transport.messages import columns_of
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.graph import number_groups
+from fluvial.stream_apps.plan.views.nodes import Recompute
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
-from fluvial.stream_apps.views.plan.graph import number_groups
-from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.runtime import graph
+from fluvial.stream_apps.worker.spare_thread import offer_threads
 from fluvial.testing.memory import Deployment, MemoryWorker
-from fluvial.transport.messages import columns_of
 from support.dataflows import (
     START,
     Partitions,

@@ -8,11 +8,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.formats.columnar.records import EventColumns, take_columns
+from fluvial.base.formats.columnar.records import EventColumns, take_columns
+from fluvial.stream_apps.plan.views.planned import BUNDLE_SCHEMA
 from fluvial.stream_apps.views.messages import shuffle
 from fluvial.stream_apps.views.messages.bundles import BundledRecords, route_bundles
 from fluvial.stream_apps.views.messages.shuffle import Barrier, Changes, Purge, Receiver, Sending
-from fluvial.stream_apps.views.plan.planned import BUNDLE_SCHEMA
 from fluvial.stream_apps.views.runtime.schedule import sum_pieces
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 

@@ -6,14 +6,14 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
+from fluvial.base.transport import background
 from fluvial.errors import LostFileError, StorageUnavailableError
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.hand_over import PartitionDroppedError
-from fluvial.stream_apps.tasks import file_retries
 from fluvial.stream_apps.views.scheduling import cache_tasks
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.transport import background
+from fluvial.stream_apps.worker.hand_over import PartitionDroppedError
+from fluvial.stream_apps.worker.tasks import file_retries
 
 OUTAGE = StorageUnavailableError("no answer")
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from fluvial import Declaration, testing
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing.view_epochs import PrefixQuery
 from support.dataflows import START, assert_same_rows, declare, random_records, use_tiny_thresholds
 from support.epoch_cluster import Cluster

@@ -8,7 +8,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.errors import PipelineError
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from support.dataflows import use_tiny_thresholds
 from support.moving import Resizable

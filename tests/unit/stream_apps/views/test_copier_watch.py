@@ -2,9 +2,9 @@
 
 from unittest.mock import Mock
 
+from fluvial.base.transport.groups import GroupPosition
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.scheduling import copier_watch
-from fluvial.transport.groups import GroupPosition
 
 
 def test_wait_for_a_copier_is_logged_once_a_minute_until_it_ends(monkeypatch, caplog):

@@ -5,11 +5,11 @@ from itertools import pairwise
 
 import pytest
 
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.operators.protocol import EncodedColumns
+from fluvial.base.transport.messages import columns_of
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.worker.encoding import encode_output
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
-from fluvial.transport.messages import columns_of
 from support.dataflows import declare, random_records, use_tiny_thresholds
 from support.random_views import draw_view
 from support.seeds import split_seeds

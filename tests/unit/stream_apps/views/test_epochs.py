@@ -8,16 +8,16 @@ from unittest.mock import Mock
 import pytest
 
 from fluvial import Declaration
-from fluvial.formats.division import Division
+from fluvial.base.formats.division import Division
+from fluvial.operations.audit.views.reference import compare_rows
 from fluvial.settings.services import WorkerSettings
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.partition_state import PartitionState
-from fluvial.stream_apps.views.audit.reference import compare_rows
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.views.messages.marks import REFRESH_HEADER
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.scheduling import pacing
 from fluvial.stream_apps.views.scheduling.rounds import Round
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.testing.memory import PARTITIONS
 from fluvial.testing.view_epochs import PrefixQuery
 from support.dataflows import START, declare, plan, random_records, use_tiny_thresholds
@@ -181,7 +181,7 @@ def test_view_that_waits_for_a_stalled_table_holds_back_no_other(books):
 
 
 def test_memory_limit_reaches_partitions_that_otherwise_only_read_barriers(monkeypatch):
-    monkeypatch.setattr("fluvial.stream_apps.stage.WorkerSettings", lambda: WorkerSettings(view_memory_mb=256))
+    monkeypatch.setattr("fluvial.stream_apps.worker.stage.WorkerSettings", lambda: WorkerSettings(view_memory_mb=256))
     cluster = Books(Declaration.from_sql(BOOKS))
     cluster.order(1)
     cluster.run()

@@ -9,12 +9,12 @@ from zlib import crc32
 
 import pytest
 
-from fluvial.stream_apps.views.plan.costs import name_stored_rows
-from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
-from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
-from fluvial.stream_apps.views.plan.expiry.lifetimes import SAMPLE_CLOCK_MS
-from fluvial.stream_apps.views.plan.expiry.links import list_links
-from fluvial.stream_apps.views.plan.nodes import Exchange, Recompute
+from fluvial.stream_apps.plan.views.costs import name_stored_rows
+from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
+from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.lifetimes import SAMPLE_CLOCK_MS
+from fluvial.stream_apps.plan.views.expiry.links import list_links
+from fluvial.stream_apps.plan.views.nodes import Exchange, Recompute
 from support.view_runs import check_views, naming, plan_catalog, split_groups
 
 DIGESTS = Path(__file__).parent / "cases" / "digests.txt"

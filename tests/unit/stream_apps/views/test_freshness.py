@@ -5,7 +5,8 @@ import random
 
 import pytest
 
-from fluvial.formats.division import Division
+from fluvial.base.formats.division import Division
+from fluvial.base.transport.groups import MAX_METADATA_BYTES, GroupPosition
 from fluvial.stream_apps.views.freshness.positions import (
     MORE_VIEWS,
     ConfirmedPositions,
@@ -15,7 +16,6 @@ from fluvial.stream_apps.views.freshness.positions import (
     encode_positions,
 )
 from fluvial.stream_apps.views.freshness.tracking import FreshnessTracker, Offsets
-from fluvial.transport.groups import MAX_METADATA_BYTES, GroupPosition
 from support.dataflows import plan
 
 SHUFFLE_TOPIC = "fluvial.all-views.shuffle"

@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.transport.format_header import FORMAT_HEADER
 from fluvial.stream_apps.checkpoints.format import find_required_format
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.views.messages.epoch_numbers import MAX_AHEAD_MS, era_of, time_of
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.testing.memory import PARTITIONS
-from fluvial.transport.format_header import FORMAT_HEADER
 from support.dataflows import use_tiny_thresholds
 from support.epoch_cluster import BROKER_TIME_MS, Cluster
 from support.seeds import split_seeds

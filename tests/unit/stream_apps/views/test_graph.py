@@ -8,16 +8,16 @@ from collections import Counter
 import numpy as np
 import pytest
 
+from fluvial.base.transport.clients import Clients
+from fluvial.base.transport.gaps import Gap
+from fluvial.base.transport.messages import columns_of
 from fluvial.errors import ViewMemoryError
-from fluvial.stream_apps.gap_hint import GapAdvisor
-from fluvial.stream_apps.isolation.stopwatch import Stopwatch
-from fluvial.stream_apps.isolation.suspending import resume, suspend
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator, split_runners
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
-from fluvial.transport.clients import Clients
-from fluvial.transport.gaps import Gap
-from fluvial.transport.messages import columns_of
+from fluvial.stream_apps.worker.gap_hint import GapAdvisor
+from fluvial.stream_apps.worker.isolation.stopwatch import Stopwatch
+from fluvial.stream_apps.worker.isolation.suspending import resume, suspend
 from support.dataflows import assert_same_rows, random_records, rows_by_sql, use_tiny_thresholds
 from support.view_runs import ViewRun, plan_catalog
 

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import _NULL_HASH, hash_rows
 from support.dataflows import START, Partitions, assert_same_rows, reference_database, rows_by_sql

@@ -6,9 +6,9 @@ from datetime import timedelta
 
 import pytest
 
+from fluvial.stream_apps.plan.views.nodes import Recompute
+from fluvial.stream_apps.plan.views.rereads import describe_rereads
 from fluvial.stream_apps.views.nodes.running import RunningWindowRunner
-from fluvial.stream_apps.views.plan.nodes import Recompute
-from fluvial.stream_apps.views.plan.rereads import describe_rereads
 from fluvial.stream_apps.views.storage.store import Store
 from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql, run_view
 from support.view_runs import check_views, plan_catalog

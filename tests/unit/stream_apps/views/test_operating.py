@@ -2,26 +2,26 @@
 
 import pytest
 
-from fluvial.declare.declaration import Declaration
-from fluvial.diagnostics.metrics import VIEW_FAILURES, VIEW_LAG, MetricSpec
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
-from fluvial.formats.division import Division
-from fluvial.operations.monitoring.doctor.kafka import check_tasks
-from fluvial.operations.provision.rights import service_rights
-from fluvial.operations.provision.topics import topic_specs
-from fluvial.operations.rebuild.changes import Change, ChangePlan
-from fluvial.plan.graph import Catalog
-from fluvial.run.ticker import live_topics
+from fluvial.base.diagnostics.metrics import VIEW_FAILURES, VIEW_LAG, MetricSpec
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas
+from fluvial.base.formats.division import Division
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.deployment.provision.rights import service_rights
+from fluvial.deployment.provision.topics import topic_specs
+from fluvial.operations.apply.planning.changes import Change, ChangePlan
+from fluvial.operations.apply.views.live_changes import can_reload
+from fluvial.operations.doctor.kafka import check_tasks
+from fluvial.services.ticker import live_topics
 from fluvial.settings import KafkaSettings, Settings, settings_from
-from fluvial.stream_apps.placement import key_fields
-from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages.marks import refresh_mark
-from fluvial.stream_apps.views.rebuild.live_changes import can_reload
 from fluvial.stream_apps.views.routing.positions import router_group
-from fluvial.stream_apps.worker_metrics import WorkerMetrics
-from fluvial.transport.dead_letter_limit import DeadLetterLimit
-from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.stream_apps.worker.metrics import WorkerMetrics
+from fluvial.stream_apps.worker.placement import key_fields
+from fluvial.stream_apps.worker.stage import PartitionStage
 
 SQL = """
 CREATE TABLE sales (shop VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, item VARCHAR)

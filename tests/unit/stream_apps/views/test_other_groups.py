@@ -5,9 +5,9 @@ from unittest import mock
 
 import pytest
 
+from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.views.deployment import other_groups
-from fluvial.transport.deployment import DeploymentRecord
 
 
 @pytest.mark.parametrize("group_prefix", ["", "shop."])

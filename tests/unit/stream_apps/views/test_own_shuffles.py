@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from fluvial.stream_apps.views.rebuild import own_shuffles
-from fluvial.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.operations.apply.views import own_shuffles
 from support.view_runs import plan_catalog
 
 

@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
+from fluvial.stream_apps.plan.views.nodes import ID, SHUFFLE, SIGN
 from fluvial.stream_apps.views.nodes import top_n
-from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN
 from fluvial.stream_apps.views.storage.store import Store
 from support.dataflows import (
     START,

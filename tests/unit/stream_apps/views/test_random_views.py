@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 from support.dataflows import TABLES, assert_same_rows, plan, random_records, rows_by_sql, use_tiny_thresholds
 from support.random_views import Grammar, IncrementalGrammar, UnusualGrammar, draw_view
 from support.seeds import split_seeds

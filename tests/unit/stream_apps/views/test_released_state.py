@@ -5,11 +5,11 @@ from typing import get_args
 
 import pytest
 
-from fluvial.declare.alerts import ROW_HEADER
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.first_offsets import TableLogs
+from fluvial.stream_apps.declare.alerts import ROW_HEADER
+from fluvial.stream_apps.plan.views import nodes
 from fluvial.stream_apps.views.deployment.table_starter import TableStarter
-from fluvial.stream_apps.views.plan import nodes
+from fluvial.stream_apps.worker.first_offsets import TableLogs
 from support.dataflows import use_tiny_thresholds
 from support.record_views import list_contents
 from support.view_recordings import (

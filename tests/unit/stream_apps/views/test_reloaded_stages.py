@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.stream_apps.worker.stage_factory import StageFactory
 from support.dataflows import PARTITIONS, random_records
 from support.view_runs import ViewRun, plan_catalog
 

@@ -6,8 +6,8 @@ import duckdb
 import pyarrow as pa
 import pytest
 
-from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.plan.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
+from fluvial.stream_apps.plan.views.database import open_database
+from fluvial.stream_apps.plan.views.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
 from fluvial.stream_apps.views.storage import sessions
 from fluvial.stream_apps.views.storage.prepared_statements import BINDING_ERRORS, RESULT_BATCH_ROWS, fetch_table
 from fluvial.stream_apps.views.storage.sessions import DATABASE_BYTES_PER_PLAN, Session

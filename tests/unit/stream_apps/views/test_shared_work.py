@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from fluvial.stream_apps.operators.protocol import EncodedRecords
+from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
 from support.dataflows import assert_same_rows, declare, plan, random_records, rows_by_sql
 from support.epoch_cluster import Cluster
 

@@ -5,17 +5,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from fluvial.base.transport.admin import TopicShape
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.groups import GroupPosition
+from fluvial.deployment.changes.compare import view_changes
+from fluvial.deployment.changes.deployed import Deployed
 from fluvial.errors import CheckpointError
-from fluvial.operations.rebuild.compare import view_changes
-from fluvial.operations.rebuild.deployed import Deployed
-from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings
-from fluvial.storage.log.bounds import Log
+from fluvial.stream_apps.log.bounds import Log
+from fluvial.stream_apps.plan.plans import plan_topics
 from fluvial.stream_apps.views.deployment import shuffle_starts
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, settle_shuffle_starts
-from fluvial.transport.admin import TopicShape
-from fluvial.transport.deployment import DeploymentRecord, Rebuild
-from fluvial.transport.groups import GroupPosition
 from support.dataflows import plan
 
 TOPIC = "fluvial.all-views.shuffle"

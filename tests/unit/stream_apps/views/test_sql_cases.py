@@ -5,8 +5,8 @@ import runpy
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.audit.reference import list_rows
+from fluvial.operations.audit.views.reference import list_rows
+from fluvial.stream_apps.plan.graph import Catalog
 from support.dataflows import assert_same_rows, open_reference
 from support.sql_cases import FUNCTIONS, evaluate_rows, read_cases
 from support.view_runs import naming

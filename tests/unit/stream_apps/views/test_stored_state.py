@@ -11,18 +11,18 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from fluvial.declare.declaration import Declaration
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.views.plan.nodes import Access
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.views.nodes import Access
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.changes import measure_rows
 from fluvial.stream_apps.views.storage.hashing import hash_rows, positions_of, scopes_of
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from support.dataflows import shared_workspace
 from support.stages import Stages
 

@@ -4,8 +4,8 @@ import duckdb
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.rebuild.plan_versions import advise_rebuild
+from fluvial.deployment.changes.views.plan_versions import advise_rebuild
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing import run
 from fluvial.testing.memory import Deployment, MemoryWorker
 

@@ -6,13 +6,13 @@ from unittest.mock import Mock
 import pytest
 from confluent_kafka import KafkaError
 
+from fluvial.base.formats.division import Division
+from fluvial.base.transport import group_kinds
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.errors import TransportError
-from fluvial.formats.division import Division
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.views.scheduling import trimming
-from fluvial.transport import group_kinds
-from fluvial.transport.admin import KafkaAdmin
 
 PLACE = ("meters", 0)
 WORKERS = Settings().worker.group

@@ -7,9 +7,9 @@ from decimal import Decimal
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
+from fluvial.deployment.changes.views.plan_versions import advise_rebuild
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.nodes import recomputing
-from fluvial.stream_apps.views.rebuild.plan_versions import advise_rebuild
 from fluvial.stream_apps.views.storage import portions
 from fluvial.testing import run
 from support.dataflows import plan, reference_database

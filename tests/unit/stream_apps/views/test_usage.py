@@ -9,22 +9,22 @@ from unittest import mock
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.diagnostics import metrics
+from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.cli.explain_views import analyze_views, format_view
-from fluvial.diagnostics import metrics
-from fluvial.operations.monitoring.view_costs import STALE_SECONDS, find_view_costs
-from fluvial.plan.graph import Catalog
+from fluvial.deployment.monitoring.view_costs import STALE_SECONDS, find_view_costs
 from fluvial.settings import Settings
-from fluvial.stream_apps import spare_thread, usage
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.isolation.suspending import resume, suspend
-from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.usage import USAGE, PartitionUsage, ViewMeter
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.former_views import FormerViewStep
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.worker_metrics import WorkerMetrics
-from fluvial.transport.deployment import DeploymentRecord
+from fluvial.stream_apps.worker import spare_thread, usage
+from fluvial.stream_apps.worker.isolation.suspending import resume, suspend
+from fluvial.stream_apps.worker.metrics import WorkerMetrics
+from fluvial.stream_apps.worker.operators.protocol import StageOutput
+from fluvial.stream_apps.worker.usage import USAGE, PartitionUsage, ViewMeter
 from support.view_runs import ViewRun
 
 # The readers come first, so one of them runs the shared part.
@@ -106,9 +106,9 @@ def test_the_former_version_of_a_view_does_not_use_the_meter_of_the_new_plan(cat
 
 def test_explain_shows_no_figures_of_another_plan(catalog, monkeypatch):
     manifests = sell(ViewRun(catalog))
-    monkeypatch.setattr("fluvial.operations.monitoring.servers.require", mock.Mock())
+    monkeypatch.setattr("fluvial.deployment.monitoring.servers.require", mock.Mock())
     monkeypatch.setattr("fluvial.stream_apps.checkpoints.reading.read_newest_manifests", lambda _: manifests)
-    monkeypatch.setattr("fluvial.transport.deployment.read_deployment", lambda _: DeploymentRecord())
+    monkeypatch.setattr("fluvial.base.transport.deployment.read_deployment", lambda _: DeploymentRecord())
     edited = Catalog([Declaration.from_sql(SQL.replace("2 * root", "3 * root"))])
     texts = {view["view"]: "\n".join(format_view(view)) for view in analyze_views(edited.views, Settings())}
     assert "nothing yet" in texts["doubled"]

@@ -8,19 +8,19 @@ import pytest
 from faust.types import TP
 
 from fluvial import Declaration
+from fluvial.base.transport.clients import DEFAULT_CLIENTS
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.fetch import batch_of
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.publisher import LINGER_MS, MAX_IN_FLIGHT_RECORDS
 from fluvial.settings import KafkaSettings, WorkerSettings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.partition_state import PartitionState, start_task
-from fluvial.stream_apps.stage_factory import StageFactory
-from fluvial.stream_apps.tasks.early_checkpoints import EarlyCheckpoints
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
-from fluvial.stream_apps.worker import Worker, WorkerServices
-from fluvial.transport.clients import DEFAULT_CLIENTS
-from fluvial.transport.deployment import DeploymentRecord, Rebuild
-from fluvial.transport.fetch import batch_of
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.publisher import LINGER_MS, MAX_IN_FLIGHT_RECORDS
+from fluvial.stream_apps.worker.app import Worker, WorkerServices
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.partition_state import PartitionState, start_task
+from fluvial.stream_apps.worker.stage_factory import StageFactory
+from fluvial.stream_apps.worker.tasks.early_checkpoints import EarlyCheckpoints
 from support.stages import Stages
 
 SQL = """

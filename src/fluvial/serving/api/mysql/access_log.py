@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from fluvial.base.web.access_log import begin_request
 from fluvial.serving.api.mysql.stream import PacketStream
-from fluvial.serving.web.access_log import begin_request
 
 _VERB = re.compile(r"\s*(select|with|from|show|describe|set|use|begin|commit|rollback|kill)\b", re.I)
 

@@ -9,7 +9,7 @@ from mysql_mimic.charset import CharacterSet
 from mysql_mimic.packets import make_column_definition_41
 from mysql_mimic.types import ColumnType, str_len
 
-from fluvial.serving.output.json_values import json_cells
+from fluvial.base.output.json_values import json_cells
 
 _NULL = b"\xfb"
 _ANY_DECIMALS = 31

@@ -12,7 +12,7 @@ from sqlglot.errors import ParseError
 from sqlglot.parsers.mysql import MySQLParser
 from sqlglot.tokenizer_core import TokenType
 
-from fluvial.formats.quoting import quote_text
+from fluvial.base.formats.quoting import quote_text
 
 # The key in the ``meta`` of a selected expression that has its text.
 SOURCE_TEXT = "source_text"

@@ -21,6 +21,7 @@ from mysql_mimic.errors import SQLSTATES, ErrorCode, MysqlError
 from mysql_mimic.stream import ConnectionClosed
 from mysql_mimic.types import Capabilities, ServerStatus
 
+from fluvial.base.web.loopback import is_loopback
 from fluvial.errors import SettingsError
 from fluvial.serving.api.context import Api
 from fluvial.serving.api.mysql.access_log import ConnectionLog, method_of
@@ -30,7 +31,6 @@ from fluvial.serving.api.mysql.session import ClientSession
 from fluvial.serving.api.mysql.stream import PacketStream
 from fluvial.serving.api.result_budget import SMALL_BYTES, split_result
 from fluvial.serving.api.statements import StatementRunner
-from fluvial.serving.web.loopback import is_loopback
 from fluvial.settings import ApiSettings
 
 log = logging.getLogger(__name__)

@@ -8,8 +8,8 @@ from typing import Any
 
 from mysql_mimic.variables import SYSTEM_VARIABLES
 
-from fluvial import __version__
 from fluvial.serving.api.mysql.stream import MAX_REQUEST_BYTES
+from fluvial.version import __version__
 
 # Name: type, default, whether a client can set it.
 _Variables = dict[str, tuple[Callable[[Any], Any], Any, bool]]

@@ -7,16 +7,16 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
+from fluvial.operations.apply.views.adaptations import StoredState, can_lack, plan_adaptation
+from fluvial.operations.apply.views.adapted_states import adapt_state
+from fluvial.operations.apply.views.edits.derived_columns import derive_columns
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.expiry.contents import StepContents, describe_contents
+from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.lacking_columns import LackingColumns
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
-from fluvial.stream_apps.views.plan.expiry.contents import StepContents, describe_contents
-from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
-from fluvial.stream_apps.views.plan.expiry.lacking_columns import LackingColumns
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.rebuild.adaptations import StoredState, can_lack, plan_adaptation
-from fluvial.stream_apps.views.rebuild.adapted_states import adapt_state
-from fluvial.stream_apps.views.rebuild.edits.derived_columns import derive_columns
 from support.dataflows import shared_workspace
 
 TABLE = """

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.stream_apps.views.audit.reference import compare_rows
+from fluvial.operations.audit.views.reference import compare_rows
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.memory import Deployment
 from fluvial.testing.timeline import TimelineWorker

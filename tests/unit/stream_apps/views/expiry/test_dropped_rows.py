@@ -5,9 +5,9 @@ from datetime import datetime
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.plan.expiry.listed_rows import find_dropped_rows
-from fluvial.transport.deployment import FrozenRows
+from fluvial.base.transport.deployment import FrozenRows
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.expiry.listed_rows import find_dropped_rows
 
 TABLE = """
 CREATE TABLE e (k VARCHAR, site VARCHAR, t TIMESTAMPTZ NOT NULL, n INTEGER)

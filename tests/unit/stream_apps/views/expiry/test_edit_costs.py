@@ -7,12 +7,12 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
-from fluvial.operations.provision.alterations import TableChange
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.rebuild import expired_input
-from fluvial.stream_apps.views.rebuild.edits.view_columns import ViewEdit
-from fluvial.stream_apps.views.rebuild.edits.view_losses import ViewLosses
-from fluvial.stream_apps.views.rebuild.expired_input import EXPIRED_EVENTS, ExpiredInput
+from fluvial.deployment.provision.alterations import TableChange
+from fluvial.operations.apply.views import expired_input
+from fluvial.operations.apply.views.edits.view_columns import ViewEdit
+from fluvial.operations.apply.views.edits.view_losses import ViewLosses
+from fluvial.operations.apply.views.expired_input import EXPIRED_EVENTS, ExpiredInput
+from fluvial.stream_apps.plan.graph import Catalog
 
 TABLE = "CREATE TABLE sales (shop VARCHAR, sold TIMESTAMPTZ NOT NULL) WITH (time = 'sold', retention = '7 days');"
 NOW = datetime(2026, 6, 20, 12, tzinfo=UTC)

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from support.application_events import generate_fleet, generate_wikipedia, read_application
 from support.dataflows import assert_same_rows

@@ -11,13 +11,13 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.declare.definitions import View
+from fluvial.base.transport.messages import columns_of
+from fluvial.stream_apps.declare.sql.definitions import View
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.marks import mark_record
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing import At, run
-from fluvial.transport.messages import columns_of
 from support.dataflows import ORDERS, READINGS, START, assert_same_rows, list_node_stores, use_tiny_thresholds
 from support.expiring import MINUTE_MS, RETENTION_MS, START_MS, ExpiringCluster
 from support.frozen_matches import FrozenMatches

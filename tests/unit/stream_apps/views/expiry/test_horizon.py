@@ -5,13 +5,13 @@ from datetime import UTC, datetime
 import pytest
 
 from fluvial import Declaration, testing
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.cli.explain_views import describe_view, format_view
-from fluvial.declare.durations import DAY_MS
 from fluvial.errors import PipelineError
-from fluvial.plan.graph import Catalog
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.isolation.suspended import Pause
-from fluvial.stream_apps.views.plan.expiry.bounds import find_least_value, find_next_value
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.expiry.bounds import find_least_value, find_next_value
+from fluvial.stream_apps.worker.isolation.suspended import Pause
 from support.dataflows import INSTANT
 from support.expiring import START_MS, ExpiringCluster
 

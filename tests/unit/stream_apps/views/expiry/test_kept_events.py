@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from fluvial.cli.explain_views import describe_view, format_view
-from fluvial.plan.graph import Catalog
+from fluvial.operations.erase.views.frozen import list_frozen_remains
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.views.erase.frozen import list_frozen_remains
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from support.dataflows import (
     assert_same_rows,

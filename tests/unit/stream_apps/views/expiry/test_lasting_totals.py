@@ -2,9 +2,9 @@
 
 import pytest
 
-from fluvial.declare.durations import DAY_MS
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.plan.expiry.lifetimes import list_lasting_totals
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.expiry.lifetimes import list_lasting_totals
 from support.expiring import declare_expiring
 
 HOURS = "SELECT meter, date_trunc('hour', t) AS h, sum(n) AS n FROM readings GROUP BY ALL"

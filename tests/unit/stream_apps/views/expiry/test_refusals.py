@@ -7,8 +7,8 @@ import pytest
 from fluvial import Declaration
 from fluvial.cli.explain_views import describe_view, format_view
 from fluvial.errors import PipelineError
-from fluvial.plan.graph import Catalog
 from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.plan.graph import Catalog
 from support.seeds import split_seeds
 
 TABLES = """

@@ -8,8 +8,8 @@ import pytest
 
 import fluvial
 from fluvial.errors import FluvialError, PipelineError
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Total, find_functions
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import DeltaJoin, Total, find_functions
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing import simulate
 from support.dataflows import START, declare, list_node_stores, random_records, use_tiny_thresholds

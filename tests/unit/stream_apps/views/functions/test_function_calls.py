@@ -15,7 +15,7 @@ import pytest
 import fluvial
 from fluvial import Declaration
 from fluvial.errors import PipelineError, ViewMemoryError
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing import run
 
 TABLE = "CREATE TABLE t (id BIGINT PRIMARY KEY, body VARCHAR, z DOUBLE);"

@@ -8,7 +8,7 @@ import pytest
 import fluvial
 from fluvial.errors import PipelineError, SettingsError
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog, load_undeployed_catalog
+from fluvial.stream_apps.plan.loading import load_catalog, load_undeployed_catalog
 
 VIEWS = """
 CREATE TABLE posts (id BIGINT PRIMARY KEY, author VARCHAR, body VARCHAR);

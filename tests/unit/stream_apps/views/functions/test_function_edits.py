@@ -6,10 +6,10 @@ import sys
 import pytest
 
 import fluvial
-from fluvial.declare.digest_suffixes import list_stored_forms
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_undeployed_catalog
-from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
+from fluvial.stream_apps.plan.loading import load_undeployed_catalog
+from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
 
 IMPORTS = "import collections, dataclasses, enum, functools, operator, typing\nimport fluvial, numpy\n"
 FUNCTION = "\n@fluvial.function\ndef score(x: float) -> float:\n    return "

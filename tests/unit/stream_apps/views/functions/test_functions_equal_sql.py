@@ -6,7 +6,7 @@ import pytest
 
 import fluvial
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
 from support.dataflows import TABLES
 from support.view_runs import check_views
 

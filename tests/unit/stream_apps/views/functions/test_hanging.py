@@ -8,10 +8,10 @@ from unittest.mock import MagicMock
 
 import pyarrow as pa
 
+from fluvial.base.diagnostics.running_code import track_call
+from fluvial.base.transport import lag
 from fluvial.cli import forced_exit
-from fluvial.diagnostics.running_code import track_call
-from fluvial.stream_apps.views.plan import function_registry
-from fluvial.transport import lag
+from fluvial.stream_apps.plan.views import function_registry
 
 
 def test_stall_names_the_function_and_logs_its_line(monkeypatch):

@@ -8,10 +8,10 @@ from functools import cache
 import numpy as np
 import pytest
 
+from fluvial.base.transport.messages import columns_of
 from fluvial.stream_apps.views.dataflow.inbox import TABLE
 from fluvial.stream_apps.views.nodes import backlog_sorting
 from fluvial.stream_apps.views.storage import portions, store
-from fluvial.transport.messages import columns_of
 from support.dataflows import (
     START,
     Partitions,

@@ -11,11 +11,11 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.costs import name_strategy
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest, name_results
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.plan.costs import name_strategy
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from support.dataflows import assert_same_rows, erase, plan, rows_by_sql, shared_workspace, use_tiny_thresholds
 from support.seeds import mark_as_trials

@@ -10,20 +10,20 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration, function
-from fluvial.formats.avro.sql_types import IS_TRUNCATION, SOURCE_MS, TOMBSTONE
-from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.division import Division
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.sql_types import IS_TRUNCATION, SOURCE_MS, TOMBSTONE
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.division import Division
+from fluvial.base.results.layout import PARTITION
+from fluvial.base.transport.other_partitioners import crc32_partition, fnv1a_partition
+from fluvial.base.transport.partitioner import partition_for
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN
+from fluvial.stream_apps.plan.views.placement import explain_unsafe_ids, has_alerts_in_one_task
 from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records
 from fluvial.stream_apps.views.nodes.homes import Homes, list_fitting_partitioners
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.plan.placement import explain_unsafe_ids, has_alerts_in_one_task
-from fluvial.stream_apps.views.results.layout import PARTITION
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.transport.other_partitioners import crc32_partition, fnv1a_partition
-from fluvial.transport.partitioner import partition_for
 from support.dataflows import (
     ORDERS,
     START,

@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 import fluvial
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.plan.readable import can_read_output
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.readable import can_read_output
 from support.dataflows import START, declare, plan, random_records, run_view, use_tiny_thresholds
 from support.read_outputs import OutputReader
 

@@ -8,11 +8,11 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
+from fluvial.stream_apps.plan.views.memory_meter import DEFAULT_LIMITS
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, Map, Node, Traits
 from fluvial.stream_apps.views.nodes import joining, mapping, reducing
 from fluvial.stream_apps.views.nodes.buckets import Bucket, compute_buckets
 from fluvial.stream_apps.views.nodes.neighbours import NeighbourStatement
-from fluvial.stream_apps.views.plan.memory_meter import DEFAULT_LIMITS
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Map, Node, Traits
 from fluvial.stream_apps.views.storage.hashing import positions_of
 from fluvial.stream_apps.views.storage.segments import serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace

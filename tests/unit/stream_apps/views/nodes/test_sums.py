@@ -4,8 +4,8 @@ import random
 
 import pytest
 
+from fluvial.stream_apps.plan.views.nodes import SCOPE
 from fluvial.stream_apps.views.nodes.totals import TotalRunner
-from fluvial.stream_apps.views.plan.nodes import SCOPE
 from support.dataflows import Partitions, assert_same_rows, plan, random_records, rows_by_sql
 
 SELECT = """

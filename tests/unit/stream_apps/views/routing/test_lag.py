@@ -2,9 +2,9 @@
 
 from unittest.mock import Mock
 
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.routing.lag import TaskLag
-from fluvial.transport.admin import KafkaAdmin
 from support.routed_tasks import Tasks
 
 

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.truncations import TRUNCATION_KEY
 from fluvial.stream_apps.views.routing import merging
 from fluvial.stream_apps.views.routing.merging import Merge
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.truncations import TRUNCATION_KEY
 
 
 def add(merge: Merge, partition: int, *times: int, key: bytes = b"key") -> None:

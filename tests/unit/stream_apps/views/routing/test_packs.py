@@ -6,24 +6,24 @@ from contextlib import nullcontext, suppress
 import numpy as np
 import pytest
 
+from fluvial.base.formats.packs import Pack
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.deployment.snapshots import tails
 from fluvial.errors import DeadLetterLimitError
-from fluvial.formats.packs import Pack
-from fluvial.operations.snapshots import tails
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.plan.views.nodes import ID
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.forwarded_marks import read_forwarded_marks, via_router
 from fluvial.stream_apps.views.messages.marks import mark_record
-from fluvial.stream_apps.views.plan.nodes import ID
 from fluvial.stream_apps.views.routing import packing
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD, Merged
 from fluvial.stream_apps.views.runtime.schedule import RECORD_OVERHEAD_BYTES
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.testing.memory import Deployment
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.partitioner import partition_for
 from support.routed_tasks import DAY_MS, NOW_MS, Tasks, declare, fetch
 
 

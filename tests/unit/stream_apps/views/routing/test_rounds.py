@@ -7,15 +7,15 @@ from unittest.mock import AsyncMock, Mock
 import numpy as np
 import pytest
 
-from fluvial.declare.declaration import Declaration
-from fluvial.formats.division import Division
-from fluvial.formats.packs import Pack
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.division import Division
+from fluvial.base.formats.packs import Pack
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.settings import Settings
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages.forwarded_marks import ForwardedMark
 from fluvial.stream_apps.views.routing import merging, router
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.publisher import ProducerRecord
 
 RECORDS = 30
 

@@ -5,14 +5,14 @@ import random
 import time
 from unittest.mock import Mock
 
+from fluvial.base.transport.messages import PlainRecord
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.forwarded_marks import ForwardedMark, read_forwarded_marks, via_router
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, mark_record, refresh_mark
 from fluvial.stream_apps.views.routing.extension import STALLED_SECONDS, Routers
 from fluvial.stream_apps.views.routing.mark_queue import MarkQueue
-from fluvial.stream_apps.worker import Worker
-from fluvial.transport.messages import PlainRecord
+from fluvial.stream_apps.worker.app import Worker
 from support.routed_tasks import NOW_MS, Tasks, fetch
 
 

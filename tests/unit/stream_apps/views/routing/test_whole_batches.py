@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 from aiokafka.structs import TopicPartition
 
-from fluvial.formats.division import MAX_PACK_RECORDS, PACK_SCHEMA
-from fluvial.formats.packs import ENTRY, KEY, RECORD_BATCH, Pack, open_packs
+from fluvial.base.formats.division import MAX_PACK_RECORDS, PACK_SCHEMA
+from fluvial.base.formats.packs import ENTRY, KEY, RECORD_BATCH, Pack, open_packs
+from fluvial.base.formats.record_batches import TICK_HEADER, all_headers
+from fluvial.base.transport.fetch import BatchRecords
+from fluvial.base.transport.format_header import FORMAT_HEADER
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.stream_apps.views.routing import packing, whole_batches
 from fluvial.stream_apps.views.routing.merging import Merge
-from fluvial.transport.fetch import BatchRecords
-from fluvial.transport.format_header import FORMAT_HEADER
-from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.transport.record_batches import TICK_HEADER, all_headers
 from support.record_batches import Rec, build
 from support.routed_tasks import NOW_MS, Tasks
 

@@ -5,8 +5,8 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
+from fluvial.base.query.views.versions import VERSION
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.read.versions import VERSION
 from fluvial.stream_apps.views.saved import merging
 from fluvial.stream_apps.views.saved.entries import DELETED_MS, KEY_DIGEST
 

@@ -8,17 +8,17 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.declare.durations import DAY_MS
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.query.views.versions import VERSION
+from fluvial.base.results.layout import ViewLayout
+from fluvial.base.results.rows import store_rows
 from fluvial.errors import StorageUnavailableError
-from fluvial.operations.files.backup import open_backup
-from fluvial.operations.files.checking import FileChecker, LostFile
-from fluvial.operations.files.restore import needs_copy
+from fluvial.operations.backups.backup import open_backup
+from fluvial.operations.backups.checking import FileChecker, LostFile
+from fluvial.operations.backups.restore import needs_copy
 from fluvial.settings import Settings
-from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.checkpoints.view_lists import select_saved
-from fluvial.stream_apps.views.read.versions import VERSION
-from fluvial.stream_apps.views.results.layout import ViewLayout
-from fluvial.stream_apps.views.results.rows import store_rows
+from fluvial.stream_apps.log.bounds import Log
 from fluvial.stream_apps.views.saved import saving
 from fluvial.stream_apps.views.saved.current import CurrentRows, SavedFiles
 from fluvial.stream_apps.views.saved.entries import convert_scanned_rows, delete_entries

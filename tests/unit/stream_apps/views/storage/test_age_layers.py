@@ -5,8 +5,8 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import store as stores
 from fluvial.stream_apps.views.storage.age_layers import MAX_LAYERS, Expiry, count_layers
 from fluvial.stream_apps.views.storage.changes import REMOVED, numbers_of, with_sign

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 
 from fluvial.errors import LostFileError
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import cache, copies, lookups, page_writer, runs, segments, store
 from fluvial.stream_apps.views.storage.block_index import pack_with_index, read_index
 from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_contain

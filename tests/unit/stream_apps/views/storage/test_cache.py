@@ -14,7 +14,7 @@ import pytest
 
 from fluvial.errors import LostStateError
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, RemoteSegment, StoredFile
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import cache, copies, segments, store
 from fluvial.stream_apps.views.storage.cache import DiskCache, ViewResourceError
 from fluvial.stream_apps.views.storage.changes import with_sign

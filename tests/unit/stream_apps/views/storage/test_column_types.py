@@ -8,13 +8,13 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.avro.sql_types import _SCALARS, MAX_COLLECTION_NESTING, MAX_NESTING
+from fluvial.base.formats.columnar.interval_structs import intervals_to_structs
 from fluvial.errors import FluvialError
-from fluvial.formats.avro.sql_types import _SCALARS, MAX_COLLECTION_NESTING, MAX_NESTING
-from fluvial.formats.columnar.interval_structs import intervals_to_structs
-from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.checkpoints.recent_rows import pack_recent_rows
-from fluvial.stream_apps.views.declare.definitions import SqlColumn
-from fluvial.stream_apps.views.plan.table_schemas import table_schema
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from fluvial.stream_apps.views.storage.file_format import (
     SAMPLE_ROWS,
     is_parquet,

@@ -8,10 +8,10 @@ from typing import NamedTuple, get_args
 import pytest
 
 import fluvial
-from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views import nodes
 from fluvial.stream_apps.views.nodes import top_n
-from fluvial.stream_apps.views.plan import nodes
 from fluvial.stream_apps.views.storage import block_reader, page_writer, runs, segments
 from fluvial.testing.memory import Deployment, MemoryWorker
 from support.file_reads import count_reads, count_reads_by_file, open_directory, upload_state

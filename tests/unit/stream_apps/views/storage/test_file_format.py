@@ -6,7 +6,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.block_index import pack_with_index, read_index
 from fluvial.stream_apps.views.storage.changes import with_columns
 from fluvial.stream_apps.views.storage.copies import OpenFile

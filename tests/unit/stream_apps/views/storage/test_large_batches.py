@@ -8,10 +8,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.stream_apps.spare_thread import offer_threads
 from fluvial.stream_apps.views.storage import gathering, kernels, row_streams
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.stream_apps.worker.spare_thread import offer_threads
 from support.dataflows import shared_workspace
 
 ROWS = 6_000

@@ -8,10 +8,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, Reach
 from fluvial.stream_apps.views.messages import shuffle
 from fluvial.stream_apps.views.nodes import reach as reaches
 from fluvial.stream_apps.views.nodes.reach import find_needed
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Reach
 from fluvial.stream_apps.views.storage import page_writer, segments
 from fluvial.stream_apps.views.storage import store as stores
 from fluvial.stream_apps.views.storage.changes import keys_of, take_rows

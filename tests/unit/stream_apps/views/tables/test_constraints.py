@@ -12,20 +12,20 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial import Count, Declaration, External, Pipeline, Tumbling
+from fluvial.base.archive.events import event_row_format
+from fluvial.base.formats.avro.intervals import format_interval, parse_interval
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.avro.sql_types import TOMBSTONE, parse_sql_type
+from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.base.formats.quoting import quote_text
 from fluvial.client.outbox import _json
+from fluvial.deployment.changes.views.rewriting import copy_versions
 from fluvial.errors import PipelineError, SettingsError
-from fluvial.formats.avro.intervals import format_interval, parse_interval
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.avro.sql_types import TOMBSTONE, parse_sql_type
-from fluvial.formats.quoting import quote_text
 from fluvial.library.events import InvalidEventsError, encode_table_rows
-from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import topic_privacy_rules
 from fluvial.settings import GatewaySettings
-from fluvial.storage.archive.events import event_row_format
-from fluvial.storage.duckdb_connections import connect_duckdb
-from fluvial.stream_apps.views.plan.table_schemas import table_schema
-from fluvial.stream_apps.views.rebuild.rewriting import copy_versions
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.widening import can_widen
 from fluvial.testing import run

@@ -9,26 +9,26 @@ import numpy as np
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild, pack_deployment, unpack_deployment
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.views.edits.declarations import find_cleared_columns, find_edit
+from fluvial.deployment.changes.views.former_tables import FormerPartition
+from fluvial.deployment.changes.views.table_changes import TableRecipe
+from fluvial.deployment.changes.views.table_inputs import TableInputs
+from fluvial.deployment.changes.views.table_rows import LogListener, TableRows
 from fluvial.errors import PipelineError
-from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.library.events import encode_table_rows
-from fluvial.operations.rebuild import ChangeError
-from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.storage.log.bounds import Log
-from fluvial.stream_apps.views.declare.renames import guess_renames
+from fluvial.stream_apps.declare.sql.renames import guess_renames
+from fluvial.stream_apps.log.bounds import Log
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.plan.step import TableStep
-from fluvial.stream_apps.views.rebuild.edits.declarations import find_cleared_columns, find_edit
-from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
-from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
-from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
-from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_updates import apply_slices, open_table
-from fluvial.transport.deployment import DeploymentRecord, Rebuild, pack_deployment, unpack_deployment
-from fluvial.transport.messages import PlainRecord, columns_of
 from support.deletions import list_deletion_marks
 from support.seeds import mark_as_trials
 from support.table_edits import EditedTable, Loss

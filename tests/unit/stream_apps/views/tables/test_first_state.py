@@ -7,15 +7,15 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.errors import CheckpointError
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.plan.digests import SELECT_OF
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import with_prefix
-from fluvial.stream_apps.rebuilds import StageRebuilds
+from fluvial.stream_apps.plan.digests import SELECT_OF
+from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE
+from fluvial.stream_apps.plan.views.step import describe_options
 from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE
-from fluvial.stream_apps.views.plan.step import describe_options
 from fluvial.stream_apps.views.storage.changes import ADDED, with_columns, with_sign
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
@@ -23,7 +23,7 @@ from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.completeness import find_lacks
 from fluvial.stream_apps.views.tables.history import Period
 from fluvial.stream_apps.views.tables.stored import match_names
-from fluvial.transport.deployment import DeploymentRecord
+from fluvial.stream_apps.worker.rebuilds import StageRebuilds
 from support.dataflows import use_tiny_thresholds
 from support.view_recordings import deploy
 

@@ -8,16 +8,16 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.formats.avro.sql_types import TOMBSTONE
+from fluvial.base.formats.avro.sql_types import TOMBSTONE
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.deployment.changes.views import rewriting
 from fluvial.library.events import encode_table_rows
-from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.views.plan.table_schemas import table_schema
-from fluvial.stream_apps.views.rebuild import rewriting
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.changing import HIDDEN_COUNT
 from fluvial.stream_apps.views.tables.stored import StoredTable
-from fluvial.transport.partitioner import partition_for
 
 COLUMNS = tuple(SqlColumn(name, "BIGINT") for name in ("id", "version", "value"))
 EVENTS = SqlTable("t", "t", COLUMNS, identity=("id",))

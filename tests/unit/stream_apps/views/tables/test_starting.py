@@ -7,16 +7,16 @@ from unittest import mock
 import pytest
 from faust.types import TP
 
-from fluvial.operations.rebuild.services import settings_without
-from fluvial.run.overtaken import run_without_overtaken
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.gaps import MissingOffsetsError
+from fluvial.deployment.changes.services import settings_without
+from fluvial.services.overtaken import run_without_overtaken
 from fluvial.settings import KafkaSettings, Settings, WorkerSettings
-from fluvial.stream_apps.assignment import Assignment
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.first_offsets import TableLogs
-from fluvial.stream_apps.stage_factory import StageFactory
-from fluvial.transport.deployment import DeploymentRecord
-from fluvial.transport.gaps import MissingOffsetsError
+from fluvial.stream_apps.worker.assignment import Assignment
+from fluvial.stream_apps.worker.first_offsets import TableLogs
+from fluvial.stream_apps.worker.stage_factory import StageFactory
 from support.view_recordings import ViewWorker, deploy
 
 SQL = """

@@ -11,20 +11,20 @@ import pytest
 from typer.testing import CliRunner
 
 from fluvial import Declaration, External
+from fluvial.base.archive.events import event_row_format
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.avro.sql_types import TOMBSTONE
 from fluvial.cli import build_app
 from fluvial.cli.infer import sql_text
 from fluvial.cli.publish import _parse_event
 from fluvial.client.outbox import _json
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.avro.sql_types import TOMBSTONE
 from fluvial.library.events import InvalidEventsError, encode_events, encode_table_rows
 from fluvial.producers.convert.json_values import parse_json_lines
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.inference import suggest
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.storage.archive.events import event_row_format
-from fluvial.stream_apps.views.declare.definitions import SqlColumn
-from fluvial.stream_apps.views.plan.table_schemas import table_schema
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn
+from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from support.table_producers import NOW_MS, converter_of, import_file, read_back, validator_of
 from support.table_rows import COLUMNS, EVENT_TIME, MOMENT, ROWS, decode, records_of, table_of, write
 
@@ -175,7 +175,7 @@ def test_an_inferred_table_fits_its_sample(cleanup_policy, primary_key):
 def test_the_table_that_an_import_suggests_takes_the_file(changed, tmp_path, monkeypatch):
     app = build_app()
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("fluvial.run.importing._accepts_connections", lambda _: False)
+    monkeypatch.setattr("fluvial.operations.imports.importing._accepts_connections", lambda _: False)
     (tmp_path / "a.csv").write_text(f"id,changed,zip,unit price\n1,{changed},01234,19.90\n2,{changed},12345,\n")
     hint = CliRunner().invoke(app, ["import", "sales", "a.csv", "--dry-run"]).exception.hint
     assert "zip VARCHAR,\n    unit_price DECIMAL(18,2)" in hint

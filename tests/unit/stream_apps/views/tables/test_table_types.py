@@ -10,17 +10,17 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Count, Declaration, Pipeline, Sum, Tumbling
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.avro.sql_types import TOMBSTONE, parse_sql_type
+from fluvial.base.formats.avro.tables import TableRules
 from fluvial.errors import SchemaError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.avro.sql_types import TOMBSTONE, parse_sql_type
-from fluvial.formats.avro.tables import TableRules
-from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.views.declare.definitions import SqlColumn
-from fluvial.stream_apps.views.plan.nodes import SIGN
-from fluvial.stream_apps.views.plan.table_schemas import schema_columns, table_schema
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import SIGN
+from fluvial.stream_apps.plan.views.table_schemas import schema_columns, table_schema
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from support.table_rows import (

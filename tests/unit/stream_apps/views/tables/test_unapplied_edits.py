@@ -7,18 +7,18 @@ from unittest import mock
 import pytest
 
 from fluvial import Declaration
-from fluvial.formats.avro.schema import RegistryUnavailableError
-from fluvial.operations.rebuild import ChangeError
-from fluvial.operations.rebuild.services import left_out
-from fluvial.plan.graph import Catalog
+from fluvial.base.formats.avro.schema import RegistryUnavailableError
+from fluvial.base.transport.deployment import EDITED_FORMAT, DeploymentRecord, pack_deployment, unpack_deployment
+from fluvial.base.transport.groups import GroupPosition
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.services import left_out
+from fluvial.deployment.changes.views.edits import unapplied
+from fluvial.deployment.changes.views.edits.unapplied import UnappliedEdits
 from fluvial.producers.external.history import CopyDeclaration
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.views.freshness.positions import encode_positions
-from fluvial.stream_apps.views.plan.step import TableStep
-from fluvial.stream_apps.views.rebuild.edits import unapplied
-from fluvial.stream_apps.views.rebuild.edits.unapplied import UnappliedEdits
-from fluvial.transport.deployment import EDITED_FORMAT, DeploymentRecord, pack_deployment, unpack_deployment
-from fluvial.transport.groups import GroupPosition
 
 APPLIED = "a BIGINT, b INT"
 DROPPED = "a BIGINT"

@@ -1,0 +1,358 @@
+"""Find the tables of a keyspace in Cassandra's schema, the one with the right resolution for a plot, and their series.
+
+The catalogue of series has the keys of a table, with the hours of their first and last rows. The sink writes it beside the
+rows.
+"""
+
+import heapq
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from itertools import groupby, islice
+from typing import Any, Literal
+from zlib import crc32
+
+import pyarrow as pa
+from cassandra import ReadFailure
+from cassandra.metadata import Murmur3Token
+
+from fluvial.base.cassandra import DRIVER_ERRORS, prepare_cached
+from fluvial.base.cassandra.names import protect_name
+from fluvial.base.formats.columnar.arrow import UTC_MS, can_parse_key, key_value
+from fluvial.base.formats.quoting import part_text
+from fluvial.base.formats.table_comments import OWN_NAMES
+from fluvial.base.query.cells import to_driver
+from fluvial.base.query.key_ranges import KeyRange
+from fluvial.base.query.plan import NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
+from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader, list_partitions
+from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.query.views.hints import ReadingHints
+from fluvial.base.results.layout import PARTITION, ROW_ID, ViewLayout
+
+KNOWN_PARTITIONS = 1_000
+_CACHED_VIEWS = 2_000
+TOMBSTONES_HINT = "the usual cause is too many tombstones: see docs/reference/operations.md#tombstones"
+# The assumed interval between the rows of a table of raw rows: one second.
+RAW_MS = 1_000
+RAW = "readings"
+# The service's internal tables.
+_INTERNAL = frozenset({"schema_migrations"})
+# Cassandra sorts regular columns by name; these are in a meaningful order, with unknown ones between the two groups.
+_FIRST = (
+    *("window_end", "count", "sum", "mean", "min", "max", "first", "last", "stddev", "p50", "p95", "p99"),
+    *("distinct", "top", "top_counts"),
+)
+_LAST_COLUMNS = ("duplicates", "final", "generation", "source_partition", "source_offset")
+
+
+def describe_tables(session: Any, keyspace: str) -> list[QueryTable]:
+    """Return the tables of a keyspace that can be queried by key and time, sorted by name.
+
+    Raises:
+        QueryError: there is no such keyspace.
+    """
+    spaces = session.cluster.metadata.keyspaces
+    if keyspace not in spaces:
+        raise QueryError(f"Cassandra has no keyspace {keyspace}", hint="`fluvial init` creates it")
+    found = [describe_stored(keyspace, t) for name, t in spaces[keyspace].tables.items() if name not in _INTERNAL]
+    return sorted((t for t in found if t is not None), key=lambda t: t.name)
+
+
+def stored_layouts(session: Any, keyspace: str, only: str | None = None) -> dict[str, ViewLayout]:
+    """Return the layouts of the tables of views by name, also of those that are no longer declared."""
+    described = session.cluster.metadata.keyspaces.get(keyspace)
+    tables = described.tables if described else {}
+    comments = {name: table.options.get("comment") or "" for name, table in tables.items() if only in (None, name)}
+    layouts = {name: ViewLayout.from_comment(comment) for name, comment in comments.items()}
+    return {name: layout for name, layout in layouts.items() if layout is not None}
+
+
+def describe_table(session: Any, keyspace: str, name: str) -> QueryTable:
+    """Return one table.
+
+    Raises:
+        QueryError: there is no such table (the hint lists those that exist).
+    """
+    space = session.cluster.metadata.keyspaces.get(keyspace)
+    stored = space.tables.get(name) if space and name not in _INTERNAL else None
+    if stored is not None and (table := describe_stored(keyspace, stored)):
+        return table
+    names = ", ".join(t.name for t in describe_tables(session, keyspace))
+    raise QueryError(
+        f"keyspace {keyspace} has no table {name}",
+        hint=f"its tables are {names}. `fluvial sql` reads those of CREATE TABLE"
+        if names
+        else "`fluvial init` creates the tables",
+    )
+
+
+def resolve(tables: Sequence[QueryTable], base: str, span: TimeRange, max_points: int) -> QueryTable:
+    """Return the finest table ``<base>_…`` with at most ``max_points`` rows per key in a range, or else the coarsest.
+
+    Candidates are ``<base>_readings`` (assumed to have a row per second), ``_minute``, ``_hour`` and so on with the same key.
+    Pass only tables that have rows (see `non_empty_tables`): the sink writes raw readings only if it is configured to.
+
+    Raises:
+        QueryError: there is no such table.
+    """
+    sizes = [(_resolution(t, base), t) for t in tables]
+    known = sorted(((ms, t) for ms, t in sizes if ms is not None), key=lambda found: found[0])
+    if not known:
+        names = sorted({t.name.rpartition("_")[0] for t in tables if t.window_ms is not None})
+        raise QueryError(
+            f"no table {base}_minute, {base}_hour or the like has rows", hint=f"there are {', '.join(names) or 'none'}"
+        )
+    key = known[-1][1].key
+    length = (span.end - span.begin) // timedelta(milliseconds=1)
+    fitting = [t for ms, t in known if t.key == key and length <= ms * max_points]
+    return fitting[0] if fitting else known[-1][1]
+
+
+def known_keys(session: Any, table: QueryTable, count: int = 5) -> list[tuple[str, ...]]:
+    """Return some existing keys, for an error message; none if Cassandra does not answer."""
+    try:
+        rows = list_partitions(session, table, KNOWN_PARTITIONS)
+        return list(dict.fromkeys(tuple(map(part_text, from_driver(row[: len(table.key)]))) for row in rows))[:count]
+    except DRIVER_ERRORS:
+        return []
+
+
+def no_answer(about: str, error: Exception) -> NoAnswerError:
+    """Return the error for a query that Cassandra does not answer."""
+    return NoAnswerError(
+        f"Cassandra does not answer a query of {about}: {type(error).__name__}: {error}",
+        hint=f"a shorter range reads less; {TOMBSTONES_HINT}"
+        if isinstance(error, ReadFailure)
+        else "`fluvial status` shows the nodes; a shorter range reads less",
+    )
+
+
+def _resolution(table: QueryTable, base: str) -> int | None:
+    if table.name == f"{base}_{RAW}" and table.has_recent_rows:
+        return RAW_MS
+    return table.window_ms if table.name.rpartition("_")[0] == base else None
+
+
+def describe_view(keyspace: str, name: str, layout: ViewLayout, hints: ReadingHints | None = None) -> ViewQueryTable:
+    """Return a table that has the rows of a view."""
+    hints = hints or ReadingHints.from_layout(layout)
+    key = tuple((column, layout.cql_types[column]) for column in layout.key)
+    columns = tuple((column, layout.cql_types[column]) for column, _ in layout.columns)
+    return ViewQueryTable(
+        keyspace, name, key, layout.bucket, hints.time or "", columns, (PARTITION, ROW_ID), layout=layout, hints=hints
+    )
+
+
+@lru_cache(_CACHED_VIEWS)
+def _describe_commented(keyspace: str, name: str, comment: str) -> ViewQueryTable | None:
+    layout = ViewLayout.from_comment(comment)
+    return describe_view(keyspace, name, layout, ReadingHints.from_comment(comment, layout)) if layout else None
+
+
+def describe_stored(keyspace: str, found: Any) -> QueryTable | None:
+    """Return a table from the driver's description; None if it cannot be queried by key and time."""
+    comment = found.options.get("comment") or ""
+    if view := _describe_commented(keyspace, found.name, comment):
+        return view
+    types = {c.name: c.cql_type for c in found.columns.values()}
+    key = [c.name for c in found.partition_key]
+    clustering = [c.name for c in found.clustering_key]
+    bucket: Literal["day", "month"] | None
+    if key[-1] in ("day", "month") and types[key[-1]] == "date" and clustering and types[clustering[0]] == "timestamp":
+        bucket, time, then = "day" if key[-1] == "day" else "month", clustering[0], clustering[1:]
+    elif {"window_start", "window_end", *_LAST_COLUMNS} <= types.keys() - {*key, *clustering}:
+        bucket, time, then = None, "window_start", clustering
+        clustering = [*then, time]
+    else:
+        return None
+    rank = {name: i for i, name in enumerate((*key, *clustering, *_FIRST))}
+    rank |= {name: len(rank) + 1 + i for i, name in enumerate(_LAST_COLUMNS)}
+    between = len(_FIRST) + len(key) + len(clustering)
+    columns = sorted(types.items(), key=lambda column: rank.get(column[0], between))
+    return QueryTable(
+        keyspace,
+        found.name,
+        tuple((k, types[k]) for k in key if k != bucket),
+        bucket,
+        time,
+        tuple(columns),
+        tuple(then),
+        () if OWN_NAMES in comment else _aggregates(types, {*key, *clustering}),
+    )
+
+
+def _aggregates(types: Mapping[str, str], primary_key: Collection[str]) -> tuple[str, ...]:
+    """Return the numeric aggregates of a pipeline's table, whose rows all have a window and an origin."""
+    if not {"window_start", "window_end", *_LAST_COLUMNS} <= types.keys():
+        return ()
+    numbers = (name for name, kind in types.items() if kind in ("bigint", "double", "float"))
+    return tuple(name for name in numbers if name in _FIRST and name not in primary_key)
+
+
+CATALOGUE = "series_catalogue"
+# Earlier versions wrote this table. Its series are still listed.
+FORMER_CATALOGUE = "series"
+# Partitions of the catalogue per table.
+SHARDS = 16
+SCHEMA = pa.schema([("key", pa.list_(pa.string())), ("first_seen", UTC_MS), ("last_seen", UTC_MS)])
+_PAGE_ROWS = 1_000
+# Greater than the first character of any text.
+LAST_CHARACTER = "\U0010ffff"
+
+_Row = tuple[str, datetime | None, datetime | None]
+
+
+def series(
+    session: Any, keyspace: str, *, table: str, prefix: str = "", after: str | None = None, limit: int = 1_000
+) -> pa.Table:
+    """Return at most ``limit`` series of a table in the order of their text form (`plan.key_text`), with `SCHEMA`.
+
+    ``prefix`` is the start of the text form; ``after`` is the text form of the last known series, for the next page.
+    ``first_seen`` and ``last_seen`` are the starts of the hours in which the series' first and last windows start. The series
+    of a view without a time in its primary key have no hours, and come in Cassandra's order.
+
+    Raises:
+        QueryError: there is no catalogue, or Cassandra does not answer.
+    """
+    found = all_series(session, keyspace, table=table, prefix=prefix, after=after, page=limit)
+    return tabulate_series(list(islice(found, limit)))
+
+
+def tabulate_series(rows: Sequence[_Row]) -> pa.Table:
+    """Return some results of `all_series` with `SCHEMA`."""
+    columns = [[list(parse_key(text)) for text, _, _ in rows], [r[1] for r in rows], [r[2] for r in rows]]
+    return pa.Table.from_arrays([pa.array(c, f.type) for c, f in zip(columns, SCHEMA, strict=True)], schema=SCHEMA)
+
+
+def find_catalogue_shard(text: str) -> int:
+    """Return the partition of the catalogue that has a series."""
+    return crc32(text.encode()) % SHARDS
+
+
+def catalogues_of(session: Any, keyspace: str) -> list[str]:
+    """Return the existing tables with series of a keyspace."""
+    spaces = session.cluster.metadata.keyspaces
+    existing = spaces[keyspace].tables if keyspace in spaces else {}
+    return [name for name in (CATALOGUE, FORMER_CATALOGUE) if name in existing]
+
+
+def all_series(
+    session: Any, keyspace: str, *, table: str, prefix: str = "", after: str | None = None, page: int = 16_000
+) -> Iterator[_Row]:
+    """Yield a table's series as (text form, first seen, last seen), in order; ``page`` is about the number to be used.
+
+    Raises:
+        QueryError: there is no catalogue, or Cassandra does not answer.
+    """
+    catalogues = catalogues_of(session, keyspace)
+    if not catalogues:
+        raise QueryError(
+            f"keyspace {keyspace} has no catalogue of series",
+            hint="`fluvial init` creates it, `fluvial series --rebuild` fills it",
+        )
+    stored = session.cluster.metadata.keyspaces[keyspace].tables.get(table)
+    described = stored and describe_stored(keyspace, stored)
+    separators = max(len(described.key) - 1, 0) if described else None
+    low = find_least_key(prefix, after)
+    _require_utf8(table)
+    try:
+        if described and not described.is_catalogued:
+            yield from ((text, None, None) for text in _scan_keys(session, described, after) if text.startswith(prefix))
+            return
+        pending = []
+        for catalogue in catalogues:
+            statement = prepare_cached(
+                session,
+                f"SELECT series, first_seen, last_seen FROM {protect_name(keyspace)}.{catalogue} "  # noqa: S608 — identifiers quoted
+                "WHERE table_name = ? AND shard = ? AND series >= ? AND series < ?",
+            )
+            for shard in range(SHARDS):
+                bound = statement.bind((table, shard, low, prefix + LAST_CHARACTER))
+                bound.fetch_size = max(min(_PAGE_ROWS, 2 * page // SHARDS), 10)
+                pending.append(session.execute_async(bound))
+        rows = heapq.merge(*(_rows(future.result()) for future in pending), key=lambda row: row[0])
+        for text, found in groupby(rows, key=lambda row: row[0]):
+            if separators not in (None, text.count(",")):
+                continue  # of a key that the table had before its pipeline was changed
+            _, first, last = zip(*found, strict=True)
+            begin = min(filter(None, first), default=None)
+            end = max(filter(None, last), default=None)
+            yield (text, None, None) if begin and end and begin > end else (text, begin, end)
+    except DRIVER_ERRORS as e:
+        raise no_answer(CATALOGUE, e) from None
+
+
+def find_least_key(prefix: str, after: str | None) -> str:
+    """Return the text at which a page of series begins.
+
+    Raises:
+        QueryError: it is not valid.
+    """
+    low = max(prefix, after + "\0") if after is not None else prefix
+    _require_utf8(low)
+    return low
+
+
+def _require_utf8(text: str) -> None:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise QueryError(f"{text!r} is not a valid key", hint="write it in UTF-8") from None
+
+
+def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[str]:
+    """Yield the keys of a view that the catalogue lacks, because it would double their writes, and keep deleted ones."""
+    if not table.key:
+        yield from ("" for _ in list_partitions(session, table, 1) if after is None)
+        return
+    key_range = KeyRange()
+    if after is not None:
+        parts = parse_key(after)
+        if len(parts) != len(table.key):
+            raise QueryError(f"{after!r} is not a key of {table.name}", hint="continue after a listed key")
+        start = [parse_cell(text, kind, name) for text, (name, kind) in zip(parts, table.key, strict=True)]
+        # The driver encodes the key for a statement, which need not be sent.
+        where = " AND ".join(f"{protect_name(name)} = ?" for name in table.partition_columns)
+        statement = prepare_cached(session, f"SELECT {ROW_ID} FROM {table.cql_name} WHERE {where}")  # noqa: S608 (quoted)
+        key_range = key_range.after_token(Murmur3Token.hash_fn(statement.bind(start).routing_key))
+    selection = CqlSelect(table, table.partition_columns, page_rows=_PAGE_ROWS, is_distinct=True)
+    for row in KeyRangeReader(session, selection).read_rows(key_range):
+        yield key_text(from_driver(row))
+
+
+def parse_cell(text: str, cql_type: str, name: str) -> Any:
+    """Return a part of a listed key for the driver."""
+    if can_parse_key(cql_type):
+        return key_value(text, cql_type, name)
+    try:
+        if cql_type == "blob":
+            return text.encode("ascii").decode("unicode_escape").encode("latin-1")
+        if cql_type == "timestamp":
+            return datetime.fromisoformat(text)
+        return float(text) if cql_type == "float" else to_driver(text, cql_type)
+    except (ValueError, ArithmeticError):
+        raise QueryError(f"{name}: {text!r} is not a valid {cql_type}", hint="continue after a listed key") from None
+
+
+def from_driver(key: Sequence[Any]) -> list[Any]:
+    """Return the cells of a key as the catalogue names them. The driver's times have no zone."""
+    return [part.replace(tzinfo=UTC) if isinstance(part, datetime) else part for part in key]
+
+
+def find_seen_hours(session: Any, table: QueryTable, key: Sequence[Any]) -> tuple[datetime, datetime] | None:
+    """Return the hours of a key's first and last rows; None if it is not in the catalogue.
+
+    Raises:
+        QueryError: there is no catalogue, or Cassandra does not answer.
+    """
+    wanted = key_text(key)
+    for text, first, last in islice(all_series(session, table.keyspace, table=table.name, prefix=wanted, page=1), 1):
+        if text == wanted and first is not None and last is not None:
+            return first.replace(tzinfo=UTC), last.replace(tzinfo=UTC)
+    return None
+
+
+def _rows(result: Any) -> Iterator[_Row]:
+    """Yield a result's rows once: the driver's iterator starts its page again if it is requested twice."""
+    for row in result:
+        yield row[0], row[1], row[2]

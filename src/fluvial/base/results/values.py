@@ -1,0 +1,80 @@
+"""The rows of a view as readers return them, and its keys as they are given. See `results.rows` for values and cells."""
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.base.formats.columnar.arrow import KeyTextError, arrow_type
+from fluvial.base.formats.quoting import part_text
+from fluvial.base.results.layout import ALL_EXACT, EXACT, NULL_KEY, ROW, ViewLayout
+from fluvial.base.results.plain_keys import find_plain_cells
+from fluvial.base.results.rows import convert_for_readers, print_values, restore_rows, store_keys
+
+
+@cache
+def value_schema(layout: ViewLayout) -> pa.Schema:
+    """Return the columns of a view in Arrow."""
+    cells = pa.schema({name: arrow_type(cql_type) for name, cql_type in layout.cql_types.items()})
+    values = convert_for_readers(layout, restore_rows(layout, cells.empty_table()))
+    return pa.schema({field.name: _narrow(field.type) for field in values.schema})
+
+
+def _narrow(kind: pa.DataType) -> pa.DataType:
+    """Return a type with offsets of 32 bits, as the tables of pipelines have them."""
+    if pa.types.is_large_list(kind):
+        return pa.list_(_narrow(kind.value_type))
+    return {pa.large_string(): pa.string(), pa.large_binary(): pa.binary()}.get(kind, kind)
+
+
+def read_values(layout: ViewLayout, cells: pa.Table, names: Sequence[str]) -> pa.RecordBatch:
+    """Return some columns of a view, at least one. `ROW` needs the cells of the ``row_columns``."""
+    schema = value_schema(layout)
+    values = convert_for_readers(layout, restore_rows(layout, cells))
+    arrays = [
+        _identify_rows(layout, cells) if name == ROW else values[name].cast(schema.field(name).type) for name in names
+    ]
+    return pa.record_batch([array.combine_chunks() for array in arrays], names=list(names))
+
+
+def _identify_rows(layout: ViewLayout, cells: pa.Table) -> pa.ChunkedArray:
+    parts = []
+    for name in layout.row_columns:
+        column = cells[name].cast(pa.int64()) if layout.cql_types[name] == "timestamp" else cells[name]
+        column = print_values(column) if layout.cql_types[name] == "blob" else column
+        parts.append(pc.replace_substring(pc.replace_substring(column.cast(pa.string()), "%", "%25"), ",", "%2C"))
+    return pc.binary_join_element_wise(*parts, ",")
+
+
+def key_cells(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[Any, ...]]:
+    """Return the cells of keys whose parts are texts, or cells already. A key without parts stays as it is.
+
+    Raises:
+        KeyTextError: a text is no value of its column.
+    """
+    if not any(keys):
+        return [()] * len(keys)
+    plain_keys = [cells for key in keys if (cells := find_plain_cells(layout, key))]
+    if len(plain_keys) == len(keys):
+        return plain_keys
+    texts = {
+        name: [None if key[number] == NULL_KEY else part_text(key[number]) for key in keys]
+        for number, name in enumerate(layout.key)
+    }
+    try:
+        cells = store_keys(layout, pa.table(texts, pa.schema(dict.fromkeys(texts, pa.string()))))
+    except UnicodeEncodeError as error:
+        raise KeyTextError(f"{error.object!r} is not a valid key", hint="write it in UTF-8") from None
+    return list(zip(*cells.to_pydict().values(), strict=True))
+
+
+def key_values(layout: ViewLayout, key: Sequence[Any]) -> list[pa.Scalar]:
+    """Return the values that the cells of a key stand for. A part may be `NULL_KEY`."""
+    cells = {
+        name: pa.array([None if part == NULL_KEY else part], arrow_type(layout.cql_types[name]))
+        for name, part in zip(layout.key, key, strict=True)
+    }
+    values = read_values(layout, pa.table(cells | {EXACT: [ALL_EXACT]}), layout.key) if cells else {}
+    return [values[name][0] for name in layout.key]

@@ -1,0 +1,87 @@
+"""What a service says about itself in the metadata of its commits: a partition's bad range, and the tasks that keep failing.
+
+Every service may commit, and whoever shows its lag reads the commits anyway. They also outlast restarts and rebalances.
+
+Notes follow all other metadata, as compressed JSON in Base85. The positions of views end in the same encoding, so their
+readers, also those of earlier releases, take the notes for further bytes after the compressed data, and ignore them.
+"""
+
+import base64
+import json
+import zlib
+from dataclasses import asdict, dataclass, replace
+from functools import lru_cache
+
+from fluvial.base.diagnostics.housekeeping import LastingFailure
+from fluvial.base.transport.bad_ranges import BadRange, RecordPlace
+
+# Two groups of Base85, with the version of the format.
+_SEPARATOR = "!!notes1!!"
+_GROUP_LENGTH = 5
+# What a decoder of Base85 assumes after an incomplete group.
+_PADDING = "~"
+# confluent-kafka takes metadata for a C string, and would read beyond its end.
+_TERMINATOR = "\0"
+MAX_ERROR_LENGTH = 400
+# The consequence of the one failure that commands look for.
+NO_CHECKPOINT = "cannot write a checkpoint"
+
+
+@dataclass(frozen=True, slots=True)
+class CommitNotes:
+    """The notes of one partition. A process adds its ``failures`` to one of its partitions."""
+
+    bad_range: BadRange | None = None
+    failures: tuple[LastingFailure, ...] = ()
+
+
+NO_NOTES = CommitNotes()
+
+
+def encode_notes(notes: CommitNotes, max_bytes: int) -> str:
+    """Return the text for `append_notes`, with as many of the failures as fit; empty if there is nothing to say."""
+    if notes == NO_NOTES:
+        return ""
+    # Whole minutes, or each commit would differ from the last.
+    failures = [replace(one, seconds=one.seconds // 60 * 60, error=shorten_error(one.error)) for one in notes.failures]
+    while True:
+        fields = asdict(CommitNotes(notes.bad_range, tuple(failures)))
+        text = _SEPARATOR + base64.b85encode(zlib.compress(json.dumps(fields).encode())).decode() + _TERMINATOR
+        if len(text) + _GROUP_LENGTH <= max_bytes:
+            return _PADDING * _GROUP_LENGTH + text
+        if not failures:
+            return ""
+        del failures[len(failures) * 3 // 4 :]
+
+
+def append_notes(metadata: str, encoded_notes: str) -> str:
+    """Return other metadata with notes. It is no longer than both together."""
+    if not encoded_notes:
+        return metadata
+    metadata = metadata.removesuffix(_TERMINATOR)
+    padding = -len(metadata.rpartition(":")[2]) % _GROUP_LENGTH
+    return metadata + encoded_notes[_GROUP_LENGTH - padding :]
+
+
+@lru_cache(256)
+def read_notes(metadata: str) -> CommitNotes:
+    """Return the notes in the metadata of a commit."""
+    _, separator, text = metadata.partition(_SEPARATOR)
+    if not separator:
+        return NO_NOTES
+    try:
+        fields = json.loads(zlib.decompress(base64.b85decode(text.partition(_TERMINATOR)[0])))
+    except (ValueError, zlib.error):  # a tool has copied the commit without its end
+        return NO_NOTES
+    bad_range = None
+    if stored := fields["bad_range"]:
+        places = {name: RecordPlace(*stored[name]) for name in ("first", "last")}
+        bad_range = BadRange(**(stored | places | {"limits": tuple(stored["limits"])}))
+    return CommitNotes(bad_range, tuple(LastingFailure(**failure) for failure in fields["failures"]))
+
+
+def shorten_error(text: str) -> str:
+    """Return a message as one printable line of limited length. Its end stays, because that has the next step."""
+    if len(text) > MAX_ERROR_LENGTH:
+        text = f"{text[: MAX_ERROR_LENGTH // 2 - 1]}…{text[-MAX_ERROR_LENGTH // 2 :]}"
+    return "".join(character if character.isprintable() else " " for character in text)

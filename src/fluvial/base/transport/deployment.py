@@ -1,0 +1,400 @@
+"""The record of what `fluvial apply` has changed: which pipelines were rebuilt, in which generation, and from where.
+
+It is one JSON value in a compacted topic of the worker group. Services read it at their start and at each revision.
+Without it, every pipeline has the generation of the settings.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from typing import Any, Literal
+
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.formats.division import Division
+from fluvial.base.formats.versions import DEPLOYMENT_RECORD
+from fluvial.base.transport.control import ControlTopic
+from fluvial.settings import Settings
+
+FORMAT = 1
+# Of a record with seeds. Version 0.3 must refuse it: its workers would start these views without the rows of their tables.
+SEEDED_FORMAT = 2
+# Of a record with edits of tables. Version 0.4 must refuse it: it would read their old records under the new declarations,
+# and would store nulls in required columns.
+EDITED_FORMAT = 3
+_EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows", "snapshot", "moved_seed"})
+# Of a record with a division. Earlier releases would read the topics of the tables again, without their state.
+DIVIDED_FORMAT = 4
+# Of a record with cleared columns. Version 0.5 would give them the values of dropped ones.
+CLEARED_FORMAT = 5
+APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
+# In place of the id of a snapshot: a view continues the checkpoints that it had when its rebuild began.
+PRESENT_STATE = "present"
+_KEY = "deployment"
+
+# Services leave a pipeline out while `fluvial apply` alters its table ("paused") and reads the archive. Then they read the log.
+Status = Literal["paused", "archive", "log", "done", "removed"]
+
+
+def deployment_topic(group: str) -> str:
+    """Return the topic with the record of a worker group."""
+    return f"{group}.deployment"
+
+
+@dataclass(frozen=True, slots=True)
+class Horizon:
+    """How far back a rebuild reaches if events were deleted. Earlier windows keep their rows. Times are epoch ms.
+
+    Attributes:
+        skipped_before: the rebuild skips events before this time. Those that are published afterwards count as usual.
+        complete_from: windows that start at this time or later have all their events.
+    """
+
+    skipped_before: int
+    complete_from: int
+
+    def excludes(self, window_start: I64, window_end: I64) -> Mask:
+        """Return which rows must not be published, because they may lack events that the table's rows include."""
+        return (window_start < self.complete_from) & (window_end > self.skipped_before)
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenRows:
+    """The rows of a view in which a column is before a time."""
+
+    column: str
+    before_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class RebuildInput:
+    """A further topic of a `Rebuild`, which describes the attributes."""
+
+    topic: str
+    first_offsets: tuple[int, ...]
+    end_offsets: tuple[int, ...]
+    seed: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class AcceptedLoss:
+    """What a rebuilt view lacks.
+
+    Attributes:
+        kind: "deleted": the first records of the topic. "lost": records of which its offsets show nothing, as in a topic that was
+            created again. "split": a key has records in several partitions. "former": only the replaced rows lack it.
+            "frozen": rows that Cassandra has lost, and whose events have expired.
+        topic: that of the table; empty for "former", and the result topic for "frozen".
+        description: continues the words "it lacks".
+    """
+
+    kind: Literal["deleted", "lost", "split", "former", "frozen"]
+    topic: str
+    description: str
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedEdit:
+    """How a table was declared for the records before some offsets. `views.rebuild.edits.replay` writes and reads it.
+
+    Attributes:
+        end_offsets: by partition.
+        columns: the former definitions of the edited columns, by their names after the edit.
+        checks: the columns that each former check reads, by its condition.
+        cleared_columns: those that it has added under the names of dropped ones. Earlier records have no value for them.
+        generation: if there are any, that of the table after the edit. Rows of lower ones still have the dropped values.
+    """
+
+    end_offsets: Sequence[int]
+    columns: Mapping[str, Mapping[str, Any]]
+    checks: Mapping[str, Sequence[str]]
+    cleared_columns: Sequence[str] = ()
+    generation: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Rebuild:
+    """The newest rebuild of a pipeline, view or stored table, or of the copies in a declared rekeyed topic.
+
+    Attributes:
+        digest: of the declaration that it computes.
+        raised_by: what is added to ``worker.generation``.
+        status: how far it has come.
+        topic: the topic that is read again. Pipelines behind another rebuilt one only read new copies, and have none.
+        first_offsets: where reading starts, by partition.
+        end_offsets: the ends of the partitions when the rebuild began.
+        horizon: None if the events of all windows are there.
+        archive: where the records before the log are read; the workers continue with the resulting state, the seed.
+        deletes_from: in the end, rows of older generations that start at this time (epoch ms) or later are deleted.
+        keeps_below: rows of lower generations are never deleted, because their events were in a log that is lost.
+            A stored table has such rows unless it is 0.
+        lost_log: the horizon that such a log has left. Later rebuilds do not reach further back.
+        earlier_digests: of the declarations and rules that it replaces.
+        rules: the digests of its alert rules, by name.
+        combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
+            A stored table has moved their rows.
+        is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
+        right: of a join, what is read of its right topic; ``topic`` is the left one.
+        tables: of a view or stored table, what is read of each table, and of the shuffle topic if it has seeds there.
+            ``topic`` is empty.
+        losses: of a view or stored table, why it is incomplete.
+        seed: the number of the checkpoints with its state at ``first_offsets``, which `fluvial apply` has made from a stored
+            table. 0: there are none.
+        frozen_rows: of a view, those that it neither computes nor deletes, because their events have expired.
+        edits: of a stored table, those without which its log would give other rows, the oldest first.
+        undone_deletions: of a stored table, the statements whose deletion marks no longer count.
+        has_restored_rows: of a view, whether its frozen rows are published from a snapshot. None of its table's stay then.
+        snapshot: until a view is done, the id of the one whose state it continues, or `PRESENT_STATE`. Its rows are published
+            before "log".
+        dropped_before_ms: of a view, the time before which an earlier retention has dropped its rows; 0 if it had none.
+        moved_seed: of a stored table, the ``seed`` of its last resize, if only resizes have ever given it seeds.
+    """
+
+    digest: str
+    raised_by: int
+    status: Status = "log"
+    topic: str = ""
+    first_offsets: tuple[int, ...] = ()
+    end_offsets: tuple[int, ...] = ()
+    horizon: Horizon | None = None
+    archive: str = ""
+    deletes_from: int | None = None
+    keeps_below: int = 0
+    lost_log: Horizon | None = None
+    earlier_digests: tuple[str, ...] = ()
+    rules: Mapping[str, str] = field(default_factory=dict)
+    combines_partitions: bool = False
+    is_held: bool = False
+    right: RebuildInput | None = None
+    tables: tuple[RebuildInput, ...] = ()
+    losses: tuple[AcceptedLoss, ...] = ()
+    seed: int = 0
+    frozen_rows: FrozenRows | None = None
+    edits: tuple[RecordedEdit, ...] = ()
+    undone_deletions: tuple[str, ...] = ()
+    has_restored_rows: bool = False
+    snapshot: str = ""
+    moved_seed: int = 0
+    dropped_before_ms: int = 0
+
+    def by_topic(self) -> "list[Rebuild]":
+        """Return itself for each topic that is read again, with the offsets of that topic."""
+        if self.tables:
+            return [replace(self, tables=(), **asdict(table)) for table in self.tables]
+        return [self, replace(self, right=None, **asdict(self.right))] if self.right else [self]
+
+    def with_input(self, new: RebuildInput) -> "Rebuild":
+        """Return itself with other offsets of a topic, if it reads that one."""
+        if self.topic == new.topic:
+            return replace(self, **asdict(new))
+        if self.right is not None and self.right.topic == new.topic:
+            return replace(self, right=new)
+        tables = (replace(new, seed=table.seed) if table.topic == new.topic else table for table in self.tables)
+        return replace(self, tables=tuple(tables))
+
+    def as_removed(self) -> "Rebuild":
+        """Return what is left of it when nothing is computed any more."""
+        return replace(self, status="removed", topic="", archive="", is_held=False, right=None, tables=())
+
+    @property
+    def is_awaiting_present_rows(self) -> bool:
+        """Whether a view continues its `PRESENT_STATE`, and only its seeds are sure to have all its rows."""
+        return self.snapshot == PRESENT_STATE and self.status in ("paused", "archive")
+
+    @property
+    def has_rewritten_rows(self) -> bool:
+        """Whether a stored table began with rows that a rebuild has chosen. A resize only moves them."""
+        return any(one.seed not in (0, self.moved_seed) for one in self.by_topic())
+
+    @property
+    def differs_from_log(self) -> bool:
+        """Whether a stored table has rows that do not follow from the log of their partition, even if that is whole."""
+        return bool(self.keeps_below or self.combines_partitions or self.edits or self.undone_deletions)
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether `fluvial apply` has something left to do."""
+        return self.status not in ("done", "removed")
+
+
+@dataclass(frozen=True, slots=True)
+class DeploymentRecord:
+    """The rebuilds of a worker group.
+
+    Attributes:
+        worker_generation: the setting of the process that has read the record.
+        rebuilds: by the name of the pipeline or rekeyed topic.
+        recorded_generation: the setting ``worker.generation`` to which the rebuilds refer.
+        revision: grows whenever services have to follow a change.
+        reloads: how many of the last revisions they can follow without a restart.
+        live_former_views: the held views whose former versions go on updating their tables.
+        is_altering: the topics, schemas and tables of the new declarations may not exist yet.
+        retentions: those of tables that the user has accepted, in ms by name. 0 is unlimited.
+        required_columns: those that edits have made NOT NULL, by table. Workers with older declarations enforce them too.
+        division: how the keys of tables and views are divided among tasks.
+        seal: the number of the last seal that a resize has begun to write; see `fluvial.stream_apps.worker.seals`.
+        lifted_seal: workers ignore the seals up to this number.
+    """
+
+    worker_generation: int = 0
+    rebuilds: Mapping[str, Rebuild] = field(default_factory=dict)
+    recorded_generation: int = 0
+    revision: int = 0
+    reloads: int = 0
+    live_former_views: tuple[str, ...] = ()
+    is_altering: bool = False
+    retentions: Mapping[str, int] = field(default_factory=dict)
+    required_columns: Mapping[str, list[str]] = field(default_factory=dict)
+    division: Division = field(default_factory=Division)
+    seal: int = 0
+    lifted_seal: int = 0
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether tables and views wait for a resize."""
+        return self.seal > self.lifted_seal
+
+    def can_reload_from(self, earlier: "DeploymentRecord") -> bool:
+        """Return whether only views and the columns of tables have changed since an earlier record."""
+        has_same_generation = self.recorded_generation == earlier.recorded_generation
+        return has_same_generation and 0 <= self.revision - earlier.revision <= self.reloads
+
+    def generation(self, pipeline: str) -> int:
+        """Return the generation of a pipeline's rows, late events and alerts, and of the copies that it reads."""
+        return self.worker_generation + self.raised_by(pipeline)
+
+    def raised_by(self, pipeline: str) -> int:
+        """Return what rebuilds have added to a pipeline's generation."""
+        rebuild = self.rebuilds.get(pipeline)
+        return rebuild.raised_by if rebuild else 0
+
+    def is_removed(self, pipeline: str) -> bool:
+        """Return whether `fluvial apply` has removed a pipeline, view or table."""
+        return pipeline in self.rebuilds and self.rebuilds[pipeline].status == "removed"
+
+    def is_held(self, pipeline: str) -> bool:
+        """Return whether a pipeline's table keeps its former rows for now."""
+        return pipeline in self.rebuilds and self.rebuilds[pipeline].is_held
+
+    def horizon(self, pipeline: str) -> Horizon | None:
+        """Return how far back the rows of that generation reach; None: as far as the log."""
+        rebuild = self.rebuilds.get(pipeline)
+        return rebuild.horizon if rebuild else None
+
+
+def read_deployment(settings: Settings) -> DeploymentRecord:
+    """Return the record of the settings' worker group; an empty one if there is none. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+        UnknownFormatError: a newer release has written the record.
+    """
+    return _control_topic(settings).read_newest(_KEY) or DeploymentRecord(settings.worker.generation)
+
+
+def store_deployment(settings: Settings, deployment: DeploymentRecord) -> None:
+    """Replace the record. Only this function writes it, and only for the holder of the lease. Blocking.
+
+    Raises:
+        LeaseLostError: another command has taken over.
+        TransportError: Kafka does not accept it.
+    """
+    _control_topic(settings).write_fenced({_KEY: deployment})
+
+
+def _control_topic(settings: Settings) -> ControlTopic[DeploymentRecord]:
+    name = settings.kafka.topic(deployment_topic(settings.worker.group))
+    unpack = partial(unpack_deployment, worker_generation=settings.worker.generation)
+    return ControlTopic(settings.kafka, name, pack_deployment, unpack, has_transactions=True)
+
+
+def pack_deployment(deployment: DeploymentRecord) -> bytes:
+    """Return the value of the record."""
+    stored = asdict(deployment) | {"format": FORMAT}
+    del stored["worker_generation"]
+    for name, rebuild in stored["rebuilds"].items():
+        if losses := rebuild.pop("losses"):  # earlier versions ignore what is beside the rebuilds
+            stored.setdefault("losses", {})[name] = losses
+        if dropped_before_ms := rebuild.pop("dropped_before_ms"):
+            stored.setdefault("dropped_before_ms", {})[name] = dropped_before_ms
+        for part in filter(None, (rebuild, rebuild["right"], *rebuild["tables"])):
+            if part["seed"]:
+                stored["format"] = SEEDED_FORMAT
+            else:
+                del part["seed"]
+        for attribute in _EDITED_ATTRIBUTES:
+            if not rebuild[attribute]:
+                del rebuild[attribute]
+        if not rebuild["frozen_rows"]:
+            del rebuild["frozen_rows"]
+        if not rebuild["tables"]:  # version 0.2 rejects attributes that it does not know
+            del rebuild["tables"]
+    if not deployment.required_columns:
+        del stored["required_columns"]
+    if deployment.required_columns or any(_EDITED_ATTRIBUTES & one.keys() for one in stored["rebuilds"].values()):
+        stored["format"] = EDITED_FORMAT
+    if deployment.division.is_routed or deployment.seal:
+        stored["format"] = DIVIDED_FORMAT
+    else:
+        del stored["division"], stored["seal"], stored["lifted_seal"]
+    for edit in (edit for rebuild in stored["rebuilds"].values() for edit in rebuild.get("edits", ())):
+        if edit["cleared_columns"]:
+            stored["format"] = CLEARED_FORMAT
+        else:
+            del edit["cleared_columns"], edit["generation"]
+    return json.dumps(stored, separators=(",", ":")).encode()
+
+
+def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
+    """Return what `pack_deployment` has written, for a process with this setting.
+
+    Raises:
+        UnknownFormatError: a newer release has written it.
+    """
+    stored = DEPLOYMENT_RECORD.parse(value, "the deployment topic")
+    rebuilds = {name: _unpack_rebuild(rebuild) for name, rebuild in stored["rebuilds"].items()}
+    for name, losses in stored.get("losses", {}).items():
+        rebuilds[name] = replace(rebuilds[name], losses=tuple(AcceptedLoss(**loss) for loss in losses))
+    for name, dropped_before_ms in stored.get("dropped_before_ms", {}).items():
+        rebuilds[name] = replace(rebuilds[name], dropped_before_ms=dropped_before_ms)
+    return DeploymentRecord(
+        worker_generation,
+        rebuilds,
+        stored["recorded_generation"],
+        stored["revision"],
+        stored.get("reloads", 0),
+        tuple(stored.get("live_former_views", ())),
+        stored.get("is_altering", False),
+        stored.get("retentions", {}),
+        stored.get("required_columns", {}),
+        Division(**stored.get("division", {})),
+        stored.get("seal", 0),
+        stored.get("lifted_seal", 0),
+    )
+
+
+def _unpack_rebuild(stored: Mapping[str, Any]) -> Rebuild:
+    values: dict[str, Any] = {
+        name: tuple(value) if isinstance(value, list) else value for name, value in stored.items()
+    }
+    values |= {name: Horizon(**stored[name]) for name in ("horizon", "lost_log") if stored[name]}
+    if frozen_rows := stored.get("frozen_rows"):
+        values["frozen_rows"] = FrozenRows(**frozen_rows)
+    if right := stored.get("right"):
+        values["right"] = _unpack_input(right)
+    values["tables"] = tuple(map(_unpack_input, stored.get("tables", ())))
+    values["edits"] = tuple(RecordedEdit(**edit) for edit in stored.get("edits", ()))
+    return Rebuild(**values)
+
+
+def _unpack_input(stored: Mapping[str, Any]) -> RebuildInput:
+    return RebuildInput(
+        stored["topic"], tuple(stored["first_offsets"]), tuple(stored["end_offsets"]), stored.get("seed", 0)
+    )
+
+
+def open_worker_records(settings: Settings) -> ControlTopic[Any]:
+    """Return the deployment topic, for the JSON values that workers and commands store in it under other keys."""
+    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
+    parse = partial(DEPLOYMENT_RECORD.parse, location=topic)
+    return ControlTopic(settings.kafka, topic, lambda value: json.dumps(value).encode(), parse, has_transactions=True)

@@ -1,0 +1,378 @@
+"""The list of erased records, which Kafka still has: sinks, replays, archives, live rows and redrives ignore them.
+
+Kafka cannot delete single records, so `fluvial erase` stores their offsets in a compacted topic. Windows that are open at that
+time publish further rows, whose offsets are not known yet; `ErasedWindows` describes these. The outdated rows of views are
+too many for lists of offsets, and are stored as bitmaps. The list contains no ids.
+"""
+
+import base64
+import hashlib
+import json
+import secrets
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from functools import partial
+from typing import Any, Literal
+
+import numpy as np
+
+from fluvial.base.formats.columnar.records import (
+    I64,
+    Column,
+    EventColumns,
+    Longs,
+    Mask,
+    RecordColumns,
+    Spans,
+    take_records,
+)
+from fluvial.base.formats.versions import ERASURE_ENTRY, FORMAT_FIELD
+from fluvial.base.results.layout import EXACT
+from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.control import ControlTopic
+from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
+from fluvial.base.transport.offsets import PartitionId
+from fluvial.settings import KafkaSettings
+
+ERASED_TOPIC = "fluvial.erased-records"
+# 100,000 offsets take at most 300 kB, well below the usual limit of a record.
+OFFSETS_PER_RECORD = 100_000
+
+ErasedOffsets = Mapping[PartitionId, I64]
+NOTHING_ERASED: ErasedOffsets = {}
+# That of `announce_deletions`.
+_DELETIONS_FORMAT = 2
+# Every other entry has a partition and offsets, so that earlier releases can read the list.
+_NO_OFFSETS = np.zeros(0, np.int64)
+
+
+@dataclass(frozen=True, slots=True)
+class ErasedWindows:
+    """The rows of some ids in a result topic: those that start at or before ``until_ms``, up to a generation.
+
+    These are the rows that an erasure hides in the table. The ids, which are values of ``field``, are stored as salted hashes.
+    If ``part`` is "values", the field is an aggregate: the rows stay, and lose these values in all generations.
+    """
+
+    field: str
+    salt: str
+    hashes: frozenset[str]
+    until_ms: int
+    generation: int
+    part: Literal["windows", "values"] = "windows"
+
+    @classmethod
+    def of(cls, field: str, ids: Iterable[bytes], until_ms: int, generation: int) -> "ErasedWindows":
+        """Return the description of the rows of these ids."""
+        salt = secrets.token_hex(16)
+        return cls(field, salt, frozenset(hash_id(salt, value) for value in ids), until_ms, generation)
+
+
+@dataclass(frozen=True, slots=True)
+class MarkedViews:
+    """The generation of each view and stored table (``table:NAME``) at the time of an erasure, and the field that has the id.
+
+    These generations have read the records, and remove them at a mark in the log. If they skipped them after a restart, they
+    would not remove what they have already passed on. Other views and later generations skip them.
+    """
+
+    field: str
+    generations: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class AnnouncedDeletion:
+    """A ``DELETE`` of so many events. Its marks have the id ``statement``, and were written after ``time_ms``."""
+
+    statement: str
+    table: str
+    events: int
+    time_ms: int
+
+
+def erased_rows(rows: EventColumns, windows: Sequence[ErasedWindows]) -> Mask:
+    """Return which rows of a result topic are erased. Only rows from before an erasure cost more than a comparison."""
+    is_erased = np.zeros(len(rows), np.bool_)
+    for erased in windows:
+        if erased.part == "values":
+            continue
+        if erased.field not in rows.columns or EXACT in rows.columns:
+            continue  # the pipeline has another key now, or a view has replaced it
+        is_old = rows.longs("window_start").values <= erased.until_ms
+        candidates = np.flatnonzero(rows.ok & is_old & (rows.longs("generation").values <= erased.generation))
+        ids = id_texts(rows.columns[erased.field], candidates)
+        erased_ids = {value for value in set(ids) if hash_id(erased.salt, value) in erased.hashes}
+        is_erased[candidates] |= np.array([value in erased_ids for value in ids], np.bool_)
+    return is_erased
+
+
+def id_texts(column: Column, rows: I64) -> list[bytes]:
+    """Return some values of a key column; integers as their decimal digits."""
+    if isinstance(column, Longs):
+        return [b"%d" % number for number in column.values[rows].tolist()]
+    return [text or b"" for text in column.take(rows).tolist()] if isinstance(column, Spans) else []
+
+
+def erased_list(kafka: KafkaSettings) -> ControlTopic[dict[str, Any]]:
+    """Return the topic with the entries of the list."""
+    topic = kafka.topic(ERASED_TOPIC)
+    parse = partial(ERASURE_ENTRY.parse, location=topic)
+    return ControlTopic(kafka, topic, lambda entry: json.dumps(entry).encode(), parse)
+
+
+def read_erased(
+    kafka: KafkaSettings, topics: Iterable[str] | None = None, *, below_generation: int | None = None
+) -> ErasedOffsets:
+    """Return the ascending offsets of the erased records of some topics, or of all. Blocking.
+
+    ``below_generation`` selects what was erased while workers had a lower generation. Workers ignore only these records:
+    what they compute again in the same generation must not change.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    entries = _read_entries(kafka, topics)
+    return _offsets_of(e for e in entries if below_generation is None or e["generation"] < below_generation)
+
+
+def read_skipped_by_views(
+    kafka: KafkaSettings, topics: Iterable[str], generations: Mapping[str, int]
+) -> dict[str, ErasedOffsets]:
+    """Return the records that each view skips in its generation; see `MarkedViews`. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    entries = _read_entries(kafka, topics) if generations else []
+    return {
+        view: _offsets_of(entry for entry in entries if not _is_marked(entry, view, generation))
+        for view, generation in generations.items()
+    }
+
+
+def read_marked_fields(kafka: KafkaSettings, topic: str, view: str, generation: int) -> set[str]:
+    """Return the fields by which records of a topic were erased that this generation of a view has read. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    return {entry["views"]["field"] for entry in _read_entries(kafka, [topic]) if _is_marked(entry, view, generation)}
+
+
+def _is_marked(entry: Mapping[str, Any], view: str, generation: int) -> bool:
+    return "views" in entry and generation <= entry["views"]["generations"].get(view, -1)
+
+
+def read_erased_rows(
+    kafka: KafkaSettings, topics: Iterable[str]
+) -> tuple[ErasedOffsets, Mapping[str, Sequence[ErasedWindows]]]:
+    """Return the same offsets, and the erased windows by result topic. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    entries = _read_entries(kafka, topics)
+    return _offsets_of(entries), _windows_of(entries)
+
+
+def _windows_of(entries: Iterable[Mapping[str, Any]]) -> Mapping[str, Sequence[ErasedWindows]]:
+    windows: dict[str, list[ErasedWindows]] = defaultdict(list)
+    for entry in entries:
+        for part in ("windows", "values"):
+            if stored := entry.get(part):
+                hashes = frozenset(stored["hashes"])
+                windows[entry["topic"]].append(
+                    ErasedWindows(
+                        stored["field"], stored["salt"], hashes, stored["until_ms"], entry["generation"], part
+                    )
+                )
+    return dict(windows)
+
+
+def read_outdated(kafka: KafkaSettings, topics: Iterable[str] | None = None) -> OffsetBitmaps:
+    """Return the records of result topics that were erased because newer ones had replaced them. Blocking.
+
+    Some are deletions, which a reader still needs if it has their rows.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    return _outdated_of(_read_entries(kafka, topics))
+
+
+def _outdated_of(entries: Iterable[Mapping[str, Any]]) -> OffsetBitmaps:
+    outdated = OffsetBitmaps()
+    for entry in entries:
+        if stored := entry.get("outdated"):
+            outdated.add_block(
+                (entry["topic"], entry["partition"], stored["block"]), base64.b64decode(stored["bitmap"])
+            )
+    return outdated
+
+
+def store_outdated(kafka: KafkaSettings, outdated: OffsetBitmaps) -> None:
+    """Add such records to the list. An entry replaces the former one of its block. Blocking.
+
+    Raises:
+        TransportError: Kafka does not accept it.
+    """
+    listed = read_outdated(kafka, {topic for topic, _, _ in outdated.blocks})
+    entries = {}
+    for block, bitmap in outdated.blocks.items():
+        former_bitmap = listed.blocks.get(block)
+        listed.add_block(block, bitmap)
+        if listed.blocks[block] != former_bitmap:
+            topic, partition, number = block
+            stored = {"block": number, "bitmap": base64.b64encode(listed.blocks[block]).decode()}
+            entries[f"{topic}[{partition}]~{number}"] = _entry(topic, partition, 0, _NO_OFFSETS) | {"outdated": stored}
+    if entries:
+        _write_entries(kafka, entries)
+
+
+class ErasedRowFilter:
+    """Finds the erased rows of a result topic, for a reader that outlives erasures. Blocking, and not thread-safe."""
+
+    def __init__(self, kafka: KafkaSettings, topic: str) -> None:
+        self._kafka = kafka
+        self._topic = topic
+        self._admin = KafkaAdmin.connect(kafka)
+        self._list_ends: Mapping[PartitionId, int] = {}
+        self._offsets = NOTHING_ERASED
+        self._outdated = OffsetBitmaps()
+        self.windows: Sequence[ErasedWindows] = ()
+
+    def refresh(self) -> None:
+        """Read the list again if it has grown, which one request shows.
+
+        Raises:
+            TransportError: Kafka does not answer, or denies access.
+        """
+        places = list(self._list_ends)
+        if not places:
+            shapes = self._admin.topic_shapes([self._kafka.topic(ERASED_TOPIC)])
+            places = partitions_of({topic: shape.partitions for topic, shape in shapes.items()})
+        ends = self._admin.end_offsets(places)
+        if ends != self._list_ends and any(ends.values()):
+            entries = _read_entries(self._kafka, [self._topic])
+            self._offsets = _offsets_of(entries)
+            self._outdated = _outdated_of(entries)
+            self.windows = _windows_of(entries).get(self._topic, ())
+        self._list_ends = ends
+
+    def find_erased(self, records: RecordColumns, rows: EventColumns) -> Mask:
+        """Return which of the decoded records were erased before the last `refresh`."""
+        is_listed = np.isin(records.offset, self._offsets.get((records.topic, records.partition), ()))
+        return is_listed | self._outdated.contains(records) | erased_rows(rows, self.windows)
+
+
+def store_erased(
+    kafka: KafkaSettings,
+    erased: ErasedOffsets,
+    generation: int,
+    windows: Mapping[str, ErasedWindows] | None = None,
+    views: MarkedViews | None = None,
+) -> None:
+    """Add records, and windows by result topic, to the list. Blocking; returns when Kafka has stored it.
+
+    ``generation`` is that of the workers.
+
+    Raises:
+        TransportError: Kafka does not accept it.
+    """
+    entries: dict[str, dict[str, Any]] = {}
+    for topic, rows in (windows or {}).items():
+        stored = {"field": rows.field, "salt": rows.salt, "hashes": sorted(rows.hashes), "until_ms": rows.until_ms}
+        entries[f"{topic}#{rows.salt}"] = _entry(topic, 0, rows.generation, _NO_OFFSETS) | {rows.part: stored}
+    marked = {"views": asdict(views)} if views else {}
+    for (topic, partition), offsets in sorted(erased.items()):
+        for at in range(0, len(offsets), OFFSETS_PER_RECORD):
+            part = offsets[at : at + OFFSETS_PER_RECORD]
+            entries[f"{topic}[{partition}]@{part[0]}"] = _entry(topic, partition, generation, part) | marked
+    if entries:
+        _write_entries(kafka, entries)
+
+
+def announce_deletions(kafka: KafkaSettings, topic: str, deletion: AnnouncedDeletion) -> None:
+    """Note that a topic gets deletion marks. The entry has no offsets, which stops 0.4 before it reads that topic. Blocking.
+
+    Raises:
+        TransportError: Kafka does not accept it.
+    """
+    entry = {FORMAT_FIELD: _DELETIONS_FORMAT, "topic": topic, "has_deletions": True, "deletion": asdict(deletion)}
+    _write_entries(kafka, {f"{topic}|deletions|{deletion.statement}": entry})
+
+
+def read_deletions(kafka: KafkaSettings) -> list[AnnouncedDeletion]:
+    """Return those of all tables. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    entries = dict(erased_list(kafka).read_all()).values()
+    return [AnnouncedDeletion(**entry["deletion"]) for entry in entries if "deletion" in entry]
+
+
+def _entry(topic: str, partition: int, generation: int, offsets: I64) -> dict[str, Any]:
+    return {"topic": topic, "partition": partition, "generation": generation, "offsets": _packed(offsets)}
+
+
+def _write_entries(kafka: KafkaSettings, entries: Mapping[str, Mapping[str, Any]]) -> None:
+    ids = KafkaAdmin.connect(kafka).topic_ids({entry["topic"] for entry in entries.values()})
+    erased_list(kafka).write(
+        {key: {**entry, "topic_id": ids.get(entry["topic"], "")} for key, entry in entries.items()}
+    )
+
+
+def _read_entries(kafka: KafkaSettings, topics: Iterable[str] | None) -> list[dict[str, Any]]:
+    entries = [entry for _, entry in erased_list(kafka).read_all() if "has_deletions" not in entry]
+    selected = {entry["topic"] for entry in entries}
+    if topics is not None:
+        selected &= set(topics)
+    if not selected:
+        return []
+    admin = KafkaAdmin.connect(kafka)
+    selected &= admin.find_partition_counts(selected).keys()
+    # A topic that was deleted and created again has other records at these offsets.
+    ids = admin.topic_ids(selected)
+    return [
+        entry for entry in entries if entry["topic"] in selected and entry["topic_id"] == ids.get(entry["topic"], "")
+    ]
+
+
+def _offsets_of(entries: Iterable[Mapping[str, Any]]) -> ErasedOffsets:
+    parts: dict[PartitionId, list[I64]] = defaultdict(list)
+    for entry in entries:
+        if len(offsets := _unpacked(entry["offsets"])):
+            parts[entry["topic"], entry["partition"]].append(offsets)
+    return {place: np.unique(np.concatenate(offsets)) for place, offsets in parts.items()}
+
+
+def hash_id(salt: str, value: bytes) -> str:
+    """Return what the list has instead of an id."""
+    return hashlib.blake2b(value, digest_size=16, salt=bytes.fromhex(salt)).hexdigest()
+
+
+def without_erased(records: RecordColumns, erased: ErasedOffsets) -> RecordColumns:
+    """Return the records that are not erased; all other properties stay the same."""
+    gone = erased.get((records.topic, records.partition))
+    if gone is None or not len(records):
+        return records
+    rows = np.flatnonzero(~np.isin(records.offset, gone))
+    return select_records(records, rows)
+
+
+def select_records(records: RecordColumns, rows: I64) -> RecordColumns:
+    """Return some of the records."""
+    return records if len(rows) == len(records) else take_records(records, rows)
+
+
+def _packed(offsets: I64) -> str:
+    """Encode ascending offsets: their differences are small and compress well."""
+    return base64.b85encode(zlib.compress(np.diff(offsets, prepend=0).astype("<i8").tobytes())).decode()
+
+
+def _unpacked(text: str) -> I64:
+    offsets: I64 = np.cumsum(np.frombuffer(zlib.decompress(base64.b85decode(text)), "<i8"))
+    return offsets

@@ -1,0 +1,110 @@
+"""Requests about the kinds of groups that librdkafka leaves out of its list, such as share groups and Kafka Streams' own."""
+
+from collections.abc import Collection, Iterable
+from io import BytesIO
+from typing import Any
+
+from aiokafka.protocol.admin import ListGroupsRequest
+from aiokafka.protocol.api import Request, RequestStruct, Response
+from aiokafka.protocol.types import CompactArray, CompactString, Int16, Int32, Int64, Schema, TaggedFields
+from confluent_kafka import KafkaError
+
+from fluvial.base.transport.broker_requests import ask_broker, ask_coordinator, require_success
+from fluvial.base.transport.offsets import PartitionId
+from fluvial.settings import KafkaSettings
+
+# The members of such a group share partitions (KIP-932). It has no committed offsets.
+SHARE_PROTOCOL = "share"
+
+_DESCRIBE_SHARE_GROUP_OFFSETS = 90
+_TEXT = CompactString("utf-8")
+_UUID_BYTES = 16
+
+
+class _Uuid:
+    """The type of topic ids, which aiokafka lacks."""
+
+    @classmethod
+    def decode(cls, data: BytesIO) -> bytes:
+        return data.read(_UUID_BYTES)
+
+    @classmethod
+    def repr(cls, value: bytes) -> str:
+        return value.hex()
+
+
+_ERROR_FIELDS = (("error_code", Int16), ("error_message", _TEXT), ("tags", TaggedFields))
+_PARTITIONS = CompactArray(("partition", Int32), ("start_offset", Int64), ("leader_epoch", Int32), *_ERROR_FIELDS)
+_TOPICS = CompactArray(("topic", _TEXT), ("topic_id", _Uuid), ("partitions", _PARTITIONS), ("tags", TaggedFields))
+
+
+class _ShareOffsetsResponse(Response):  # type: ignore[misc]
+    API_KEY = _DESCRIBE_SHARE_GROUP_OFFSETS
+    API_VERSION = 0
+    SCHEMA = Schema(
+        ("throttle_time_ms", Int32),
+        ("groups", CompactArray(("group", _TEXT), ("topics", _TOPICS), *_ERROR_FIELDS)),
+        ("tags", TaggedFields),
+    )
+
+
+class _ShareOffsetsMessage(RequestStruct):  # type: ignore[misc]
+    API_KEY = _DESCRIBE_SHARE_GROUP_OFFSETS
+    API_VERSION = 0
+    FLEXIBLE_VERSION = True
+    RESPONSE_TYPE = _ShareOffsetsResponse
+    SCHEMA = Schema(
+        ("groups", CompactArray(("group", _TEXT), ("topics", CompactArray(_TEXT)), ("tags", TaggedFields))),
+        ("tags", TaggedFields),
+    )
+
+
+class _ShareOffsetsRequest(Request[_ShareOffsetsMessage]):  # type: ignore[misc]
+    API_KEY = _DESCRIBE_SHARE_GROUP_OFFSETS
+
+    def __init__(self, group: str) -> None:
+        self._group = group
+
+    def build(self, request_struct_class: Any) -> Any:
+        all_topics = None
+        return request_struct_class([(self._group, all_topics, {})], {})
+
+
+def request_protocols(
+    kafka: KafkaSettings, brokers: Iterable[tuple[str, int]], timeout_seconds: float
+) -> dict[str, str]:
+    """Return the protocol of each group that some brokers coordinate, by its name. Blocking.
+
+    Raises:
+        KafkaException: a broker refuses, or does not answer in time.
+    """
+    protocols: dict[str, str] = {}
+    for address in brokers:
+        response = ask_broker(kafka, address, ListGroupsRequest(), timeout_seconds)
+        require_success(response.error_code)
+        protocols.update(response.groups)
+    return protocols
+
+
+def request_share_offsets(
+    kafka: KafkaSettings, group: str, places: Collection[PartitionId], timeout_seconds: float
+) -> dict[PartitionId, int]:
+    """Return the first offset that a share group has not acknowledged, in those partitions that it reads. Blocking.
+
+    It is 0 where the group has not stored one yet.
+
+    Raises:
+        KafkaException: a broker refuses, or does not answer in time.
+    """
+    response = ask_coordinator(kafka, group, _ShareOffsetsRequest(group), timeout_seconds)
+    [description] = response.to_object()["groups"]
+    if description["error_code"] == KafkaError.GROUP_ID_NOT_FOUND:  # it was deleted meanwhile
+        return {}
+    require_success(description["error_code"])
+    offsets = {}
+    for topic in description["topics"]:
+        for partition in topic["partitions"]:
+            if (place := (topic["topic"], partition["partition"])) in places:
+                require_success(partition["error_code"])
+                offsets[place] = max(partition["start_offset"], 0)
+    return offsets

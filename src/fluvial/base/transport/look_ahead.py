@@ -1,0 +1,46 @@
+"""Finds out whether a batch with many bad records begins a bad range, before they become dead letters.
+
+Otherwise, the first thousands of a burst would need a redrive after its cause is corrected.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from fluvial.base.transport.bad_ranges import BadRangeError
+from fluvial.base.transport.dead_letter_limit import MIN_SUSPECT_RECORDS, CheckedRecords, DeadLetterLimit
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.errors import FluvialError
+
+# A burst has ended if it does not go on for so long.
+QUIET_SECONDS = 2.0
+MAX_SECONDS = 10.0
+
+
+async def look_ahead(
+    limit: DeadLetterLimit,
+    suspect: CheckedRecords,
+    read_batch: Callable[[int], Awaitable[FetchedBatch]],
+    check: Callable[[FetchedBatch], CheckedRecords],
+) -> None:
+    """Return when the limit takes a batch for which it has raised `SuspectBatchError`.
+
+    ``read_batch`` waits for the records from an offset of the same partition. ``check`` is called in a thread.
+
+    Raises:
+        BadRangeError: together with the next records, it exceeds the limit.
+    """
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + MAX_SECONDS
+    batches = [suspect]
+    try:
+        async with asyncio.timeout(QUIET_SECONDS) as timeout:
+            while limit.needs_more(batches):
+                batch = await read_batch(batches[-1].next_offset)
+                if batch.next_offset - batch.first_offset >= MIN_SUSPECT_RECORDS:
+                    timeout.reschedule(min(clock() + 2 * QUIET_SECONDS, deadline))
+                batches.append(await asyncio.to_thread(check, batch))
+    except BadRangeError:
+        raise
+    except (TimeoutError, FluvialError):
+        pass  # the reader meets a lasting error itself, and the limit still holds for what follows
+    limit.examined_before = batches[-1].next_offset

@@ -1,0 +1,38 @@
+"""The gaps in result topics that sinks have skipped. They are in the topic of the deployment, each under its own key."""
+
+import asyncio
+import logging
+from collections.abc import Mapping
+
+from fluvial.base.transport.control import ControlTopic
+from fluvial.base.transport.deployment import deployment_topic
+from fluvial.errors import TransportError
+from fluvial.settings import Settings
+
+_PREFIX = "sink-gap|"
+
+log = logging.getLogger(__name__)
+
+
+async def record_sink_gap(settings: Settings, generations: Mapping[str, int], topic: str) -> None:
+    """Record that a table lacks changes, if its result topic is one of those with a generation in ``generations``."""
+    if topic not in generations:
+        return
+    try:
+        await asyncio.to_thread(_control_topic(settings).write, {_PREFIX + topic: b"%d" % generations[topic]})
+    except TransportError as error:  # a sink with its own user may only read that topic
+        log.error("`fluvial status` will not show the gap in %s, so rebuild its table now: %s", topic, error.message)
+
+
+def read_sink_gaps(settings: Settings) -> dict[str, int]:
+    """Return the newest generation with a gap, by result topic. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    records = _control_topic(settings).read_all()
+    return {key.removeprefix(_PREFIX): int(value) for key, value in records if key.startswith(_PREFIX)}
+
+
+def _control_topic(settings: Settings) -> ControlTopic[bytes]:
+    return ControlTopic(settings.kafka, settings.kafka.topic(deployment_topic(settings.worker.group)), bytes, bytes)

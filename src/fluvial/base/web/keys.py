@@ -1,0 +1,282 @@
+"""API keys: who may publish to and read from what, and at which rate.
+
+The file holds no key, only SHA-256 digests. A key is 256 random bits and cannot be guessed, so a slow hash would only
+slow down the gateway. The file is read again when it changes. Rates are limited by a token bucket per key that holds
+one second's worth.
+"""
+
+import fcntl
+import hashlib
+import hmac
+import json
+import os
+import re
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, fields, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from fluvial.base.formats.versions import KEY_FILE
+from fluvial.errors import FluvialError
+
+KEY_FORMAT = re.compile(r"flv_([0-9a-f]{8})_([A-Za-z0-9_-]{43})")
+NAME_FORMAT = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+
+ALL_TABLES = "all"
+# Begins the permission for the rows of a stored table. They have columns that no result shows, so `ALL_TABLES` excludes them.
+RAW_PREFIX = "raw:"
+ALL_RAW_TABLES = RAW_PREFIX + ALL_TABLES
+
+
+def raw_permission(table: str) -> str:
+    """Return the name under which a key must include a stored table."""
+    return RAW_PREFIX + table.lower()
+
+
+class ApiKeyError(FluvialError):
+    """A key cannot be created, found or read."""
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """Permissions of a caller. Empty ``topics`` mean all topics; but with ``tables`` and no topics, the caller can only read.
+
+    ``prefix``: required beginning of each event's record key. ``tables``: readable tables; `ALL_TABLES` stands for all
+    results, and `ALL_RAW_TABLES` for all stored tables.
+    """
+
+    name: str
+    topics: tuple[str, ...] = ()
+    prefix: str = ""
+    events_per_second: float = 0.0
+    tables: tuple[str, ...] = ()
+    requests_per_second: float = 0.0
+
+    def may_publish(self, topic: str) -> bool:
+        """Whether events may be published to a topic."""
+        return topic in self.topics or not (self.topics or self.tables)
+
+    def may_read(self, table: str) -> bool:
+        """Whether a table may be read. A stored table goes by its `raw_permission`."""
+        if table.startswith(RAW_PREFIX):
+            return any(name.lower() in (table, ALL_RAW_TABLES) for name in self.tables)
+        return table in self.tables or ALL_TABLES in self.tables
+
+
+ANONYMOUS = Grant("anyone")
+ANONYMOUS_READER = Grant("anyone", tables=(ALL_TABLES, ALL_RAW_TABLES))
+
+
+@dataclass(frozen=True, slots=True)
+class StoredKey:
+    """A key as it is stored."""
+
+    id: str
+    digest: str
+    name: str
+    topics: tuple[str, ...]
+    prefix: str
+    events_per_second: float
+    created: str
+    revoked: str | None = None
+    tables: tuple[str, ...] = ()
+    requests_per_second: float = 0.0
+    expires: str | None = None
+
+    @property
+    def grant(self) -> Grant:
+        """The permissions of the key."""
+        return Grant(self.name, self.topics, self.prefix, self.events_per_second, self.tables, self.requests_per_second)
+
+    @property
+    def expired(self) -> bool:
+        """Whether the key's expiry date has passed."""
+        return self.expires is not None and datetime.fromisoformat(self.expires) <= datetime.now(UTC)
+
+    @property
+    def valid(self) -> bool:
+        """Whether the key is neither revoked nor expired."""
+        return self.revoked is None and not self.expired
+
+    def stored(self) -> dict[str, Any]:
+        """Return the key as JSON data. Releases without expiry dates can read all keys that have none."""
+        return {name: value for name, value in asdict(self).items() if name != "expires" or value is not None}
+
+
+class KeyFile:
+    """The keys of one deployment, in a JSON file that only its owner can read."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._stamp: tuple[int, int, int] | None = None
+        self._keys: dict[str, StoredKey] = {}
+
+    def grant(self, key: str) -> Grant | None:
+        """Return the permissions of a key, or None if it is not valid; every wrong key takes the same time."""
+        match = KEY_FORMAT.fullmatch(key)
+        found = self._read().get(match[1]) if match else None
+        digest = _digest(key)
+        same = hmac.compare_digest(digest, found.digest if found else _digest(""))
+        return found.grant if found and same and found.valid else None
+
+    def all(self) -> list[StoredKey]:
+        """Return all keys, oldest first."""
+        return sorted(self._read().values(), key=lambda k: k.created)
+
+    def add(
+        self,
+        name: str,
+        topics: tuple[str, ...],
+        prefix: str = "",
+        events_per_second: float = 0.0,
+        *,
+        tables: tuple[str, ...] = (),
+        requests_per_second: float = 0.0,
+        expires: datetime | None = None,
+    ) -> str:
+        """Create a key and return it. Only its digest is stored, so it cannot be shown again. By default it never expires.
+
+        Raises:
+            ApiKeyError: the name is in use or invalid, or the key would have no permissions.
+        """
+        if not topics and not tables:
+            raise ApiKeyError(
+                f"the key {name} would have no permissions", hint="name topics to publish to, or tables to read"
+            )
+        if not NAME_FORMAT.fullmatch(name):
+            raise ApiKeyError(
+                f"{name!r} is not a valid key name", hint="use letters, digits, dots and dashes; at most 64"
+            )
+        number = secrets.token_hex(4)
+        key = f"flv_{number}_{secrets.token_urlsafe(32)}"
+        now = datetime.now(UTC).isoformat(timespec="milliseconds")
+        until = None if expires is None else expires.astimezone(UTC).isoformat(timespec="milliseconds")
+        stored = StoredKey(
+            number, _digest(key), name, topics, prefix, events_per_second, now, None, tables, requests_per_second, until
+        )
+        if stored.expired:
+            raise ApiKeyError(f"the key {name} would already have expired", hint="use a later time, e.g. --expires 90d")
+        with self._exclusive():
+            if any(k.name == name and k.valid for k in self._read().values()):
+                raise ApiKeyError(f"a key named {name} already exists", hint=f"first run `fluvial keys revoke {name}`")
+            self._write(stored)
+        return key
+
+    def revoke(self, name: str) -> StoredKey:
+        """Revoke a key by its name or id.
+
+        Raises:
+            ApiKeyError: there is no such key, or it is already revoked.
+        """
+        with self._exclusive():
+            named = [k for k in self._read().values() if name in (k.name, k.id) and k.revoked is None]
+            found = min(
+                named, key=lambda k: k.expired, default=None
+            )  # an expired key may have a successor of the same name
+            if found is None:
+                raise ApiKeyError(f"there is no key {name}", hint="`fluvial keys list` shows all keys")
+            gone = replace(found, revoked=datetime.now(UTC).isoformat(timespec="milliseconds"))
+            self._write(gone)
+        return gone
+
+    @contextmanager
+    def _exclusive(self) -> Iterator[None]:
+        """Lock the file: concurrent changes could lose a new key or restore a revoked one."""
+        lock = self._path.with_name(f"{self._path.name}.lock")
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            with open(os.open(lock, os.O_CREAT | os.O_RDONLY, 0o644)) as file:
+                with suppress(OSError):  # some network file systems have no locks
+                    fcntl.flock(file, fcntl.LOCK_EX)
+                yield
+        except OSError as e:
+            raise ApiKeyError(f"cannot change {self._path}: {e}", hint="run this as the owner of the file") from None
+
+    def _write(self, key: StoredKey) -> None:
+        keys = self._read() | {key.id: key}
+        new = self._path.with_suffix(f".{os.getpid()}.new")
+        with open(os.open(new, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600), "w") as file:
+            with suppress(OSError):  # root may create keys for a gateway of another user
+                os.fchown(file.fileno(), self._path.stat().st_uid, self._path.stat().st_gid)
+            json.dump({"version": 1, "keys": [k.stored() for k in keys.values()]}, file, indent=1)
+            file.flush()
+            os.fsync(file.fileno())
+        new.replace(self._path)
+
+    def _read(self) -> dict[str, StoredKey]:
+        try:
+            stat = self._path.stat()
+        except FileNotFoundError:
+            self._keys, self._stamp = {}, None
+            return self._keys
+        # File times can have a resolution of milliseconds, and a new file may reuse the inode of a deleted one.
+        stamp = (stat.st_mtime_ns, stat.st_ino, stat.st_size)
+        if stamp != self._stamp:
+            self._keys = _parsed(self._path)
+            self._stamp = stamp
+        return self._keys
+
+
+def _parsed(path: Path) -> dict[str, StoredKey]:
+    try:
+        data: dict[str, Any] = KEY_FILE.parse(path.read_text(), str(path))
+        field_names = [field.name for field in fields(StoredKey)]
+        for key in data["keys"]:
+            KEY_FILE.require_known_fields(dict(key), field_names, str(path))
+        keys = [
+            StoredKey(**{**k, "topics": tuple(k["topics"]), "tables": tuple(k.get("tables", ()))}) for k in data["keys"]
+        ]
+    except OSError as e:
+        raise ApiKeyError(f"cannot read {path}: {e}", hint="run this as the owner of the file") from None
+    except (ValueError, KeyError, TypeError) as e:
+        raise ApiKeyError(f"{path} is not a valid key file: {e}", hint="restore or delete it") from None
+    return {k.id: k for k in keys}
+
+
+def _digest(key: str) -> str:
+    return hashlib.sha256(key.encode()).hexdigest()
+
+
+class RateLimiter:
+    """Allows each key ``default`` events per second (0: unlimited), or its ``own`` rate, in bursts of one second.
+
+    A batch that is larger than a burst is allowed when the bucket is full; the next batch then waits longer.
+    """
+
+    def __init__(
+        self,
+        default: float,
+        clock: Callable[[], float] = time.monotonic,
+        own: Callable[[Grant], float] = lambda grant: grant.events_per_second,
+    ) -> None:
+        self._default = default
+        self._clock = clock
+        self._own = own
+        self._buckets: dict[str, tuple[float, float]] = {}
+
+    def wait_seconds(self, grant: Grant, events: int) -> float:
+        """Take ``events`` from the key's bucket and return 0; or take nothing and return how long to wait."""
+        wait = self.missing_seconds(grant, events)
+        if not wait and self._rate(grant):
+            tokens, then = self._buckets[grant.name]
+            self._buckets[grant.name] = (tokens - events, then)
+        return wait
+
+    def missing_seconds(self, grant: Grant, events: int) -> float:
+        """Return how long it takes until ``events`` can be taken; 0 if they can be taken now."""
+        rate = self._rate(grant)
+        if not rate:
+            return 0.0
+        now = self._clock()
+        tokens, then = self._buckets.get(grant.name, (rate, now))
+        tokens = min(rate, tokens + (now - then) * rate)
+        self._buckets[grant.name] = (tokens, now)
+        wanted = min(events, rate)
+        return max((wanted - tokens) / rate, 0.001) if tokens < wanted else 0.0
+
+    def _rate(self, grant: Grant) -> float:
+        return self._own(grant) or self._default

@@ -1,0 +1,15 @@
+"""Change a deployment: compare the declarations with what is deployed, and plan the rebuilds.
+
+A rebuild gives a pipeline a higher generation. Workers then drop its state and read the log again for it, while the other
+pipelines continue. `fluvial.operations.apply.run` carries a plan out.
+"""
+
+from fluvial.errors import FluvialError
+
+
+class ChangeError(FluvialError):
+    """A change of the deployment cannot be planned or applied, or a service does not match the deployment."""
+
+
+class UnfinishedError(ChangeError):
+    """The changes are recorded, but something has to happen before `fluvial apply` can finish them."""

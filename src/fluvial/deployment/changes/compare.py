@@ -1,0 +1,296 @@
+"""Compare declarations with checkpoints and with the record of rebuilds. No server is contacted."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime
+from fluvial.base.transport.admin import TopicShape
+from fluvial.base.transport.deployment import Rebuild, RebuildInput
+from fluvial.deployment.changes.deployed import Deployed
+from fluvial.errors import PipelineError
+from fluvial.pipelines.aggregates.named import NamedAggregates
+from fluvial.pipelines.declare.alert_rules import AlertRule
+from fluvial.pipelines.plan.descriptions import declaration_digest, describe_pipeline
+from fluvial.pipelines.plan.fingerprints import (
+    digest_of,
+    pipeline_fingerprint,
+    rekey_fingerprint,
+    rule_fingerprint,
+)
+from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.pipelines.plan.steps import reader_of
+from fluvial.pipelines.rebuild.steps import writer_of
+from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
+from fluvial.stream_apps.plan.digests import DIGEST, SELECT_OF
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.plan.views.duckdb_version import describe_duckdb_change
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, describe_view
+
+_UNDESCRIBED = "its declaration differs from the one that the workers have computed"
+
+
+def has_state(pipeline: PlannedPipeline | PlannedView, deployed: Deployed) -> bool:
+    """Return whether workers have computed a pipeline or view, or a rebuild of it has begun."""
+    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
+    if rebuild is not None:
+        return rebuild.status != "removed"
+    copying = [f"rekey:{pipeline.repartition_topic}"] if isinstance(pipeline, PlannedPipeline) else []
+    return any(any(deployed.stored(name)) for name in (pipeline.name, *copying))
+
+
+def pipeline_changes(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed) -> list[str]:
+    """Return why the state of a pipeline cannot be continued; nothing if it can, or if there is none."""
+    reasons = []
+    if _is_declared_otherwise(pipeline, plan, deployed):
+        reasons += describe_changes(deployed.description(pipeline.name), describe_pipeline(pipeline))
+    for rule in plan.alerts.get(pipeline.name, ()):
+        reasons += _rule_changes(rule, pipeline, deployed)
+    return reasons + (list(_rebuild_failures(pipeline, deployed)) or missed_records(pipeline.name, deployed))
+
+
+def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
+    """Return the same for a view."""
+    digests = list_deployed_digests(view, deployed)
+    view = view.as_deployed(digests)
+    stored = deployed.description(view.name)
+    reasons = []
+    if not all(map(view.matches, digests)):
+        reasons = ["it replaces a pipeline"] if "window" in stored else describe_changes(stored, describe_view(view))
+    duckdb_changes = {change for digest in digests if (change := describe_duckdb_change(digest, view.digest))}
+    if duckdb_changes:
+        reasons = sorted(duckdb_changes) + [reason for reason in reasons if reason != _UNDESCRIBED]
+    if reasons == [_UNDESCRIBED] and view.oldest_version > 1:
+        reasons = ["its deployed plan needs the events that the retention lets expire"]
+    if stored and reasons == [_UNDESCRIBED]:
+        reasons = ["its plan differs from the one that the workers have computed, as it can after an upgrade"]
+    return reasons + find_state_failures(view, deployed)
+
+
+def list_deployed_digests(view: PlannedView, deployed: Deployed) -> set[str]:
+    """Return those of a view's states and of its last rebuild."""
+    digests = {state.fingerprint for state in deployed.current(view.name, view.name)}
+    rebuild = deployed.deployment.rebuilds.get(view.name)
+    if rebuild is not None and rebuild.status != "removed":
+        digests.add(rebuild.digest)
+    return digests
+
+
+def find_state_failures(view: PlannedView, deployed: Deployed) -> list[str]:
+    """Return why workers cannot continue a view, whatever its declaration is."""
+    failures = list(_rebuild_failures(view, deployed)) or missed_records(view.name, deployed)
+    return failures or [*_find_lost_states(view, deployed), *_find_lost_shuffle(view.name, deployed)]
+
+
+def _find_lost_shuffle(view: str, deployed: Deployed) -> Iterator[str]:
+    """Yield a reason if the shared shuffle topic no longer has what a view needs."""
+    start = deployed.shuffle_starts.get(view)
+    if start is None or lost_checkpoints(start.topic, deployed):
+        return
+    log = deployed.log(start.topic)
+    if start.shape != TopicShape(log.topic_id, len(log.end_offsets)):
+        yield f"topic {start.topic} was deleted, or has got more partitions"
+        return
+    stored_partitions = {state.partition for state in deployed.current(view, view) if state.topic == start.topic}
+    for partition, offset in enumerate(start.offsets):
+        is_in_log = log.first_offsets[partition] <= offset <= log.end_offsets[partition]
+        if not is_in_log and partition not in stored_partitions:
+            yield f"the workers have no state of it in {start.topic}[{partition}]"
+            return
+
+
+def _find_lost_states(view: PlannedView, deployed: Deployed) -> Iterator[str]:
+    """Yield the topics in which a partition has no state of a view, and whose records would not restore it."""
+    rebuild = deployed.deployment.rebuilds.get(view.name)
+    if not has_state(view, deployed) or (rebuild is not None and rebuild.is_unfinished):
+        return
+    stored = {(state.topic, state.partition) for state in deployed.current(view.name, view.name)}
+    inputs = {table.topic: table for table in rebuild.tables} if rebuild else {}
+    topics = view.table_topics if view.name in deployed.shuffle_starts else view.topics
+    seeded_topics = [topic for topic in view.topics.values() if topic in inputs and inputs[topic].seed]
+    for topic in dict.fromkeys([*topics.values(), *seeded_topics]):
+        table = inputs.get(topic, RebuildInput(topic, (), ()))
+        starts = dict(enumerate(table.first_offsets))
+        for partition, first in enumerate(deployed.log(topic).first_offsets):
+            needs_state = first > starts.get(partition, 0) or (table.seed and partition in starts)
+            if needs_state and (topic, partition) not in stored:
+                yield f"the workers have no state of it in {topic}[{partition}]"
+                break
+
+
+def missed_records(owner: str, deployed: Deployed) -> list[str]:
+    """Return which topics have lost records while a view or pipeline was left out."""
+    topics = set()
+    for state in deployed.states_by_owner.get(owner, ()):
+        first_offsets = dict(enumerate(deployed.log(state.topic).first_offsets))
+        # One that runs may be ahead of its checkpoint.
+        if state.is_left_out and state.next_offset < first_offsets.get(state.partition, 0):
+            topics.add(state.topic)
+    return [f"Kafka has deleted records of {topic} while it was left out" for topic in sorted(topics)]
+
+
+def keeps_its_columns(
+    pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed, new_columns: Collection[str]
+) -> bool:
+    """Return whether the workers have computed this declaration, except for the aggregates of some new columns."""
+    aggregates = pipeline.aggregates
+    names = [name for name in aggregates if name not in new_columns]
+    if not names or not deployed.current(pipeline.name, pipeline.name):
+        return False
+    former = (
+        NamedAggregates({name: aggregates[name] for name in names}) if isinstance(aggregates, Mapping) else tuple(names)
+    )
+    try:
+        return not _is_declared_otherwise(replace(pipeline, aggregates=former), plan, deployed)
+    except PipelineError:  # such as a distinct field without its aggregate
+        return False
+
+
+def rekey_changes(rekey: PlannedRekey, deployed: Deployed) -> list[str]:
+    """Return why the copies in a declared rekeyed topic no longer follow from its declaration."""
+    rebuild = deployed.deployment.rebuilds.get(rekey.topic)
+    if rebuild is not None and rebuild.status == "removed":
+        return ["it is declared again"]
+    is_changed = _copies_differ(rekey, deployed) or (rebuild is not None and rebuild.digest != digest_of(rekey))
+    return [f"what is copied to {rekey.topic} has changed"] if is_changed else []
+
+
+def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> list[str]:
+    """Return the differences between two descriptions of a pipeline that are known to differ."""
+    changes = []
+    for part in dict.fromkeys([*declared, *stored] if stored else []):
+        before = stored.get(part)
+        after = declared.get(part)
+        if part == DIGEST or (after is not None and before in list_stored_forms(after)):
+            continue
+        if part.startswith(SELECT_OF):
+            changes += [f"{part} has changed"] if before and after else []
+        elif before is None or after is None:
+            changes.append(f"{part} is new: {after}" if before is None else f"{part} is removed")
+        else:
+            changes.append(f"{part} changes from {before} to {after}")
+    return changes or [_UNDESCRIBED]
+
+
+def lost_checkpoints(topic: str, deployed: Deployed) -> tuple[str, bool] | None:
+    """Return why the checkpoints of a topic do not fit its log, and whether events are gone; None if they fit."""
+    log = deployed.log(topic)
+    for partition, manifest in sorted(deployed.checkpoints_of(topic).items()):
+        stored_id = manifest.values.get("topic_id")
+        partitions = manifest.values.get("partitions")
+        if not log.end_offsets or (stored_id and log.topic_id and stored_id != log.topic_id):
+            return f"topic {topic} was deleted{' and created again' if log.end_offsets else ''}", True
+        if partition >= len(log.end_offsets) or manifest.next_offset > log.end_offsets[partition]:
+            return f"{topic}[{partition}] has lost records that the workers have read", True
+        if partitions not in (None, len(log.end_offsets)):
+            return f"topic {topic} has {len(log.end_offsets)} partitions instead of {partitions}", False
+    return None
+
+
+def removed_pipelines(catalog: Catalog, deployed: Deployed, committed_views: Iterable[str] = ()) -> list[str]:
+    """Return the pipelines and views that have a state, or at least commits, but are no longer declared."""
+    rebuilds = deployed.deployment.rebuilds
+    names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
+    names.update(deployed.states_by_owner, committed_views)
+    names |= {name for name in rebuilds if "." not in name}
+    names = {name for name in names if name not in catalog.results and not name.startswith(TABLE_PREFIX)}
+    names -= {writer_of(one) for one in catalog.pipelines}
+    return sorted(name for name in names if name not in rebuilds or rebuilds[name].status != "removed")
+
+
+def rule_notes(plans: Mapping[str, TopicPlan], declared: Iterable[AlertRule], deployed: Deployed) -> list[str]:
+    """Return the changes of alert rules that need no rebuild."""
+    stored = {
+        name.removeprefix("alert:")
+        for place, manifest in deployed.manifests.items()
+        for name in manifest.values["components"]
+        if name.startswith("alert:") and place.topic in plans
+    }
+    notes = [
+        f"Alert rule {name!r} is removed. Its alerts stay in the table, and those that fire are resolved."
+        for name in sorted(stored - {rule.name for rule in declared})
+    ]
+    return notes + [
+        f"Alert rule {rule.name!r} is new. It begins at its `since`, without a rebuild."
+        for plan in plans.values()
+        for rules in plan.alerts.values()
+        for rule in rules
+        if rule.name not in stored and deployed.checkpoints_of(plan.topic) and _is_ahead(rule, plan.topic, deployed)
+    ]
+
+
+def _is_declared_otherwise(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed) -> bool:
+    name = pipeline.name
+    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
+    if rebuild is not None and rebuild.status != "removed" and rebuild.digest != declaration_digest(pipeline):
+        return True
+    if pipeline.rekey is not None and pipeline.is_repartitioned:
+        if _copies_differ(pipeline.rekey, deployed):
+            return True
+    elif deployed.current(f"rekey:{pipeline.repartition_topic}", name):
+        return True
+    if plan.upstream and lost_checkpoints(plan.upstream, deployed):
+        return False  # the fingerprint depends on the number of its partitions
+    upstream_partitions = len(deployed.log(plan.upstream).end_offsets) if plan.upstream else 0
+    fingerprint = pipeline_fingerprint(pipeline, upstream_partitions, plan.forwards.get(name, ()))
+    return any(
+        state.topic != pipeline.source or not fingerprint.matches(state.fingerprint)
+        for state in deployed.current(name, name)
+    )
+
+
+def _copies_differ(rekey: PlannedRekey, deployed: Deployed) -> bool:
+    fingerprint = rekey_fingerprint(rekey)
+    return any(
+        not fingerprint.matches(s.fingerprint) for s in deployed.current(f"rekey:{rekey.topic}", reader_of(rekey))
+    )
+
+
+def _rule_changes(rule: AlertRule, pipeline: PlannedPipeline, deployed: Deployed) -> list[str]:
+    fingerprint = rule_fingerprint(rule)
+    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
+    digests = [state.fingerprint for state in deployed.current(f"alert:{rule.name}", pipeline.name)]
+    if rebuild is not None and rule.name in rebuild.rules:
+        if not all(map(fingerprint.matches, [*digests, rebuild.rules[rule.name]])):
+            return [f"alert rule {rule.name!r} has changed"]
+        if rebuild.is_unfinished:
+            return []
+    if not all(map(fingerprint.matches, digests)):
+        return [f"alert rule {rule.name!r} has changed"]
+    if digests or not deployed.current(pipeline.name, pipeline.name) or _is_ahead(rule, pipeline.source, deployed):
+        return []
+    return [f"alert rule {rule.name!r} is new and applies to the past"]
+
+
+def _is_ahead(rule: AlertRule, topic: str, deployed: Deployed) -> bool:
+    newest_ms = deployed.newest_ms(topic)
+    return rule.since is not None and (newest_ms is None or ms_from_datetime(rule.since) > newest_ms)
+
+
+def _rebuild_failures(pipeline: PlannedPipeline | PlannedView, deployed: Deployed) -> Iterator[str]:
+    """Yield a reason if the last rebuild is not recorded, or if records that it still needs have been deleted."""
+    raised_by = deployed.deployment.raised_by(pipeline.name)
+    if any(state.raised_by > raised_by for state in deployed.stored(pipeline.name)):
+        yield "the record of its last rebuild is lost"
+    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
+    if rebuild is None or rebuild.status != "log":
+        return
+    for part in rebuild.by_topic():
+        yield from _deleted_before_reading(pipeline, part, deployed)
+
+
+def _deleted_before_reading(
+    pipeline: PlannedPipeline | PlannedView, rebuild: Rebuild, deployed: Deployed
+) -> Iterator[str]:
+    operator = pipeline.name
+    if isinstance(pipeline, PlannedPipeline) and rebuild.topic != pipeline.source:
+        operator = f"rekey:{(*pipeline.copy_topics, pipeline.source)[0]}"
+    states = deployed.current(operator, pipeline.name)
+    reached = {state.partition: state.next_offset for state in states if state.topic == rebuild.topic}
+    for partition, first in enumerate(deployed.log(rebuild.topic).first_offsets[: len(rebuild.first_offsets)]):
+        # The seed has the offset at which the workers continue after an archive.
+        start = first if rebuild.archive else rebuild.first_offsets[partition]
+        if reached.get(partition, start) < first:
+            yield f"retention has deleted records of {rebuild.topic}[{partition}] before its rebuild had read them"
+            return

@@ -1,0 +1,49 @@
+"""Let sinks skip the rows of another declaration than the one that their table has."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from fluvial.base.formats.avro.decode_program import STAGE
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import SchemaSource
+from fluvial.base.formats.columnar.records import Mask, RecordColumns, RowError
+from fluvial.base.formats.row_versions import version_of
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.sinks.app import MakeDeadLetters
+
+
+def skipping_former_rows(
+    dead_letters: MakeDeadLetters, schema: Mapping[str, Any], generation: int, schemas: SchemaSource
+) -> MakeDeadLetters:
+    """Return ``dead_letters`` without those of undecodable rows below ``generation``: a rebuild replaces these rows.
+
+    ``schema`` is that of the result topic.
+    """
+    if not generation:
+        return dead_letters
+    decoder = Decoder({**schema, "fields": [f for f in schema["fields"] if f["name"] == "generation"]}, schemas)
+
+    def without_former_rows(records: RecordColumns, errors: Sequence[RowError]) -> Sequence[ProducerRecord]:
+        if errors:
+            rows = decoder.decode(records)
+            is_former = rows.ok & (rows.longs("generation").values < generation)
+            errors = [error for error in errors if error.stage != STAGE or not is_former[error.row]]
+        return dead_letters(records, errors)
+
+    return without_former_rows
+
+
+def select_versions(
+    schema: Mapping[str, Any], versions: range, schemas: SchemaSource
+) -> Callable[[RecordColumns], Mask]:
+    """Return a `SinkTopic.select_rows` for some versions. It also selects unreadable records, for their dead letters."""
+    fields = [field for field in schema["fields"] if field["name"] in ("generation", "source_offset")]
+    decoder = Decoder({**schema, "fields": fields}, schemas)
+
+    def select_rows(records: RecordColumns) -> Mask:
+        rows = decoder.decode(records)
+        version = version_of(rows.longs("generation").values, rows.longs("source_offset").values)
+        is_selected: Mask = ~rows.ok | ((version >= versions.start) & (version < versions.stop))
+        return is_selected
+
+    return select_rows

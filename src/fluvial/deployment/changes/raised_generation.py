@@ -1,0 +1,164 @@
+"""Record a raised ``worker.generation`` as a rebuild of all pipelines, so that old windows keep their rows."""
+
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
+
+from fluvial.base.cassandra import connected
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.admin import count_partitions
+from fluvial.base.transport.deployment import (
+    APPLY_HINT,
+    DeploymentRecord,
+    Rebuild,
+    RebuildInput,
+    deployment_topic,
+    read_deployment,
+    store_deployment,
+)
+from fluvial.base.transport.fencing import CURRENT_LEASE
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.compare import has_state
+from fluvial.deployment.changes.deployed import Deployed, read_deployed
+from fluvial.deployment.changes.rebuilds import RebuildPlanner
+from fluvial.deployment.changes.stored_rows import StoredRows
+from fluvial.deployment.changes.views.new_views import require_whole_logs
+from fluvial.deployment.changes.views.removals import refuse_to_discard_rows
+from fluvial.deployment.provision.lease import hold_command_lease
+from fluvial.errors import FluvialError, LeaseHeldError
+from fluvial.pipelines.plan.fingerprints import digest_of
+from fluvial.pipelines.plan.planned import PlannedRekey
+from fluvial.pipelines.rebuild.replays import replays_to_repeat
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+
+log = logging.getLogger(__name__)
+
+# How often a worker that waits for the lease looks whether it still needs it.
+LEASE_WAIT_SECONDS = 10.0
+
+
+def record_raised_generation(
+    settings: Settings, catalog: Catalog, registry: Registry, deployment: DeploymentRecord
+) -> DeploymentRecord:
+    """Return the record for a worker whose generation is above the recorded one. The first such worker writes it. Blocking.
+
+    Raises:
+        ChangeError: computing the rows again would undo replays, which only `fluvial apply` repeats, or leave old rows of a view.
+        FluvialError: Kafka does not answer, or does not accept the record.
+    """
+    try:
+        deployed = read_deployed(settings, catalog.plans(settings.worker.pipelines))
+    except ChangeError:
+        return deployment  # other workers have a higher generation, whose rows win
+    refuse_to_discard_rows(settings, deployed, ())
+    rebuilds = dict(deployment.rebuilds)
+    if deployed.is_generation_raised:
+        # A pipeline that this worker does not run has no state in the new generation: `fluvial apply` can add it again.
+        rebuilds = {name: rebuild.as_removed() for name, rebuild in rebuilds.items()}
+        # The logs of tables are whole, so workers store them again.
+        rebuilds |= {
+            name: replace(rebuilds[name], status="done")
+            for name, rebuild in deployment.rebuilds.items()
+            if name.startswith(TABLE_PREFIX) and rebuild.status != "removed"
+        }
+        with ThreadPoolExecutor(1) as pool:  # planning runs event loops, and the caller may be inside one
+            rebuilds |= pool.submit(_plan_reprocessing, settings, catalog, registry, deployed).result()
+    has_topic = count_partitions(settings.kafka, settings.kafka.topic(deployment_topic(settings.worker.group))) > 0
+    if not has_topic and not any(rebuild.horizon for rebuild in rebuilds.values()):
+        return deployment
+    raised = replace(deployment, rebuilds=rebuilds, recorded_generation=deployment.worker_generation)
+    # Another worker may be quicker. Or `fluvial apply` records the generation, and then waits for this worker.
+    while (recorded := read_deployment(settings)) == deployment:
+        with suppress(LeaseHeldError), _hold_lease(settings):
+            if read_deployment(settings) == deployment:
+                store_deployment(settings, raised)
+    return recorded
+
+
+def _hold_lease(settings: Settings) -> AbstractContextManager[object]:
+    """A worker inside a command has its lease."""
+    return nullcontext() if CURRENT_LEASE.get() else hold_command_lease(settings, "fluvial worker", LEASE_WAIT_SECONDS)
+
+
+def _plan_reprocessing(
+    settings: Settings, catalog: Catalog, registry: Registry, deployed: Deployed
+) -> dict[str, Rebuild]:
+    try:
+        with connected(settings.cassandra, "read") as session:
+            rows = StoredRows(session, settings.cassandra.keyspace)
+            _refuse_to_undo_replays(settings, catalog, rows, deployed)
+            rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, rows), deployed)
+    except ChangeError:
+        raise
+    except FluvialError as e:  # workers start without Cassandra too
+        log.warning("replays may be undone, and only broker timestamps tell which windows lack events: %s", e.message)
+        rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, None), deployed)
+    planner = RebuildPlanner(settings, catalog, registry, deployed, None)
+    rebuilds |= {
+        view.name: _plan_view(view, planner, deployed) for view in catalog.select_views(settings.worker.pipelines)
+    }
+    for name, rebuild in rebuilds.items():
+        if rebuild.horizon is not None:
+            boundary = iso_from_ms(rebuild.horizon.complete_from)
+            log.warning("%s keeps its rows of windows before %s: some of their events are gone", name, boundary)
+    if deployed.manifests:
+        log.warning(
+            "worker.generation is raised: all pipelines are computed again, and their rows lack events until the workers "
+            "have caught up and have repaired them. `fluvial apply` then deletes the rows that no longer follow. Run before "
+            "the workers, it also lets the tables keep their rows until the new ones are complete"
+        )
+    return rebuilds
+
+
+def _plan_view(view: PlannedView, planner: RebuildPlanner, deployed: Deployed) -> Rebuild:
+    """Return the rebuild of a view that has no rows yet.
+
+    Raises:
+        ChangeError: it has some. New rows can have other ids, so they would stand beside the old ones. And the worker would
+            delete the old checkpoints, which may be the only copy of records that Kafka has deleted.
+            Or it would lack such records.
+    """
+    generation = deployed.deployment.worker_generation
+    if has_state(view, deployed):
+        raise ChangeError(
+            f"a worker cannot raise the generation of view {view.name} to {generation}: its former rows would stay",
+            hint=f"with worker.generation={generation}, {APPLY_HINT}",
+        )
+    require_whole_logs(view, deployed)
+    logs = {topic: deployed.log(topic) for topic in view.table_topics.values()}
+    tables = [RebuildInput(topic, own.first_offsets, own.end_offsets) for topic, own in logs.items()]
+    return planner.plan_view(view, deployed.deployment.raised_by(view.name), tables)
+
+
+def _refuse_to_undo_replays(settings: Settings, catalog: Catalog, rows: StoredRows, deployed: Deployed) -> None:
+    pipelines = catalog.select(settings.worker.pipelines) if deployed.manifests else ()
+    if names := [p.name for p in pipelines if replays_to_repeat(p, rows.replays(p.name), None)]:
+        generation = settings.worker.generation
+        raise ChangeError(
+            f"generation {generation} would undo replays of {', '.join(names)}: its rows would lack the events of these",
+            hint=f"run `fluvial apply` with worker.generation={generation}: it computes the rows and repeats the replays",
+        )
+
+
+def _plan_all(planner: RebuildPlanner, deployed: Deployed) -> dict[str, Rebuild]:
+    rebuilds = {}
+    for name, step in planner.steps.items():
+        raised_by = deployed.deployment.raised_by(name)
+        if isinstance(step.declared, PlannedRekey):
+            # Its topic keeps the earlier copies, which its readers read again.
+            rebuilds[name] = Rebuild(
+                digest_of(step.declared), raised_by, "done", horizon=deployed.deployment.horizon(name)
+            )
+            continue
+        rebuild = planner.plan(step, raised_by)
+        topic = planner.event_topic(step)
+        stored_ids = {manifest.values.get("topic_id") for manifest in deployed.checkpoints_of(topic).values()}
+        if stored_ids != {deployed.log(topic).topic_id}:  # the rows may be of another log
+            rebuild = replace(rebuild, keeps_below=deployed.deployment.generation(name))
+        rebuilds[name] = rebuild if deployed.manifests else replace(rebuild, status="done")
+    return rebuilds

@@ -1,0 +1,32 @@
+"""Gives values another type as DuckDB's ``ALTER TABLE`` does, and tells which of them that changes."""
+
+import duckdb
+import pyarrow as pa
+
+from fluvial.base.formats.columnar.records import Mask
+from fluvial.base.results.layout import carrier_type
+from fluvial.base.results.rows import run_query
+
+# As in Avro, the bytes stay. A cast would read or write escape sequences.
+_FUNCTIONS = {("VARCHAR", "BLOB"): "encode", ("BLOB", "VARCHAR"): "decode"}
+
+
+def cast_values(values: pa.ChunkedArray, former_type: str, new_type: str) -> tuple[pa.ChunkedArray, Mask]:
+    """Return the new values, and which of them no longer give the former ones. One that does not fit becomes null."""
+    cast = _write_cast("former", former_type, new_type)
+    cast_back = _write_cast("converted", new_type, former_type)
+    former = f"FROM input SELECT c0::{former_type} AS former"
+    both = f"FROM ({former}) SELECT former, {cast} AS converted"
+    differs = f"{cast_back} IS DISTINCT FROM former"
+    query = f"FROM ({both}) SELECT converted::{carrier_type(new_type)}, {differs}"
+    try:
+        converted, is_altered = run_query(query, [values])
+    except (duckdb.BinderException, duckdb.TypeMismatchException):  # such as structs without a common member
+        converted, is_altered = run_query(f"FROM input SELECT NULL::{carrier_type(new_type)}, c0 IS NOT NULL", [values])
+    return converted, is_altered.to_numpy()
+
+
+def _write_cast(value: str, from_type: str, to_type: str) -> str:
+    # TRY_CAST would keep a list, and silently replace the items that do not fit.
+    function = _FUNCTIONS.get((from_type, to_type))
+    return f"TRY({function}({value}))" if function else f"TRY({value}::{to_type})"

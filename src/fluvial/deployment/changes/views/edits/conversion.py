@@ -1,0 +1,178 @@
+"""Converts rows of a table from a former declaration to the present one. Pure."""
+
+import json
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Self
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.base.formats.avro.sql_arrow import typed_array
+from fluvial.base.formats.avro.sql_types import IS_TRUNCATION, TOMBSTONE, parse_sql_type
+from fluvial.base.formats.avro.sql_values import column_of
+from fluvial.base.formats.avro.table_checks import evaluate_checks
+from fluvial.base.formats.avro.tables import round_times
+from fluvial.base.formats.columnar.records import Mask
+from fluvial.deployment.changes.views.edits.casts import cast_values
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.plan.views.table_schemas import find_event_time
+from fluvial.stream_apps.views.storage.changes import take_rows, with_columns
+from fluvial.stream_apps.views.tables.stored import StoredTable, match_names
+from fluvial.stream_apps.views.tables.unchanged_values import find_unknown_values
+from fluvial.stream_apps.views.tables.widening import keeps_all_values
+
+
+@dataclass(frozen=True, slots=True)
+class ConvertedRows:
+    """Rows with the declared columns, in their former order.
+
+    Attributes:
+        violations: which of them break the declaration, by the broken rule.
+        alterations: which of them have another value, by column.
+    """
+
+    rows: pa.Table
+    violations: Mapping[str, Mask]
+    alterations: Mapping[str, Mask]
+
+    @property
+    def is_invalid(self) -> Mask:
+        """Which rows must leave the table."""
+        return unite_masks(self.violations.values(), len(self.rows))
+
+    def delete_invalid(self) -> pa.Table:
+        """Return versions of a changing table, of which the invalid ones are deletions."""
+        return with_columns(self.rows, {TOMBSTONE: _read_flags(self.rows, TOMBSTONE) | self.is_invalid})
+
+
+@dataclass(frozen=True, slots=True)
+class RowConversion:
+    """Converts rows whose columns have ``former_types``, for the table ``target``.
+
+    Attributes:
+        added_names: the columns that were not declared. Workers may have stored them nevertheless.
+        filled_names: those of them that get their default.
+        required_names: the columns that were NOT NULL already. A null there is a value that the table lacks, so its row stays.
+        cleared_names: see `TableEdit`.
+    """
+
+    former_types: Mapping[str, str]
+    target: StoredTable
+    added_names: set[str] = field(default_factory=set)
+    filled_names: set[str] = field(default_factory=set)
+    required_names: set[str] = field(default_factory=set)
+    cleared_names: Collection[str] = ()
+
+    @classmethod
+    def between(cls, source: StoredTable, target: StoredTable, cleared_names: Collection[str] = ()) -> Self:
+        """Return the conversion of stored rows."""
+        former_names = {column.name for column in source.declared.columns}
+        added = [column for column in target.declared.columns if former_names.isdisjoint(column.names)]
+        filled_names = {column.name for column in added if column.default and not has_always_stored(source, column)}
+        filled_names |= {one.name for one in target.declared.columns if one.default and one.name in cleared_names}
+        new_names = target.declared.new_names
+        required_names = {new_names.get(one.name, one.name) for one in source.declared.columns if not one.is_nullable}
+        added_names = {column.name for column in added}
+        return cls(source.history.types, target, added_names, filled_names, required_names, cleared_names)
+
+    def convert(self, rows: pa.Table) -> ConvertedRows:
+        """Convert the declared columns, and pass the others on."""
+        declared = self.target.declared
+        columns = {}
+        misfits = {}
+        alterations = {}
+        for column in declared.columns:
+            values, is_altered = self._convert_column(rows, column)
+            columns[column.name] = values
+            if is_altered.any() and column.name not in self.added_names:
+                alterations[column.name] = is_altered
+                misfits[f"the type {column.type} of {column.name}"] = is_altered & values.is_null().to_numpy()
+        rows = with_columns(rows, columns)
+        is_row = ~_find_deletions(declared, rows)
+        violations = {rule: is_misfit & is_row for rule, is_misfit in misfits.items()}
+        types = {column.name: column.type for column in declared.columns}
+        violations |= find_violations(declared, rows, types, self.required_names)
+        return ConvertedRows(rows, violations, alterations)
+
+    def select_valid(self, rows: pa.Table) -> pa.Table:
+        """Return the converted rows that stay."""
+        converted = self.convert(rows)
+        return take_rows(converted.rows, ~converted.is_invalid)
+
+    def _convert_column(self, rows: pa.Table, column: SqlColumn) -> tuple[pa.ChunkedArray, Mask]:
+        arrow_type = self.target.schema.field(column.name).type
+        candidates = []
+        is_altered = np.zeros(len(rows), np.bool_)
+        # Rows have several of its names if it was first renamed without `renamed_from`.
+        names = () if column.name in self.cleared_names else column.names
+        for name in (name for name in names if name in rows.schema.names):
+            values = rows[name]
+            if not keeps_all_values(self.former_types[name], column.type):
+                values, is_cast_inexact = cast_values(values, self.former_types[name], column.type)
+                is_altered |= is_cast_inexact
+            candidates.append(match_names(pa.table({name: values}), pa.schema({name: arrow_type}))[name])
+        if column.name in self.filled_names:
+            defaults = read_default(column).cast(arrow_type).take(np.zeros(len(rows), np.int64))
+            candidates.append(pa.chunked_array([defaults]))
+        if not candidates:
+            return pa.chunked_array([pa.nulls(len(rows), arrow_type)]), is_altered
+        values = pc.coalesce(*candidates) if len(candidates) > 1 else candidates[0]
+        if column.time_digits is None:
+            return values, is_altered
+        micros = values.cast(pa.int64()).fill_null(0).to_numpy()
+        rounded = round_times(micros, parse_sql_type(column.type), column.time_digits)
+        times = pa.array(rounded, mask=values.is_null().to_numpy()).cast(arrow_type)
+        return pa.chunked_array([times]), is_altered | (rounded != micros)
+
+
+def find_violations(
+    table: SqlTable, rows: pa.Table, types: Mapping[str, str], tolerated_nulls: Collection[str] = ()
+) -> dict[str, Mask]:
+    """Return which rows break each constraint. Deletions break none, and nor do the values that a database has left out."""
+    is_row = ~_find_deletions(table, rows)
+    violations = {}
+    for column in table.columns:
+        is_required = not column.is_nullable or column.name in (find_event_time(table), *table.primary_key)
+        if is_required and column.name not in tolerated_nulls:
+            is_null = rows[column.name].is_null().to_numpy()
+            violations[f"{column.name} NOT NULL"] = is_null & is_row & ~find_unknown_values(rows, [column.name])
+    if table.checks and len(rows):
+        for check, has_failed in zip(table.checks, evaluate_checks(table.checks, rows, types), strict=True):
+            violations[str(check)] = has_failed & is_row & ~find_unknown_values(rows, check.columns)
+    return violations
+
+
+def has_always_stored(table: StoredTable, column: SqlColumn) -> bool:
+    """Return whether all rows of a table have a column, under any of its names."""
+    return all(set(column.names) & set(period.columns) for period in table.history.periods)
+
+
+def unite_masks(masks: Iterable[Mask], length: int) -> Mask:
+    """Return where any of some masks is true. There may be none."""
+    union = np.zeros(length, np.bool_)
+    for mask in masks:
+        union |= mask
+    return union
+
+
+def _find_deletions(table: SqlTable, rows: pa.Table) -> Mask:
+    names = filter(None, (TOMBSTONE, IS_TRUNCATION, table.deleted))
+    return unite_masks((_read_flags(rows, name) for name in names), len(rows))
+
+
+def _read_flags(rows: pa.Table, name: str) -> Mask:
+    if name not in rows.schema.names:
+        return np.zeros(len(rows), np.bool_)
+    return np.asarray(rows[name].fill_null(False))
+
+
+def read_default(column: SqlColumn) -> pa.Array:
+    """Return the one value that decoding gives a record without this field."""
+    assert column.default is not None
+    sql_type = parse_sql_type(column.type)
+    value = json.loads(column.default.text) if sql_type.members else column.default.avro_value
+    if isinstance(value, str):
+        value = value.encode("latin-1" if sql_type.carrier == "bytes" else "utf-8")
+    return typed_array(column_of([value], sql_type), sql_type)

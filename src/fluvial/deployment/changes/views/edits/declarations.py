@@ -1,0 +1,304 @@
+"""Finds the declaration that a table had before an edit, and compares it with the new one."""
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any
+
+from fluvial.base.formats.avro.schema import SchemaSource
+from fluvial.base.formats.avro.sql_types import SQL_DEFAULT, SQL_TYPE, TableCheck, parse_sql_type
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.transport.deployment import RecordedEdit
+from fluvial.deployment.provision.table_subjects import list_dropped_names
+from fluvial.stream_apps.declare.sql.definitions import ColumnDefault, SqlColumn, SqlTable
+from fluvial.stream_apps.plan.views.step import TableStep
+from fluvial.stream_apps.views.tables.completeness import was_absent
+from fluvial.stream_apps.views.tables.history import Period, TableHistory
+from fluvial.stream_apps.views.tables.widening import can_widen, find_type_conflicts, keeps_all_values
+
+# No record or state has a field with this ending. So a column whose name gets it finds no old values.
+ABSENT_SUFFIX = "__absent"
+_TEXT_OR_WORD = re.compile(r"'[^']*'|\w+")
+
+
+@dataclass(frozen=True)
+class TableEdit:
+    """Two declarations of a table, which may be equal.
+
+    Attributes:
+        is_known: False if the former one lacks some of its rules.
+        cleared_names: the columns whose stored values are those of a dropped column. They get their default, or null.
+        reused_names: those of them that this very edit adds. The others were added after the restored rows.
+    """
+
+    former: SqlTable
+    declared: SqlTable
+    is_known: bool = True
+    cleared_names: frozenset[str] = frozenset()
+    reused_names: frozenset[str] = frozenset()
+
+    @cached_property
+    def column_pairs(self) -> list[tuple[SqlColumn, SqlColumn]]:
+        """The former and the new definition of each column that stays."""
+        declared = {name: column for column in self.declared.columns for name in column.names}
+        return [(column, declared[column.name]) for column in self.former.columns if column.name in declared]
+
+    @property
+    def new_names(self) -> dict[str, str]:
+        """The names of the columns that this edit renames, by their former names."""
+        return {old.name: new.name for old, new in self.column_pairs if old.name != new.name}
+
+    @property
+    def dropped_columns(self) -> list[SqlColumn]:
+        """Those that only the former declaration has."""
+        remaining = [old for old, _ in self.column_pairs]
+        return [column for column in self.former.columns if column not in remaining]
+
+    @property
+    def added_columns(self) -> list[SqlColumn]:
+        """Those that only the new declaration has."""
+        remaining = [new for _, new in self.column_pairs]
+        return [column for column in self.declared.columns if column not in remaining]
+
+    @property
+    def converted_names(self) -> set[str]:
+        """The columns whose values may change."""
+        return {
+            new.name
+            for old, new in self.column_pairs
+            if not keeps_all_values(old.type, new.type) or new.time_digits not in (None, old.time_digits)
+        }
+
+    @property
+    def newly_required_names(self) -> set[str]:
+        """The columns that only the new declaration has as NOT NULL."""
+        was_required = {column.name for column in self._renamed.columns if not column.is_nullable}
+        return {column.name for column in self.declared.columns if not column.is_nullable} - was_required
+
+    @property
+    def changes_defaults(self) -> bool:
+        """Whether an existing column gets another default."""
+        return any(old.default != new.default for old, new in self.column_pairs)
+
+    @property
+    def changes_keys(self) -> bool:
+        """Whether other records may count as repetitions, versions or deletions."""
+        key_columns = {*self.declared.primary_key, *self.declared.identity_columns}
+        has_other_options = _list_key_options(self._renamed) != _list_key_options(self.declared)
+        return has_other_options or not key_columns.isdisjoint(self.converted_names)
+
+    @property
+    def may_admit_records(self) -> bool:
+        """Whether records may count that the former declaration has dropped. Only the log has these."""
+        removes_check = bool(_list_conditions(self._renamed) - _list_conditions(self.declared))
+        return removes_check or self.changes_keys or not self.is_known
+
+    @property
+    def may_lose_values(self) -> bool:
+        """Whether only the rows can tell that it loses nothing."""
+        return bool(self.newly_required_names or self.dropped_columns or self.converted_names or not self.keeps_events)
+
+    @property
+    def keeps_events(self) -> bool:
+        """Whether the same events count, at the same times. Names and defaults have no influence on that."""
+        has_same_checks = _list_conditions(self._renamed) == _list_conditions(self.declared)
+        has_same_digits = all(old.time_digits == new.time_digits for old, new in self.column_pairs)
+        return self.is_known and has_same_checks and has_same_digits and not self.changes_keys
+
+    @cached_property
+    def _renamed(self) -> SqlTable:
+        return rename_columns(self.former, self.new_names)
+
+    def convert_history(self, history: TableHistory, schemas: SchemaSource) -> TableHistory:
+        """Return the history of stored rows after their conversion."""
+        new_names = self.declared.new_names
+        had_default = {new.name for old, new in self.column_pairs if old.default}
+        with_new_default = [one for one in self.declared.columns if one.default and one.name not in had_default]
+
+        def convert_period(period: Period) -> Period:
+            columns = {new_names.get(name, name) for name in period.columns}
+            # Their value in these rows is settled now: the default of a new column, or else null.
+            columns.update(column.name for column in with_new_default if was_absent(column.names, period, schemas))
+            return replace(period, columns=tuple(sorted(columns | self.cleared_names)))
+
+        types = {new_names.get(name, name): sql_type for name, sql_type in history.types.items()}
+        types |= {column.name: column.type for column in self.declared.columns}
+        return replace(history, types=types, periods=tuple(map(convert_period, history.periods)))
+
+
+def find_edit(
+    declared: SqlTable,
+    schemas: Iterable[Mapping[str, Any]],
+    components: Sequence[Mapping[str, Any]],
+    description: Mapping[str, str],
+) -> TableEdit:
+    """Return the edit since the newest of a table's registered ``schemas`` that fits its checkpoints.
+
+    ``components`` are its states in these, and ``description`` is their `TableStep.describe`. Both may be empty.
+    """
+    histories = [TableHistory.from_json(component["history"]) for component in components]
+
+    def has_stored_rules(table: SqlTable) -> bool:
+        return all(component["fingerprint"] == TableStep(table).digest for component in components)
+
+    for schema in schemas:
+        former = _adopt_wider_types(_drop_unusable_options(_read_schema(declared, schema, description)), histories)
+        has_conflicts = any(any(find_type_conflicts(former, history)) for history in histories)
+        if not has_conflicts and has_stored_rules(former):
+            return TableEdit(former, declared)
+    stored = _read_histories(declared, histories, description)
+    former = _drop_unusable_options(stored)
+    if not has_stored_rules(former):
+        former = _drop_unusable_options(_read_description(stored, description))
+    return TableEdit(former, declared, has_stored_rules(former))
+
+
+def find_cleared_columns(
+    edit: TableEdit, schemas: Iterable[Mapping[str, Any]], missed_edits: Iterable[RecordedEdit]
+) -> TableEdit:
+    """Return an edit with the columns that have the names of dropped ones.
+
+    Only the registered ``schemas``, the newest first, show a drop: workers may store a new column before it is applied, and a
+    rebuild leaves a dropped one only in the log. ``missed_edits`` are those that are newer than the stored rows.
+    """
+    missed_names = {name for missed in missed_edits for name in missed.cleared_columns}
+    cleared_names = {column.name for column in edit.declared.columns if not missed_names.isdisjoint(column.names)}
+    reused_names = set[str]()
+    # With `renamed_from`, the user asks for the values of a dropped column.
+    added_names = {column.name for column in edit.added_columns if not column.former_names}
+    if added_names and (versions := list(schemas)):
+        dropped_names = added_names & list_dropped_names(versions)
+        cleared_names |= dropped_names
+        reused_names = dropped_names - {field["name"] for field in versions[0]["fields"]}
+    return replace(edit, cleared_names=frozenset(cleared_names), reused_names=frozenset(reused_names))
+
+
+def rename_columns(table: SqlTable, new_names: Mapping[str, str]) -> SqlTable:
+    """Return a table in whose columns, options and checks some names are replaced."""
+
+    def rename(part: Any) -> Any:
+        return tuple(map(rename, part)) if isinstance(part, tuple) else new_names.get(part, part)
+
+    return replace(
+        table,
+        columns=tuple(replace(column, name=rename(column.name), former_names=()) for column in table.columns),
+        key=rename(table.key),
+        time=rename(table.time),
+        identity=rename(table.identity),
+        primary_key=rename(table.primary_key),
+        version=rename(table.version),
+        deleted=rename(table.deleted),
+        checks=tuple(TableCheck(rename_words(one.condition, new_names), rename(one.columns)) for one in table.checks),
+    )
+
+
+def rename_words(sql: str, new_names: Mapping[str, str]) -> str:
+    """Replace names outside of quoted texts. The result is for comparisons: a function may have such a name too."""
+    return _TEXT_OR_WORD.sub(lambda word: new_names.get(word[0], word[0]), sql)
+
+
+def _list_key_options(table: SqlTable) -> tuple[object, ...]:
+    return table.time, table.identity, table.primary_key, table.version, table.deleted
+
+
+def _list_conditions(table: SqlTable) -> set[tuple[str, ...]]:
+    """Return the tokens of each check, because spaces are only formatting."""
+    return {tuple(re.findall(r"'[^']*'|\S", check.condition)) for check in table.checks}
+
+
+def _read_schema(declared: SqlTable, schema: Mapping[str, Any], description: Mapping[str, str]) -> SqlTable:
+    rules = TableRules.of(schema)
+    assert rules is not None
+    fields = [field for field in schema["fields"] if SQL_TYPE in field and not field["name"].startswith("__")]
+    table = _undo_renames(declared, rules.types)
+    table = replace(table, columns=tuple(_read_field(field, rules) for field in fields), time=rules.time or table.time)
+    table = _read_description(table, description)
+    return replace(
+        table,
+        identity=() if rules.primary_key else table.identity,
+        primary_key=tuple(rules.primary_key),
+        version=tuple(rules.version),
+        deleted=rules.deleted,
+        checks=tuple(rules.checks),
+    )
+
+
+def _adopt_wider_types(table: SqlTable, histories: Sequence[TableHistory]) -> SqlTable:
+    """Return a registered table with the types that workers have widened without `fluvial apply`."""
+
+    def widen(column: SqlColumn) -> SqlColumn:
+        for history in histories:
+            is_stored = any(column.name in period.columns for period in history.periods)
+            stored_type = history.types[column.name] if is_stored else column.type
+            if can_widen(parse_sql_type(column.type), parse_sql_type(stored_type)):
+                column = replace(column, type=stored_type)
+        return column
+
+    return replace(table, columns=tuple(map(widen, table.columns)))
+
+
+def _read_field(field: Mapping[str, Any], rules: TableRules) -> SqlColumn:
+    name = field["name"]
+    default = None
+    if SQL_DEFAULT in field:
+        default = ColumnDefault(json.dumps(field[SQL_DEFAULT], ensure_ascii=False), field.get("default"))
+    return SqlColumn(
+        name,
+        field[SQL_TYPE],
+        name not in rules.not_null,
+        default=default,
+        time_digits=rules.time_digits.get(name),
+        former_names=tuple(field.get("aliases", ())),
+    )
+
+
+def _read_histories(declared: SqlTable, histories: Sequence[TableHistory], description: Mapping[str, str]) -> SqlTable:
+    """Return a table with the stored names and types, for a registry that was lost or a topic that is declared in Python."""
+    if not histories:
+        return declared
+    types = {name: sql_type for history in histories for name, sql_type in history.types.items()}
+    table = _undo_renames(declared, types)
+    former_columns = [column for column in table.columns if column.name in types or not column.default]
+    columns = {one.name: replace(one, type=types.get(one.name, one.type)) for one in former_columns}
+    for name in filter(None, description.get("primary key", "").split(", ")):
+        columns.setdefault(name, SqlColumn(name, types[name]))
+    return replace(table, columns=tuple(columns.values()))
+
+
+def _undo_renames(declared: SqlTable, former_columns: Iterable[str]) -> SqlTable:
+    former_names = {declared.new_names[name]: name for name in former_columns if name in declared.new_names}
+    return rename_columns(declared, former_names) if former_names else declared
+
+
+def _read_description(table: SqlTable, description: Mapping[str, str]) -> SqlTable:
+    if not description:
+        return table
+
+    def read_names(option: str) -> tuple[str, ...]:
+        return tuple(filter(None, description.get(option, "").split(", ")))
+
+    return replace(
+        table,
+        time=description.get("time"),
+        identity=read_names("identity"),
+        primary_key=read_names("primary key"),
+        version=read_names("version"),
+        deleted=description.get("deleted"),
+        checks=tuple(check for check in table.checks if str(check) in description),
+    )
+
+
+def _drop_unusable_options(table: SqlTable) -> SqlTable:
+    """Return a table whose options only name its columns. They may be from another declaration than these."""
+    names = {column.name for column in table.columns}
+    return replace(
+        table,
+        key=table.key if table.key in names else None,
+        time=table.time if table.time in names else None,
+        identity=table.identity if names.issuperset(table.identity_columns) else (),
+        primary_key=tuple(name for name in table.primary_key if name in names),
+        version=tuple(name for name in table.version if name in names),
+        deleted=table.deleted if table.deleted in names else None,
+    )

@@ -1,0 +1,40 @@
+"""Counts what the edit of one table does to its present rows, outside of a plan."""
+
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.views.edits.counts import EditCounts
+from fluvial.deployment.changes.views.edits.declarations import TableEdit
+from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerTable
+from fluvial.deployment.changes.views.routed_inputs import choose_inputs_class
+from fluvial.deployment.changes.views.routed_rows import choose_rows_class
+from fluvial.deployment.changes.views.table_changes import TableRecipe
+from fluvial.errors import LostFileError
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.step import TableStep
+
+
+def recount_edit(
+    settings: Settings, catalog: Catalog, registry: Registry, deployment: DeploymentRecord, table: SqlTable
+) -> tuple[TableEdit, EditCounts]:
+    """Return the edit, and its counts with all acknowledged records. Blocking.
+
+    Raises:
+        ChangeError: a file of the table is lost.
+        FluvialError: Kafka, the registry or the store does not answer.
+    """
+    step = TableStep(table)
+    plan = catalog.plans()[table.task_topic]
+    former = FormerTable(FormerCheckpoints(settings, deployment), plan, step, registry)
+    last_rebuild = deployment.rebuilds.get(step.name, Rebuild("", 0))
+    inputs = choose_inputs_class(table)(
+        settings, registry, catalog.schema_of(table.topic), former, last_rebuild, TableRecipe(step)
+    )
+    try:
+        return former.edit, choose_rows_class(table)(
+            inputs, plan, deployment.generation(step.name) + 1
+        ).count_conversion()
+    except LostFileError as error:
+        raise ChangeError(f"cannot check the edit of table {table.name}: {error.message}", hint=APPLY_HINT) from None

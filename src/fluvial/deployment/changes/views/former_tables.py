@@ -1,0 +1,411 @@
+"""Finds the rows of a table that a change begins with, also where a worker would refuse them.
+
+They may be of another topic, declaration or ``worker.generation``, or only in a seed, in the store, or in the views of 0.3.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from itertools import chain
+from typing import Any
+
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes.views.edits.declarations import (
+    TableEdit,
+    find_cleared_columns,
+    find_edit,
+    rename_words,
+)
+from fluvial.deployment.provision.table_subjects import read_table_schemas
+from fluvial.deployment.snapshots.model import RestoredTable
+from fluvial.errors import LostFileError, StorageUnavailableError
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.components import select_component
+from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_AT
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.opening import open_storage
+from fluvial.stream_apps.checkpoints.reading import (
+    StoredCheckpoints,
+    StoredManifest,
+    read_all_checkpoints,
+    read_snapshots,
+    read_topic,
+)
+from fluvial.stream_apps.checkpoints.snapshots import with_prefix
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.plan.views.step import TableStep
+from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table
+from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.stream_apps.views.storage.workspace import open_workspace
+from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.rebuilds import StageRebuilds, list_needed_seeds
+from fluvial.stream_apps.worker.shared_state import SOURCE, SOURCE_HISTORY
+
+Snapshot = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class FormerPartition:
+    """A partition of a table, as the ``component`` of a checkpoint."""
+
+    number: int
+    component: Mapping[str, Any]
+
+    @property
+    def next_offset(self) -> int:
+        """The offset after its records."""
+        return int(self.component["next_offset"])
+
+    @property
+    def history(self) -> TableHistory:
+        """Which records and columns it has."""
+        return TableHistory.from_json(self.component["history"])
+
+
+class FormerCheckpoints:
+    """The checkpoints, and the seeds of unfinished rebuilds, at one moment. Blocking."""
+
+    def __init__(self, settings: Settings, deployment: DeploymentRecord) -> None:
+        self.settings = settings
+        self.deployment = deployment
+        self._topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+        admin = KafkaAdmin.connect(settings.kafka)
+        counts = admin.find_partition_counts([self._topic])
+        self._partitions = counts.get(self._topic, 1)  # it may be lost, or not created yet
+        self._checkpoints = read_all_checkpoints(settings)
+        self.store = CheckpointStore(
+            settings.kafka, self._topic, self._partitions, storage=open_storage(settings, admin)
+        )
+        if self._checkpoints:
+            with suppress(StorageUnavailableError):  # most plans need no file
+                self.store.refuse_outdated_storage()
+
+    def list_manifests(self, topic: str) -> Iterator[tuple[StoredCheckpoints, StoredManifest]]:
+        """Yield the manifests of a topic, the preferred ones first."""
+        names = {topic, *list_needed_seeds(self.deployment, topic)}
+        own = [stored for stored in self._checkpoints if stored.place.topic in names]
+        for stored in sorted(own, key=lambda one: (-one.place.generation, one.place.topic != topic)):
+            complete = stored.complete()
+            # The missing chunks may be those of another component.
+            for listed in (*complete, *(one for one in stored.manifests.values() if one not in complete)):
+                yield stored, listed
+
+    def load(self, candidates: Sequence[tuple[StoredCheckpoints, StoredManifest]]) -> dict[int, Snapshot]:
+        """Return the first undamaged one of each partition."""
+        read = partial(read_topic, self.settings.kafka, self._topic)
+        snapshots: dict[int, Snapshot] = {}
+        while candidates:
+            first = {candidate[0].place.partition: candidate for candidate in reversed(candidates)}
+            chosen = {
+                stored.place: replace(stored, manifests={listed.key: listed}) for stored, listed in first.values()
+            }
+            at = {place: place.partition % self._partitions for place in chosen}
+            for place, loaded in read_snapshots(read, at, chosen, self.store.segments).items():
+                snapshots[place.partition] = loaded.snapshot
+            candidates = [
+                candidate
+                for candidate in candidates
+                if (number := candidate[0].place.partition) not in snapshots and candidate is not first[number]
+            ]
+        return snapshots
+
+    def load_component(self, topic: str, name: str) -> dict[int, Snapshot]:
+        """Return snapshots with only the state of one table or view, unless a rebuild has replaced it."""
+        candidates = [
+            (stored, select_component(listed, name))
+            for stored, listed in self.list_manifests(topic)
+            if (component := listed.manifest.values["components"].get(name))
+            and component["generation"] - stored.place.generation >= self.deployment.raised_by(name)
+        ]
+        return self.load(candidates)
+
+
+class FormerTable:
+    """Blocking. Raises a `FluvialError` if Kafka or the store does not answer.
+
+    Attributes:
+        snapshots: those with the table's own state, by partition.
+        is_out_of_reach: whether one of them is not among the checkpoints and seeds of this ``worker.generation``.
+        origin_log: the table's own topic. Unless it is routed, that is its ``log``.
+        restored: the rows that take the place of the present ones.
+        is_undone: whether these return it to a snapshot.
+    """
+
+    def __init__(
+        self,
+        checkpoints: FormerCheckpoints,
+        plan: TopicPlan,
+        step: TableStep,
+        registry: Registry,
+        restored: RestoredTable | None = None,
+    ) -> None:
+        settings = checkpoints.settings
+        worker = settings.worker
+        self.step = step
+        self.workspace = open_workspace(worker.view_cache_dir, worker.view_memory_mb, worker.view_disk_mb)
+        self._checkpoints = checkpoints
+        self._plan = plan
+        self._registry = registry
+        self.restored = restored
+        # The stored states that `prefer_replayed` has replaced, by partition.
+        self._overtaken: dict[int, Mapping[str, Any]] = {}
+        self.is_undone = restored is not None and restored.rebuild is not None
+        self.snapshots = {} if restored else checkpoints.load_component(plan.topic, step.name)
+        # After the checkpoints, so that none of them covers more than the log has.
+        self.log = read_logs(settings, [plan.topic]).get(plan.topic, Log())
+        self.origin_log = self.log
+        if plan.is_routed:
+            self.origin_log = read_logs(settings, [step.table.topic]).get(step.table.topic, Log())
+        if restored is None:
+            self._add_listed_partitions()
+        else:
+            keep = checkpoints.store.segments.keep
+            self.snapshots = {one.partition: one.with_segments(keep).as_checkpoint() for one in restored.partitions}
+        self.is_out_of_reach = any(one.get("generation") != worker.generation for one in self.snapshots.values())
+
+    def prefer_newer_lists(self) -> None:
+        """Replace the checkpoints that were set back together with the log. Call it before anything else."""
+        for number, snapshot in self.snapshots.items() if self.restored is None else ():
+            component = snapshot["components"][self.step.name]
+            with suppress(LostFileError):
+                listed = self._checkpoints.store.load_listed_table(self.step.table.name, number, self.log.topic_id)
+                if listed is not None and listed.progress > (component["generation"], component["next_offset"]):
+                    self.snapshots[number] = listed.as_checkpoint()
+
+    def prefer_replayed(self, partitions: Sequence[ListedTable]) -> None:
+        """Replace the states that the tails of a snapshot continue. Call it before anything but `prefer_newer_lists`."""
+        components = dict(zip(self.snapshots, self.own_components, strict=True))
+        logs = {(self.snapshots[number].get("topic_id"), one["generation"]) for number, one in components.items()}
+        for replayed in partitions:
+            generation, next_offset = replayed.progress
+            stored_offset = components.get(replayed.partition, {}).get("next_offset", -1)
+            if logs == {(replayed.topic_id, generation)} and stored_offset < next_offset:
+                self.snapshots[replayed.partition] = replayed.as_checkpoint()
+                if replayed.partition in components:
+                    self._overtaken[replayed.partition] = components[replayed.partition]
+
+    @property
+    def last_rebuild(self) -> Rebuild:
+        """The table's last one. After an undo, it has the edits and the origin of the snapshot's rows."""
+        last = self._checkpoints.deployment.rebuilds.get(self.step.name, Rebuild("", 0, "done"))
+        if self.restored is None or self.restored.rebuild is None:
+            return last
+        return replace(self.restored.rebuild, earlier_digests=(*last.earlier_digests, last.digest))
+
+    @property
+    def undone_statements(self) -> list[str]:
+        """The deletions that this change takes back."""
+        return [deletion.statement for deletion in self.restored.undone_deletions] if self.restored else []
+
+    @cached_property
+    def _shapes(self) -> list[Snapshot]:
+        """The values that say which topic its rows are of."""
+        manifests = [listed.manifest.values for _, listed in self._checkpoints.list_manifests(self._plan.topic)]
+        return list(self.snapshots.values()) or manifests
+
+    @property
+    def has_other_topic(self) -> bool:
+        """Whether its topic was lost or created again."""
+        ids = {values.get("topic_id") or self.log.topic_id for values in self._shapes}
+        return bool(ids) and (ids != {self.log.topic_id} or not self.log.end_offsets)
+
+    @property
+    def has_other_origin(self) -> bool:
+        """The same for the own topic of a routed table."""
+        log = self.origin_log
+        histories = [partition.history for partition in self.partitions]
+        if not log.end_offsets:
+            return any(history.origin_offsets for history in histories)
+        return any(history.origin_id not in ("", log.topic_id) for history in histories)
+
+    @property
+    def was_unrouted(self) -> bool:
+        """Whether a routed table gets rows that were stored in division 0."""
+        histories = [TableHistory.from_json(component["history"]) for component in self.own_components]
+        has_origin_offsets = any(history.origin_offsets for history in histories)
+        has_rows = any(history.periods for history in histories)
+        return self._plan.is_routed and self.has_other_topic and has_rows and not has_origin_offsets
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a rebuild has followed its rows."""
+        generation = self._checkpoints.deployment.generation(self.step.name)
+        return self.restored is not None and any(one["generation"] < generation for one in self.own_components)
+
+    @property
+    def keyed_table(self) -> SqlTable:
+        """The former declaration, with the record key by which its rows are divided."""
+        table = self.edit.former
+        if "record key" not in self.description:
+            return table
+        name = self.description["record key"][1:-1]
+        return replace(table, key=next((column.name for column in table.columns if name in column.names), None))
+
+    def discard_rows(self) -> None:
+        """Let it begin empty. Call it before anything else."""
+        self.snapshots = {}
+
+    @property
+    def partition_count(self) -> int:
+        """Among how many partitions its rows are distributed."""
+        present = len(self.log.end_offsets)
+        return min((values.get("partitions", present) for values in self._shapes), default=present)
+
+    @property
+    def own_components(self) -> list[Mapping[str, Any]]:
+        """The states in ``snapshots``."""
+        return [snapshot["components"][self.step.name] for snapshot in self.snapshots.values()]
+
+    @property
+    def description(self) -> Mapping[str, str]:
+        """The `TableStep.describe` with which it is stored, if that is known."""
+        descriptions = (snapshot.get("declared", {}).get(self.step.name) for snapshot in self.snapshots.values())
+        return next(filter(None, descriptions), {})
+
+    @cached_property
+    def edit(self) -> TableEdit:
+        """How its declaration has changed, if at all."""
+        read_schemas = partial(read_table_schemas, self._registry, f"{self.step.table.topic}-value")
+        schemas = read_schemas()
+        if self.restored is not None and self.restored.schema is not None:
+            schemas = chain([self.restored.schema], schemas)
+        elif self.is_undone:  # its declaration was set back, and the newest schemas are those of the mistake
+            schemas = iter(())
+        edit = find_edit(self.step.table, schemas, self.own_components, self.description)
+        generations = [component["generation"] for component in self.own_components]
+        missed_edits = [one for one in self.last_rebuild.edits if generations and one.generation > max(generations)]
+        return find_cleared_columns(edit, () if self.is_undone else read_schemas(), missed_edits)
+
+    @property
+    def record_key(self) -> str:
+        """The one in `description`, with the present names of its columns; empty if it is not known."""
+        return rename_words(self.description.get("record key", ""), self.step.table.new_names)
+
+    @cached_property
+    def partitions(self) -> list[FormerPartition]:
+        """All partitions. This converts the copies of 0.3, if no worker has. One without any state is empty, at offset 0."""
+        count = max(self.partition_count, 0 if self.has_other_topic else len(self.log.end_offsets))
+        partitions = []
+        for number in range(count):
+            own = self.snapshots[number]["components"][self.step.name] if number in self.snapshots else None
+            if own is None or not self.has_other_topic:
+                own = begin_table(self._list_sources(number), own)
+            partitions.append(FormerPartition(number, own))
+        return self._add_origin_offsets(partitions) if self.was_unrouted else partitions
+
+    def _add_origin_offsets(self, partitions: Sequence[FormerPartition]) -> list[FormerPartition]:
+        """Return the partitions of division 0 as tasks."""
+        origin_offsets = tuple(one.next_offset if one.number in self.snapshots else 0 for one in partitions)
+        tasks = []
+        for partition in partitions:
+            # Its numbers go on from its offset, although that now counts packs.
+            shift = partition.next_offset - (partition.next_offset << self.step.table.division.slot_bits)
+            history = replace(
+                partition.history,
+                event_base=partition.history.event_base + shift,
+                origin_offsets=origin_offsets,
+                origin_id=self._shapes[0].get("topic_id", ""),
+            )
+            tasks.append(replace(partition, component={**partition.component, "history": history.to_json()}))
+        return tasks
+
+    def list_forks(self, view: str) -> list[FormerPartition]:
+        """Return the rows that a view has of its own, where the log is shortened but continues them."""
+        if self.restored is not None:
+            return []
+        forks = []
+        for number, snapshot in self._checkpoints.load_component(self._plan.topic, view).items():
+            sources = replace(self._list_sources(number), load_checkpoint=partial(dict, snapshot))
+            fork = FormerPartition(number, begin_table(sources))
+            if 0 < sources.log_start <= fork.next_offset:
+                forks.append(fork)
+        return forks
+
+    def list_components(self) -> Iterator[tuple[int, str, Mapping[str, Any]]]:
+        """Yield the partition, name and plain values of the newest state of each step, unless a rebuild has replaced it."""
+        seen = set()
+        for stored, listed in self._checkpoints.list_manifests(self._plan.topic):
+            number = stored.place.partition
+            for name, component in listed.manifest.values["components"].items():
+                raised_by = component.get("generation", 0) - stored.place.generation
+                if (number, name) not in seen and raised_by >= self._checkpoints.deployment.raised_by(name):
+                    seen.add((number, name))
+                    yield number, name, self._add_fork(number, component)
+
+    def load_components(self, name: str) -> dict[int, Mapping[str, Any]]:
+        """Return these states of one step with their arrays, by partition."""
+        snapshots = self._checkpoints.load_component(self._plan.topic, name)
+        return {number: self._add_fork(number, snapshot["components"][name]) for number, snapshot in snapshots.items()}
+
+    def _add_fork(self, number: int, component: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Give a view the table that it has shared, if a replay has overtaken both. Its frozen states catch up from there."""
+        table = self._overtaken.get(number)
+        has_shared_table = FROZEN_AT in component and SOURCE_HISTORY not in component
+        if table is None or not has_shared_table or component["next_offset"] != table["next_offset"]:
+            return component
+        arrays = {**component.get("arrays", {}), **with_prefix(SOURCE, table["arrays"])}
+        return {**component, SOURCE_HISTORY: table["history"], "arrays": arrays}
+
+    def find_read_offset(self, number: int) -> int:
+        """Return how far any view or pipeline has read a partition. The dead letters before that are published."""
+        manifests = self._checkpoints.list_manifests(self._plan.topic)
+        states = (
+            listed.manifest.values["components"] for stored, listed in manifests if stored.place.partition == number
+        )
+        return max((component["next_offset"] for component in next(states, {}).values()), default=0)
+
+    def open(self, partition: FormerPartition, declared: SqlTable | None = None) -> StoredTable:
+        """Return the rows of a partition without converting them, by default under the present declaration."""
+        table = open_table(declared or self.step.table, self.workspace, partition.number)
+        table.restore(partition.component["arrays"])
+        if self.was_unrouted:
+            table.history = replace(partition.history, types=table.history.types)
+        return table
+
+    def open_unedited(self, partition: FormerPartition) -> StoredTable:
+        """Return the rows of a partition, under the former declaration."""
+        # The copies of 0.3 have been merged under the present one.
+        is_merged = partition.number not in self.snapshots and partition.history.periods
+        return self.open(partition, self.step.table if is_merged else self.edit.former)
+
+    def _add_listed_partitions(self) -> None:
+        deployment = self._checkpoints.deployment
+        generation = deployment.recorded_generation + deployment.raised_by(self.step.name)
+        count = max(len(self.log.end_offsets), self._checkpoints.settings.kafka.partitions, deployment.division.tasks)
+        number = 0
+        while number < max((one.get("partitions", count) for one in self.snapshots.values()), default=count):
+            if number not in self.snapshots:
+                listed = self._checkpoints.store.load_listed_table(self.step.table.name, number, self.log.topic_id)
+                if listed is not None and listed.component["generation"] >= generation:
+                    self.snapshots[number] = listed.as_checkpoint()
+            number += 1
+
+    def _list_sources(self, number: int) -> TableSources:
+        deployment = self._checkpoints.deployment
+        # Without its state, the offsets of the table's last rebuild mean nothing.
+        rebuilds = {name: rebuild for name, rebuild in deployment.rebuilds.items() if name != self.step.name}
+        return TableSources(
+            self.step,
+            number,
+            self.workspace,
+            StageRebuilds(self._plan, number, replace(deployment, rebuilds=rebuilds)),
+            self.find_read_offset(number) if self.has_other_topic else self.log.first_offsets[number],
+            partial(self._load_copies, number),
+            partial(self._registry.list_schema_ids, self.step.table.topic),
+        )
+
+    def _load_copies(self, number: int) -> Snapshot | None:
+        if self._plan.is_routed:  # 0.3 had no routers
+            return None
+        if self.restored or self._checkpoints.deployment.raised_by(self.step.name):
+            return None  # they may be of a table that was replaced or dropped
+        manifests = self._checkpoints.list_manifests(self._plan.topic)
+        return self._checkpoints.load([one for one in manifests if one[0].place.partition == number]).get(number)

@@ -1,0 +1,60 @@
+"""Refuse new views over shortened logs outside `fluvial apply`, which alone lets them begin with the stored tables."""
+
+import logging
+
+from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.compare import has_state
+from fluvial.deployment.changes.deployed import Deployed, read_deployed
+from fluvial.errors import FluvialError
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+
+log = logging.getLogger(__name__)
+
+
+def check_new_views(settings: Settings, catalog: Catalog) -> None:
+    """Say early what a worker would refuse. Blocking.
+
+    Raises:
+        ChangeError: see `require_whole_logs`.
+    """
+    if not any(view.tables for view in catalog.select_views(settings.worker.pipelines)):
+        return
+    try:
+        deployment = read_deployment(settings)
+        views = catalog.with_division(deployment.division).select_views(settings.worker.pipelines)
+        topics = {topic for view in views for topic in view.table_topics.values()}
+        if not deployment.rebuilds and not _has_shortened_log(settings, topics):
+            return
+        deployed = read_deployed(settings, topics)
+    except FluvialError as error:  # this user may not be allowed to read checkpoints
+        log.warning("it is left to the workers to check the input of new views: %s", error.message)
+        return
+    for view in views:
+        if not has_state(view, deployed):
+            require_whole_logs(view, deployed)
+
+
+def require_whole_logs(view: PlannedView, deployed: Deployed) -> None:
+    """Check that a view without a state can start at the first record of its tables.
+
+    Raises:
+        ChangeError: Kafka has deleted some.
+    """
+    for name, topic in view.table_topics.items():
+        rebuild = deployed.deployment.rebuilds.get(TABLE_PREFIX + name)
+        if any(deployed.log(topic).first_offsets) or (rebuild is not None and rebuild.differs_from_log):
+            raise ChangeError(
+                f"view {view.name} has no state, and would be incomplete with the records that Kafka has of {topic}",
+                hint="run `fluvial apply`, which computes it from the stored tables",
+            )
+
+
+def _has_shortened_log(settings: Settings, topics: set[str]) -> bool:
+    admin = KafkaAdmin.connect(settings.kafka)
+    partition_counts = admin.find_partition_counts(topics)
+    return any(admin.first_offsets(partitions_of(partition_counts)).values())

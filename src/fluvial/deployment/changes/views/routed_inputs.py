@@ -1,0 +1,211 @@
+"""What makes up a table after a change in a routed division. For plan and apply alike.
+
+Each task has its stored rows, then its *tail* (the rest of its partition of the task topic), and then its records in the table's
+own topic, the *origin*. A tail only adds marks, and records that the origin has lost. So a task can do without it.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import AsyncExitStack, aclosing
+from functools import cached_property
+
+import numpy as np
+
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.formats.packs import open_packs
+from fluvial.base.transport.erased import read_deletions
+from fluvial.base.transport.messages import columns_of
+from fluvial.deployment.changes.views.former_tables import FormerPartition
+from fluvial.deployment.changes.views.table_inputs import PartitionInput, TableInputs, read_with_archive
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_marks
+from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
+from fluvial.stream_apps.views.routing.merging import Merge, Merged
+from fluvial.stream_apps.views.routing.reading import read_merged
+from fluvial.stream_apps.views.tables.completeness import TableLacks
+from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.origin_offsets import count_between, find_greatest_offsets, find_least_offsets
+
+
+def choose_inputs_class(table: SqlTable) -> type[TableInputs]:
+    """Return the class for the division of a table."""
+    return RoutedInputs if table.division.is_routed else TableInputs
+
+
+class RoutedInputs(TableInputs):
+    """The inputs of a routed table. Its log is the task topic, but ``recipe.log`` is the fate of the origin."""
+
+    @property
+    def has_former_log(self) -> bool:
+        return not self.former.has_other_topic and not self.recipe.has_lost_task_log
+
+    @property
+    def has_former_origin(self) -> bool:
+        return self.recipe.keeps_rows and not self.former.has_other_origin
+
+    @cached_property
+    def available_offsets(self) -> list[int]:
+        return list(self.former.log.first_offsets)
+
+    @cached_property
+    def available_origin_offsets(self) -> list[int]:
+        """The first offset of each partition that the origin or its archive has."""
+        return self._find_available_offsets(self.former.origin_log)
+
+    def has_tail(self, former: FormerPartition) -> bool:
+        """Return whether the task topic continues a task."""
+        log = self.former.log
+        number = former.number
+        if not self.has_former_log or number >= len(log.end_offsets) or not self.recipe.keeps_rows:
+            return False
+        # Without a state, it is not known which packs count, or by which key they were routed.
+        if number not in self.former.snapshots and (self.last_rebuild.raised_by or self.recipe.redistributes):
+            return False
+        return log.first_offsets[number] <= former.next_offset <= log.end_offsets[number]
+
+    @cached_property
+    def rereads_origin(self) -> bool:
+        """Whether the origin replaces all stored rows. Events don't know their offsets there, so it cannot replace some."""
+        if not self.recipe.rereads or self.last_rebuild.keeps_below or any(self.available_origin_offsets):
+            return False
+        partitions = self.former.partitions
+        has_deletions = any(one.history.deletions for one in partitions)
+        return not has_deletions and not any(asyncio.run(self._has_removal(one)) for one in partitions)
+
+    @cached_property
+    def partitions(self) -> list[PartitionInput]:
+        return list(map(self._choose_input, self.former.partitions))
+
+    @cached_property
+    def skipped_records(self) -> int:
+        if not self.has_former_origin:
+            return sum(self.former.origin_log.first_offsets) if self.recipe.log == "recreated" else 0
+        reached_offsets = [asyncio.run(self._find_reached_offsets(one)) for one in self.former.partitions]
+        return count_between(find_least_offsets(reached_offsets), self.available_origin_offsets)
+
+    def find_obstacle(self) -> str:
+        if all(map(self.has_tail, self.former.partitions)):
+            return super().find_obstacle()
+        return f"{self.recipe.step.table.task_topic} lacks records that it has not stored"
+
+    def may_miss_deletions(self) -> bool:
+        former = self.former
+        has_all_marks = all(map(self.has_tail, former.partitions)) and not former.is_replaced
+        if has_all_marks or former.is_undone:
+            return False
+        return any(deletion.table == self.recipe.step.table.name for deletion in read_deletions(self.settings.kafka))
+
+    def find_lacks(self, view: PlannedView | None = None) -> TableLacks:
+        return self._find_lacks([*self._list_histories(view), TableHistory(missing_records=self.skipped_records)])
+
+    def choose_forks(self, view: PlannedView) -> dict[int, FormerPartition]:
+        """A fork would ignore the packs of the routers that follow a rebuild."""
+        return {} if self.recipe.is_rebuilt else super().choose_forks(view)
+
+    def list_origin_starts(self) -> list[int] | None:
+        if not self.has_former_origin:
+            return None
+        stored_offsets = find_least_offsets(one.history.origin_offsets for one in self.partitions)
+        return list(find_greatest_offsets([stored_offsets, self.available_origin_offsets]))
+
+    @cached_property
+    def origin_erasures(self) -> list[tuple[ErasureMark, list[int]]]:
+        """The erasures to repeat, in their order, each with the offsets of its marks in the origin.
+
+        Only an archive needs that. The records that Kafka had at an erasure are on the list of erased ones.
+        """
+        first_offsets = self.list_origin_starts()
+        if first_offsets is None or not count_between(first_offsets, self.former.origin_log.first_offsets):
+            return []
+        return sorted(asyncio.run(self._find_erasures(first_offsets)).items(), key=lambda erasure: sum(erasure[1]))
+
+    async def _find_erasures(self, first_offsets: Sequence[int]) -> dict[ErasureMark, list[int]]:
+        log = self.former.origin_log
+        offsets_by_mark: dict[ErasureMark, list[int]] = {}
+        for number, bounds in enumerate(zip(first_offsets, log.end_offsets, strict=False)):
+            async for records in read_with_archive(self.settings, self.recipe.step.table.topic, log, number, bounds):
+                mark_rows = np.flatnonzero((records.value.length < 0) & (records.offset >= first_offsets[number]))
+                for offset, mark in read_erasure_marks(records, mark_rows).items():
+                    offsets_by_mark.setdefault(mark, list(first_offsets))[number] = offset
+        return offsets_by_mark
+
+    async def read_origin(self, first_offsets: Sequence[int], end_offsets: Sequence[int]) -> AsyncIterator[Merged]:
+        """Yield records of the origin and its archive, in the order of a router."""
+        topic = self.recipe.step.table.topic
+        log = self.former.origin_log
+        if not count_between(first_offsets, log.first_offsets):
+            async for merged in read_merged(self.settings.kafka, topic, first_offsets, end_offsets):
+                yield merged
+            return
+        merge = Merge(topic, first_offsets)
+        merge.set_ends(end_offsets)
+        async with AsyncExitStack() as stack:
+            readers = [
+                await stack.enter_async_context(aclosing(read_with_archive(self.settings, topic, log, number, bounds)))
+                for number, bounds in enumerate(zip(first_offsets, end_offsets, strict=True))
+            ]
+            while merge or merge.count_unfetched():
+                for number in merge.list_needed_partitions():
+                    merge.add(await anext(readers[number], columns_of(topic, number, (), end_offsets[number])))
+                merge.set_ends(end_offsets)
+                yield merge.take()
+
+    def _choose_input(self, former: FormerPartition) -> PartitionInput:
+        history = self._convert_history(former)
+        if self.rereads_origin:
+            empty_history = TableHistory(horizon_ms=history.horizon_ms, event_base=history.event_base)
+            return PartitionInput(former, former.next_offset, empty_history)
+        first = self._find_least_offset(former)
+        if first < former.next_offset:
+            history = self._drop_later_periods(history, former, first)
+        return PartitionInput(former, first, history)
+
+    def _find_least_offset(self, former: FormerPartition) -> int:
+        table = self.recipe.step.table
+        loses_primary_key = "primary key" in self.former.description and not table.primary_key
+        if not self.recipe.rereads or loses_primary_key or not self.has_tail(former) or self.former.is_replaced:
+            return former.next_offset
+        seeds = [one for one in self.last_rebuild.tables if one.topic == table.task_topic]
+        seed_offsets = [one.first_offsets[former.number] for one in seeds if one.first_offsets]
+        first = max(self.available_offsets[former.number], former.history.repeated_before, *seed_offsets)
+        return min(self.skip_deletions(former, first), former.next_offset)
+
+    def _read_tail(self, former: FormerPartition) -> aclosing[AsyncGenerator[RecordColumns, None]]:
+        return aclosing(self.read(former.number, former.next_offset, self.former.log.end_offsets[former.number]))
+
+    async def _read_first_timestamp(self, number: int, first: int, end: int) -> float:
+        """Periods have the times of the origin."""
+        table = self.recipe.step.table
+        async with aclosing(self.read(number, first, end)) as batches:
+            async for records in batches:
+                unpacked = open_packs(records, table.topic)[0].records
+                if len(timestamps := unpacked.timestamp[unpacked.offset >= first << table.division.slot_bits]):
+                    return int(timestamps[0])
+        return float("inf")
+
+    async def _has_removal(self, former: FormerPartition) -> bool:
+        """Return whether a tail has the mark of a deletion or an erasure, which the origin lacks."""
+        if self.has_tail(former):
+            async with self._read_tail(former) as batches:
+                async for records in batches:
+                    mark_rows = np.flatnonzero(records.value.length < 0)
+                    offsets = [*read_deletion_marks(records), *read_erasure_marks(records, mark_rows)]
+                    if max(offsets, default=-1) >= former.next_offset:
+                        return True
+        return False
+
+    async def _find_reached_offsets(self, former: FormerPartition) -> Sequence[int]:
+        """Return the origin offsets to which a tail leads without a gap, if the origin itself does not have the records."""
+        history = former.history
+        offsets = history.origin_offsets
+        if not self.has_tail(former) or not count_between(offsets, self.available_origin_offsets):
+            return offsets
+        async with self._read_tail(former) as batches:
+            async for records in batches:
+                packed, _ = open_packs(records, self.recipe.step.table.topic)
+                for pack in packed.packs.values():
+                    has_gap = count_between(offsets, pack.first_offsets.tolist())
+                    if pack.generation == history.router_generation and not has_gap:
+                        offsets = find_greatest_offsets([offsets, pack.next_offsets.tolist()])
+        return offsets

@@ -1,0 +1,230 @@
+"""Computes the rows of a table in a routed division; see `routed_inputs`. For plan and apply alike.
+
+A rebuild routes the rest of the origin in memory, so that all tasks end at the same origin offsets. Routers of a new generation
+begin there, and the tasks ignore what former ones still write. That covers edits, other record keys, and lost topics alike.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import cached_property
+
+import pyarrow as pa
+
+from fluvial.base.diagnostics.progress import ProgressStep
+from fluvial.base.formats.avro.sql_types import SQL_TABLE
+from fluvial.base.formats.columnar.records import I64
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.deployment.changes.reach import now_ms
+from fluvial.deployment.changes.views import rewriting
+from fluvial.deployment.changes.views.edits.replay import EditReplay
+from fluvial.deployment.changes.views.former_tables import FormerPartition
+from fluvial.deployment.changes.views.routed_inputs import RoutedInputs
+from fluvial.deployment.changes.views.table_inputs import PartitionInput
+from fluvial.deployment.changes.views.table_rows import LogListener, TableRows, erase_events
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.views.deployment.table_reader import TablePartition
+from fluvial.stream_apps.views.routing.keys import TaskChooser
+from fluvial.stream_apps.views.routing.packing import Packer
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
+from fluvial.stream_apps.views.runtime.table_updates import erase_rows, open_table
+from fluvial.stream_apps.views.tables.history import combine_histories
+from fluvial.stream_apps.views.tables.origin_offsets import count_between, find_greatest_offsets, find_least_offsets
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.stage import PartitionStage
+
+# Packs in memory get offsets so far beyond the log. Workers go on meanwhile, and a DELETE may name their events by number.
+_SKIPPED_OFFSETS = 1 << 20
+
+
+def choose_rows_class(table: SqlTable) -> type[TableRows]:
+    """Return the class for the division of a table."""
+    return RoutedRows if table.division.is_routed else TableRows
+
+
+class RoutedRows(TableRows):
+    """The rows of a routed table. After a rebuild, the offsets of its partitions are made up until `hand_over`."""
+
+    _inputs: RoutedInputs
+
+    @cached_property
+    def unedited(self) -> list[StoredTable]:
+        former = self._former
+        tables = list(map(former.open_unedited, former.partitions))
+        if SQL_TABLE not in self._inputs.schema:
+            return tables
+        for table, partition in zip(tables, former.partitions, strict=True):
+            if self._inputs.has_tail(partition):
+                stage = self._open_stage(TablePartition(table, partition.next_offset), table.declared)
+                end = former.log.end_offsets[partition.number]
+                asyncio.run(self._process(stage, end, LogListener(), former.undone_statements))
+        partitions = self._leave_task_log(tables)
+        stages = [self._open_stage(partition, partition.table.declared) for partition in partitions]
+        self._read_origin(stages, former.origin_log.end_offsets, [LogListener()] * len(stages))
+        return [partition.table for partition in partitions]
+
+    def fill_all(self, listen: Callable[[FormerPartition], LogListener]) -> list[TablePartition]:
+        if not self._recipe.is_rebuilt:
+            return super().fill_all(listen)
+        sources = self._inputs.partitions
+        listeners = [listen(source.former) for source in sources]
+        replays = [EditReplay(self._step.table, self.edits, self._former.workspace) for _ in sources]
+        invalid_ids: list[list[I64]] = [[] for _ in sources]
+        partitions = self._leave_task_log(list(map(self._read_tail, sources, listeners, replays, invalid_ids)))
+        all_ends = [*(edit.end_offsets for edit in self.edits), self._former.origin_log.end_offsets]
+        for number, end_offsets in enumerate(all_ends):
+            stages = [self._open_before_edit(one, replays[one.table.partition], number) for one in partitions]
+            self._read_origin(stages, end_offsets, listeners)
+            partitions = [replace(one, next_offset=stages[one.table.partition].next_offset) for one in partitions]
+            for partition in partitions if number < len(self.edits) else ():
+                replays[partition.table.partition].remove_invalid_events(number, partition.table)
+        for partition, ids in zip(partitions, invalid_ids, strict=True):
+            erase_events(partition.table, ids)
+        return partitions
+
+    def read_log(self, partition: TablePartition, end: int, listener: LogListener) -> TablePartition:
+        """The packs that a task accepts are all younger than the recorded edits."""
+        asyncio.run(self._process(self._open_stage(partition), end, listener))
+        return TablePartition(partition.table, end)
+
+    def redistribute(
+        self, sources: Sequence[StoredTable], count: int
+    ) -> tuple[list[StoredTable], rewriting.ChoosePartitions]:
+        self._report(ProgressStep(self._step.name, "distributing its rows"))
+        return self._divide(sources, self._step.table, count)
+
+    def hand_over(
+        self, sources: Sequence[TablePartition], tables: Sequence[StoredTable], origin_offsets: Sequence[int]
+    ) -> list[TablePartition]:
+        """Let the tasks that were made of the result of `fill_all` continue at the ends of their log, with new routers."""
+        next_number = max(source.table.number_at(source.next_offset) for source in sources)
+        deletions = tuple(span for source in sources for span in source.table.history.deletions)
+        if self._recipe.log == "recreated":
+            tables[0].history = tables[0].history.with_missing(self._inputs.skipped_records)
+        partitions = []
+        for table, end in zip(tables, self._former.log.end_offsets, strict=True):
+            event_base = max(next_number - (end << table.declared.division.slot_bits), 0)
+            table.history = replace(
+                replace(table.history, deletions=deletions).on_new_log(event_base, origin_offsets),
+                origin_id="" if self._recipe.log == "copied" else self._former.origin_log.topic_id,
+                router_generation=self._generation,
+                router_start=tuple(origin_offsets),
+            )
+            partitions.append(TablePartition(table, end))
+        return partitions
+
+    def _divide(
+        self, sources: Sequence[StoredTable], keyed: SqlTable, count: int
+    ) -> tuple[list[StoredTable], rewriting.ChoosePartitions]:
+        """Return tasks with the rows of others, by the record key of a declaration."""
+        chooser = TaskChooser(keyed, self._inputs.schema, count)
+        targets = [open_table(sources[0].declared, self._former.workspace, task) for task in range(count)]
+        histories = combine_histories([source.history for source in sources], count)
+        for target, history in zip(targets, histories, strict=True):
+            target.reset(replace(history, origin_offsets=sources[0].history.origin_offsets))
+
+        def choose(rows: pa.Table, partition: int) -> I64:
+            return chooser.for_rows(rows)
+
+        rewriting.redistribute(sources, targets, choose)
+        return targets, choose
+
+    # --- the task topic
+
+    def _read_tail(
+        self, source: PartitionInput, listener: LogListener, replay: EditReplay, invalid_ids: list[I64]
+    ) -> StoredTable:
+        """Return a task with its stored rows and its tail."""
+        former = source.former
+        partition = self._keep_rows(source, invalid_ids)
+        table = partition.table
+        if self._inputs.rereads_origin or not self._inputs.has_tail(former):
+            return table
+        origin_offsets = former.history.origin_offsets
+        # Each edit has raised the generation of the routers, so a tail lies between two of them.
+        edits = self._inputs.last_rebuild.edits
+        edit_number = sum(not count_between(origin_offsets, edit.end_offsets) for edit in edits)
+        stage = self._open_before_edit(partition, replay, edit_number)
+        missing_records = table.history.missing_records
+        if partition.next_offset < former.next_offset:
+            table.history = replace(table.history, origin_offsets=())
+            asyncio.run(self._process(stage, former.next_offset, listener))
+        table.history = replace(table.history, origin_offsets=origin_offsets, missing_records=missing_records)
+        asyncio.run(self._process(stage, self._former.log.end_offsets[former.number], listener))
+        return table
+
+    def _leave_task_log(self, tables: Sequence[StoredTable]) -> list[TablePartition]:
+        """Return tasks that accept the packs of `_route`."""
+        former = self._former
+        if self._regroups_keys:
+            tables, _ = self._divide(tables, tables[0].declared, len(tables))
+        for table in tables:
+            origin_offsets = table.history.origin_offsets or (0,)  # without any, it would not notice a gap
+            table.history = replace(table.history, origin_offsets=origin_offsets, router_generation=0)
+        offset = max([0, *former.log.end_offsets, *(partition.next_offset for partition in former.partitions)])
+        return [TablePartition(table, offset + _SKIPPED_OFFSETS) for table in tables]
+
+    # --- the origin
+
+    @property
+    def _regroups_keys(self) -> bool:
+        """Whether producers have chosen the partitions of rows that later records replace. They may have another hash."""
+        return self._former.was_unrouted and bool(self._step.table.primary_key)
+
+    def _read_origin(
+        self, stages: Sequence[PartitionStage], end_offsets: Sequence[int], listeners: Sequence[LogListener]
+    ) -> None:
+        """Like `_route`, but it also repeats the erasures."""
+        for mark, mark_offsets in self._inputs.origin_erasures:
+            if count_between(end_offsets, mark_offsets):
+                break
+            asyncio.run(self._route(stages, mark_offsets, listeners))
+            for table in (stage.operators_of(TableOperator)[0].table for stage in stages):
+                has_later_records = count_between(mark_offsets, table.history.origin_offsets)
+                if not has_later_records:
+                    erase_rows(table, replace(mark, column=table.declared.new_names.get(mark.column, mark.column)))
+        asyncio.run(self._route(stages, end_offsets, listeners))
+
+    async def _route(
+        self, stages: Sequence[PartitionStage], end_offsets: Sequence[int], listeners: Sequence[LogListener]
+    ) -> None:
+        """Give all tasks their records before some offsets of the origin."""
+        inputs = self._inputs
+        if not inputs.has_former_origin or not stages:
+            return
+        tables = [stage.operators_of(TableOperator)[0].table for stage in stages]
+        log_ends = self._former.origin_log.end_offsets
+        ends = find_least_offsets([end_offsets, log_ends])[: len(log_ends)]
+        stored_offsets = find_least_offsets(table.history.origin_offsets for table in tables)
+        if not count_between(stored_offsets, ends):
+            return
+        readable_offsets = find_greatest_offsets([stored_offsets, inputs.available_origin_offsets])
+        firsts = list(map(min, readable_offsets, ends))
+        is_keyed_as_declared = inputs.rereads_origin or self._regroups_keys
+        keyed = tables[0].declared if is_keyed_as_declared else self._former.keyed_table
+        division = replace(keyed.division, tasks=len(stages))
+        packer = Packer(replace(keyed, division=division), inputs.schema, inputs.registry, firsts)
+        await _deliver(packer.pack([]), stages, listeners)  # shows any gap
+        if not (total := count_between(firsts, ends)):
+            return
+        async for merged in inputs.read_origin(firsts, ends):
+            await _deliver(await asyncio.to_thread(packer.pack_merged, merged), stages, listeners)
+            done = count_between(firsts, merged.next_offsets.tolist())
+            self._report(ProgressStep(self._step.name, f"records of {keyed.topic}", done, total))
+
+
+async def _deliver(
+    packs: Sequence[ProducerRecord], stages: Sequence[PartitionStage], listeners: Sequence[LogListener]
+) -> None:
+    values_by_task = defaultdict(list)
+    for pack in packs:
+        values_by_task[pack.partition].append(pack.value)
+    for stage, listener in zip(stages, listeners, strict=True):
+        values = enumerate(values_by_task[stage.partition], stage.next_offset)
+        records = [PlainRecord(offset, now_ms(), None, value) for offset, value in values]
+        batch = columns_of(stage.plan.topic, stage.partition, records, stage.next_offset + len(records))
+        output = await asyncio.to_thread(stage.process, batch, batch.next_offset)
+        if output.dead and listener.publish_letters:
+            await listener.publish_letters(output.dead)

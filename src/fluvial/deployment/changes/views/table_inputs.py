@@ -1,0 +1,205 @@
+"""Which stored rows and which records make up a table after a change, and what it lacks then. For plan and apply alike."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any
+
+from fluvial.base.formats.columnar.records import RecordColumns, before_offset
+from fluvial.base.transport.deployment import Rebuild
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes.views.former_tables import FormerPartition, FormerTable
+from fluvial.deployment.changes.views.table_changes import TableRecipe
+from fluvial.settings import Settings
+from fluvial.stream_apps.log.bounds import Log
+from fluvial.stream_apps.log.sources import ArchiveSource, TopicSource, archived_ranges
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.views.tables.completeness import TableLacks, find_lacks
+from fluvial.stream_apps.views.tables.history import BEFORE_LOG, TableHistory
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionInput:
+    """The stored rows before ``first_offset``, which have this ``history``, and the records from there on."""
+
+    former: FormerPartition
+    first_offset: int
+    history: TableHistory
+
+
+@dataclass(frozen=True)
+class TableInputs:
+    """Blocking. ``last_rebuild`` is the table's, and ``schema`` that of its records."""
+
+    settings: Settings
+    registry: Registry
+    schema: Mapping[str, Any]
+    former: FormerTable
+    last_rebuild: Rebuild
+    recipe: TableRecipe
+
+    @property
+    def has_former_log(self) -> bool:
+        """Whether the offsets of the stored rows are those of the present log."""
+        return self.recipe.log in ("same", "copied") and not self.former.has_other_topic
+
+    @property
+    def has_former_origin(self) -> bool:
+        """The same for the table's own topic. Only a routed table has another log."""
+        return self.has_former_log
+
+    @cached_property
+    def available_offsets(self) -> list[int]:
+        """The first offset of each partition that the log or the archive has."""
+        return self._find_available_offsets(self.former.log)
+
+    def _find_available_offsets(self, log: Log) -> list[int]:
+        archive = self.settings.worker.archive
+        uses_archive = archive and self.recipe.is_rebuilt and self.has_former_origin and any(log.first_offsets)
+        archived = archived_ranges(str(archive), self.recipe.step.table.topic, log) if uses_archive else {}
+        return [archived[number][0] if number in archived else first for number, first in enumerate(log.first_offsets)]
+
+    @cached_property
+    def partitions(self) -> list[PartitionInput]:
+        """The input of each former partition."""
+        if not self.has_former_log:
+            return [PartitionInput(one, one.next_offset, self._convert_history(one)) for one in self.former.partitions]
+        return list(map(self._choose_input, self.former.partitions))
+
+    @property
+    def skipped_records(self) -> int:
+        """At most so many records were deleted since the table has last stored any."""
+        if self.has_former_log:
+            return sum(max(one.first_offset - one.former.next_offset, 0) for one in self.partitions)
+        return sum(self.former.log.first_offsets) if self.recipe.log == "recreated" else 0
+
+    def find_lacks(self, view: PlannedView | None = None) -> TableLacks:
+        """Return what the table lacks afterwards, or the rows with which a view begins."""
+        of_new_log = TableHistory(missing_records=0 if self.has_former_log else self.skipped_records)
+        return self._find_lacks([*self._list_histories(view), of_new_log])
+
+    def _list_histories(self, view: PlannedView | None) -> list[TableHistory]:
+        histories = {one.former.number: one.history for one in self.partitions}
+        histories |= {number: fork.history for number, fork in self.choose_forks(view).items()} if view else {}
+        return list(histories.values())
+
+    def choose_forks(self, view: PlannedView) -> dict[int, FormerPartition]:
+        """Return a view's own rows, for the partitions in which these lack less than the table's."""
+        fields = view.fields_of(self.recipe.step.table.name)
+
+        def count_lacks(history: TableHistory) -> tuple[int, int]:
+            return len(self._find_lacks([history]).describe(fields)), history.missing_records
+
+        of_table = [count_lacks(one.history) for one in self.partitions]
+        if (
+            self.recipe.log != "same"
+            or self.recipe.redistributes
+            or self.recipe.converts
+            or not any(map(any, of_table))
+        ):
+            return {}
+        if any(one.history.horizon_ms for one in self.former.partitions):  # frozen states complement the table's rows
+            return {}
+        forks = self.former.list_forks(view.name)
+        return {fork.number: fork for fork in forks if count_lacks(fork.history) < of_table[fork.number]}
+
+    def find_obstacle(self) -> str:
+        """Return why workers cannot continue the table, if they cannot."""
+        topic = self.recipe.step.table.topic
+        return f"Kafka has deleted records of {topic} that it has not stored" if self.skipped_records else ""
+
+    def may_miss_deletions(self) -> bool:
+        """Return whether the mark of a deletion may be gone, although the records around it are not."""
+        return False
+
+    def list_origin_starts(self) -> list[int] | None:
+        """Return from which offsets the table's own topic is read, if it continues the stored rows."""
+        return [one.first_offset for one in self.partitions] if self.has_former_log else None
+
+    def read(self, number: int, first: int, end: int) -> AsyncGenerator[RecordColumns, None]:
+        """Yield the records of a partition; see `read_with_archive`."""
+        return read_with_archive(
+            self.settings, self.recipe.step.table.task_topic, self.former.log, number, (first, end)
+        )
+
+    def skip_deletions(self, former: FormerPartition, first: int) -> int:
+        """Return the first offset at or after another from which the records bring no deleted event back."""
+        for span in self._convert_history(former).deletions:
+            may_revive = span.first_offset < 0 or bool(self.recipe.step.table.identity)
+            if may_revive and span.first_offset < first <= span.mark_offset < former.next_offset:
+                return span.mark_offset + 1
+        return first
+
+    def _find_lacks(self, histories: Iterable[TableHistory]) -> TableLacks:
+        return find_lacks(self.recipe.step.table, self.schema, histories, self.registry)
+
+    def _convert_history(self, former: FormerPartition) -> TableHistory:
+        history = replace(former.history, missing_records=0) if self.recipe.forgets_gaps else former.history
+        if not self.recipe.converts:
+            return history
+        history = self.former.edit.convert_history(history, self.registry)
+        if history.deletions and self.former.edit.changes_keys:  # the repetitions of deleted events might count now
+            return history.with_deletion(BEFORE_LOG, history.deletions[-1].mark_offset)
+        return history
+
+    def _choose_input(self, former: FormerPartition) -> PartitionInput:
+        available = self.available_offsets[former.number]
+        history = self._convert_history(former)
+        first = self.skip_deletions(former, max(available, self._find_least_offset(former)))
+        if first >= former.next_offset:
+            return PartitionInput(former, first, history.with_missing(first - former.next_offset))
+        has_rows_of_lost_log = bool(self.last_rebuild.keeps_below)
+        if not first and not has_rows_of_lost_log:
+            return PartitionInput(former, 0, TableHistory(horizon_ms=history.horizon_ms, event_base=history.event_base))
+        history = self._drop_later_periods(history, former, first)
+        if not has_rows_of_lost_log and not self.last_rebuild.combines_partitions:
+            history = replace(history, missing_records=min(history.missing_records, first))
+        return PartitionInput(former, first, history)
+
+    def _drop_later_periods(self, history: TableHistory, former: FormerPartition, first: int) -> TableHistory:
+        first_ms = asyncio.run(self._read_first_timestamp(former.number, first, former.next_offset))
+        later_periods = [period for period in history.periods[1:] if (period.first_ms or 0) < first_ms]
+        return replace(history, periods=(*history.periods[:1], *later_periods))
+
+    def _find_least_offset(self, former: FormerPartition) -> int:
+        """Return from where the records of a partition can replace stored rows."""
+        table = self.recipe.step.table
+        last = self.last_rebuild
+        is_whole = not any(self.available_offsets) and not last.keeps_below
+        was_changing = "primary key" in self.former.description
+        if not self.recipe.rereads or (was_changing and not table.primary_key and not is_whole):
+            return former.next_offset
+        # Rows that have moved are read again in all partitions or in none.
+        if is_whole and last.combines_partitions:
+            is_whole = not any(self._convert_history(one).has_unrepeatable_deletion for one in self.former.partitions)
+        # The log does not say which of two partitions has the newer version of a key.
+        if is_whole and not (last.combines_partitions and table.primary_key):
+            return 0
+        if (last.combines_partitions or last.keeps_below) and last.tables:  # earlier rows have lost their offsets
+            return min(dict(enumerate(last.tables[0].first_offsets)).get(former.number, 0), former.next_offset)
+        return 0
+
+    async def _read_first_timestamp(self, number: int, first: int, end: int) -> float:
+        async with aclosing(self.read(number, first, end)) as batches:
+            async for records in batches:
+                if len(timestamps := records.timestamp[records.offset >= first]):
+                    return int(timestamps[0])
+        return float("inf")
+
+
+async def read_with_archive(
+    settings: Settings, topic: str, log: Log, number: int, bounds: tuple[int, int]
+) -> AsyncGenerator[RecordColumns, None]:
+    """Yield records of a partition; those that Kafka has deleted from the archive. The first batch may begin earlier."""
+    first, end = bounds
+    log_start = min(max(log.first_offsets[number], first), end)
+    if first < log_start:
+        archive = ArchiveSource(str(settings.worker.archive), topic)
+        async for batch in archive.read({number: (first, log_start)}):
+            yield before_offset(batch.columns(), log_start)
+    if log_start < end:
+        async with TopicSource(settings.kafka, topic) as source:
+            async for batch in source.read({number: (log_start, end)}):
+                yield before_offset(batch.columns(), end)

@@ -1,0 +1,312 @@
+"""Computes the rows of a table before and after a change, in local files. For plan and apply alike."""
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.sql_types import SQL_TABLE
+from fluvial.base.formats.columnar.records import I64, RecordColumns
+from fluvial.base.transport.dead_letters import DeadLetter
+from fluvial.base.transport.deployment import DeploymentRecord, RecordedEdit
+from fluvial.base.transport.erased import ErasedOffsets, read_skipped_by_views, select_records
+from fluvial.base.transport.passed_ranges import PassedRanges
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.views import rewriting
+from fluvial.deployment.changes.views.deletions import require_fitting_deletions
+from fluvial.deployment.changes.views.edits.conversion import RowConversion
+from fluvial.deployment.changes.views.edits.counts import EditCounts, count_conversion, count_differences
+from fluvial.deployment.changes.views.edits.replay import EditReplay, record_edit
+from fluvial.deployment.changes.views.former_tables import FormerPartition
+from fluvial.deployment.changes.views.table_inputs import PartitionInput, TableInputs
+from fluvial.errors import LostFileError
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.plan.views.nodes import ID
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.views.deployment.table_reader import TablePartition
+from fluvial.stream_apps.views.messages.deletion_marks import list_undone_marks
+from fluvial.stream_apps.views.messages.expiry_marks import read_horizons
+from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, TableOperator
+from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.stream_apps.views.storage.changes import numbers_of
+from fluvial.stream_apps.views.tables.history import TableHistory, combine_histories
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.stage import PartitionStage
+from fluvial.stream_apps.worker.stage_factory import StageFactory
+
+
+@dataclass(frozen=True, slots=True)
+class LogListener:
+    """What gets the updates and the dead letters of the records that are read. A plan needs neither."""
+
+    observe: ObserveUpdate | None = None
+    publish_letters: Callable[[Sequence[DeadLetter]], Awaitable[None]] | None = None
+
+
+class TableRows:
+    """Follows a `TableRecipe`. ``generation`` is the table's afterwards. Blocking; it changes nothing on any server."""
+
+    def __init__(
+        self, inputs: TableInputs, plan: TopicPlan, generation: int, report: ReportProgress = no_report
+    ) -> None:
+        self._inputs = inputs
+        self._recipe = inputs.recipe
+        self._former = inputs.former
+        self._step = inputs.recipe.step
+        self._plan = replace(plan, steps=(self._step,))
+        self._generation = generation
+        self._report = report
+        #: Whether an undo has passed over expiry marks, so that its rows no longer follow from the log.
+        self.has_skipped_expiry = False
+
+    # --- before
+
+    @cached_property
+    def unedited(self) -> list[StoredTable]:
+        """The partitions under the former declaration, with all acknowledged records."""
+        tables = list(map(self._former.open_unedited, self._former.partitions))
+        # The former schema of a topic that is declared in Python is not known.
+        if not self._inputs.has_former_log or SQL_TABLE not in self._inputs.schema:
+            return tables
+        for table, former, end in zip(tables, self._former.partitions, self._former.log.end_offsets, strict=False):
+            first = max(former.next_offset, self._inputs.available_offsets[former.number])
+            if first < end:
+                stage = self._open_stage(TablePartition(table, first), table.declared)
+                asyncio.run(self._process(stage, end, LogListener(), self._former.undone_statements))
+        return tables
+
+    def count_conversion(self) -> EditCounts:
+        """Return what the edit does to each row by itself."""
+        if not self._former.edit.may_lose_values:
+            return EditCounts()
+        return count_conversion(self._former.edit, self.unedited, self._new_table(0, TableHistory()))
+
+    @property
+    def may_displace_rows(self) -> bool:
+        """Whether the result may be other than the converted rows, because of this edit or an earlier one."""
+        rereads_edited_log = self._recipe.rereads and self._is_edited
+        undoes_deletions = bool(self._former.undone_statements)
+        return rereads_edited_log or undoes_deletions or (self._recipe.converts and self._former.edit.changes_keys)
+
+    def add_differences(self, counts: EditCounts, tables: Sequence[StoredTable]) -> EditCounts:
+        """Return the counts of the conversion with all other differences of the rebuilt partitions."""
+        displaced_rows, new_rows = count_differences(self._former.edit, self.unedited, tables)
+        rows = sum(table.count_rows() for table in self.unedited)
+        return replace(counts, rows=rows, displaced_rows=displaced_rows, new_rows=new_rows)
+
+    # --- after
+
+    @property
+    def _is_edited(self) -> bool:
+        return self._recipe.converts or bool(self._inputs.last_rebuild.edits)
+
+    @cached_property
+    def edits(self) -> tuple[RecordedEdit, ...]:
+        """The recorded edits of the table, and then the present one."""
+        edits = self._inputs.last_rebuild.edits
+        if self._recipe.converts and SQL_TABLE in self._inputs.schema:
+            return *edits, record_edit(self._former.edit, self._former.origin_log.end_offsets, self._generation)
+        return edits
+
+    def preview(self) -> list[StoredTable]:
+        """Return the partitions after the change."""
+        tables = [partition.table for partition in self.fill_all(lambda _: LogListener())]
+        return self.redistribute(tables, len(tables))[0] if self._recipe.redistributes else tables
+
+    def fill_all(self, listen: Callable[[FormerPartition], LogListener]) -> list[TablePartition]:
+        """Return all former partitions; see `fill`."""
+        return [self.fill(source, listen(source.former)) for source in self._inputs.partitions]
+
+    def fill(self, source: PartitionInput, listener: LogListener) -> TablePartition:
+        """Return a former partition under the declared rules, with the records that workers will not read."""
+        invalid_ids: list[I64] = []
+        partition = self._keep_rows(source, invalid_ids)
+        if self._recipe.is_rebuilt and self._inputs.has_former_log:
+            partition = self.read_log(partition, self._choose_end(source), listener)
+        erase_events(partition.table, invalid_ids)
+        return partition
+
+    def _choose_end(self, source: PartitionInput) -> int:
+        former = source.former
+        log = self._former.log
+        end = log.end_offsets[former.number]
+        # Workers only know the present declaration and the present partitions.
+        is_read_otherwise = self._is_edited or self._former.is_undone or self._inputs.last_rebuild.undone_deletions
+        if not is_read_otherwise and not self._recipe.redistributes and self._recipe.log == "same":
+            read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
+            end = min(max(read_offset, log.first_offsets[former.number]), end)
+        return end
+
+    def read_log(self, partition: TablePartition, end: int, listener: LogListener) -> TablePartition:
+        """Apply the records before an offset, each as the table was declared when it was written."""
+        table = partition.table
+        replay = EditReplay(self._step.table, self.edits, self._former.workspace)
+        for number, edit in enumerate(self.edits):
+            edit_offset = min(dict(enumerate(edit.end_offsets)).get(table.partition, 0), end)
+            if partition.next_offset < edit_offset:
+                stage = self._open_before_edit(partition, replay, number)
+                asyncio.run(self._process(stage, edit_offset, listener))
+                partition = TablePartition(table, edit_offset)
+            replay.remove_invalid_events(number, table)
+        if partition.next_offset >= end:
+            return partition
+        asyncio.run(self._process(self._open_stage(partition), end, listener))
+        return TablePartition(table, end)
+
+    def redistribute(
+        self, sources: Sequence[StoredTable], count: int
+    ) -> tuple[list[StoredTable], rewriting.ChoosePartitions]:
+        """Return the partitions of the present or future log, and how their rows were chosen."""
+        self._report(ProgressStep(self._step.name, "distributing its rows"))
+        histories = [table.history for table in sources]
+        if self._recipe.log == "recreated":
+            histories.append(TableHistory(missing_records=self._inputs.skipped_records))
+        targets = list(map(self._new_table, range(count), combine_histories(histories, count)))
+        for source, target in zip(sources, targets, strict=False) if self._recipe.log == "same" else ():
+            target.history = replace(target.history, deletions=source.history.deletions)
+        choose: rewriting.ChoosePartitions = rewriting.keep_partition
+        if self._recipe.redistributes or count != len(sources):
+            choose = rewriting.partition_like_producers(self._step.table, self._inputs.schema, count)
+        rewriting.redistribute(sources, targets, choose)
+        return targets, choose
+
+    def _keep_rows(self, source: PartitionInput, invalid_ids: list[I64]) -> TablePartition:
+        """Invalid events with an identity are only listed, so that their repetitions in the log are still recognized."""
+        former = source.former
+        table = self._new_table(former.number, source.history)
+        if former.number >= self._former.partition_count:  # it must refuse the repetitions of expired events too
+            horizon_ms = max(partition.history.horizon_ms for partition in self._former.partitions)
+            table.history = replace(table.history, horizon_ms=horizon_ms)
+        if not source.history.periods:
+            return TablePartition(table, source.first_offset)
+        stored = self._former.open_unedited(former) if self._recipe.converts else self._former.open(former)
+        if not self._recipe.rereads and not self._recipe.converts:
+            stored.history = table.history
+            return TablePartition(stored, source.first_offset)
+        self._report(ProgressStep(self._step.name, f"copying the rows of partition {former.number}"))
+        if stored.declared.primary_key:
+            rewriting.copy_versions(stored, table, self._former.edit.cleared_names)
+            return TablePartition(table, source.first_offset)
+        conversion = RowConversion.between(stored, table, self._former.edit.cleared_names)
+
+        def convert(rows: pa.Table) -> pa.Table:
+            if not table.declared.identity:
+                return conversion.select_valid(rows)
+            converted = conversion.convert(rows)
+            if converted.is_invalid.any():
+                invalid_ids.append(numbers_of(rows, ID)[converted.is_invalid])
+            return converted.rows
+
+        events = map(convert, self._read_events(stored, table))
+        next_offset = rewriting.copy_events_before(events, table, source.first_offset, former.next_offset)
+        if (safe_offset := self._inputs.skip_deletions(former, next_offset)) > next_offset:
+            return self._keep_rows(replace(source, first_offset=safe_offset), invalid_ids)
+        return TablePartition(table, next_offset)
+
+    def _read_events(self, stored: StoredTable, target: StoredTable) -> Iterator[pa.Table]:
+        for number, run in enumerate(stored.store.runs):
+            try:
+                yield stored.read_part(number)
+            except LostFileError as error:
+                if not self._recipe.accepts_losses:
+                    hint = "restore it from a backup, or give --archive. --incomplete drops its rows"
+                    raise ChangeError(f"cannot rebuild {self._step.name}: {error.message}", hint=hint) from None
+                target.history = target.history.with_missing(run.rows)
+
+    def _new_table(self, number: int, history: TableHistory) -> StoredTable:
+        table = open_table(self._step.table, self._former.workspace, number)
+        table.reset(history)
+        return table
+
+    # --- the log
+
+    @cached_property
+    def erased_offsets(self) -> Mapping[str, ErasedOffsets]:
+        """The records that the table skips, as `StageFactory` takes them."""
+        return read_skipped_by_views(
+            self._inputs.settings.kafka, [self._plan.origin_topic], {self._step.name: self._generation}
+        )
+
+    def _open_before_edit(self, partition: TablePartition, replay: EditReplay, number: int) -> PartitionStage:
+        """Return a stage for the records just before one of `edits`, or for those after the last."""
+        if number == len(self.edits):
+            return self._open_stage(partition)
+        stage = self._open_stage(partition, replay.declare_for_decoding(number))
+        [operator] = stage.operators_of(TableOperator)
+        operator.read_events = partial(replay.read_events, number)
+        return stage
+
+    def _open_stage(self, partition: TablePartition, former: SqlTable | None = None) -> PartitionStage:
+        """Return a stage that continues a partition. It decodes records with the present declaration, or a former one."""
+        plan = self._plan
+        settings = self._inputs.settings.worker
+        schema: Mapping[str, Any] = self._inputs.schema
+        if former is not None:
+            schema = table_schema(former)
+            plan = replace(plan, event_time=table_topic(former).event_time)
+        if former is not None or self._former.is_undone:
+            # Too many dead letters may be the very reason for the edit.
+            settings = settings.model_copy(update={"dead_letter_ratio": float("inf"), "dead_letter_run": sys.maxsize})
+        factory = StageFactory(
+            settings,
+            {plan.topic: plan},
+            {plan.topic: Decoder(schema, self._inputs.registry)},
+            {plan.topic: len(self._former.log.end_offsets)},
+            DeploymentRecord(settings.generation),
+            skipped_by_views=self.erased_offsets,
+            passed=PassedRanges(self._inputs.settings.kafka),
+        )
+        return continue_partition(factory, partition)
+
+    def _skip_undone_expiry(self, records: RecordColumns) -> RecordColumns:
+        """The mistake may be a retention, or a view that has frozen wrong rows. Workers write new marks afterwards."""
+        if not self._former.is_undone or not (mark_offsets := list(read_horizons(records))):
+            return records
+        self.has_skipped_expiry = True
+        return _drop_records(records, mark_offsets)
+
+    async def _process(
+        self, stage: PartitionStage, end: int, listener: LogListener, applied_deletions: Collection[str] = ()
+    ) -> None:
+        undone_deletions = set(self._inputs.last_rebuild.undone_deletions).difference(applied_deletions)
+        [operator] = stage.operators_of(TableOperator)
+        operator.observe = listener.observe
+        first = stage.next_offset
+        async for fetched in self._inputs.read(stage.partition, first, end):
+            records = _drop_records(fetched, list_undone_marks(fetched, undone_deletions))
+            if not self._recipe.accepts_losses:
+                require_fitting_deletions(operator.table.declared, records, first)
+            output = await asyncio.to_thread(stage.process, self._skip_undone_expiry(records), end)
+            if output.dead and listener.publish_letters:
+                await listener.publish_letters(output.dead)
+            activity = f"records of partition {stage.partition}"
+            self._report(ProgressStep(self._step.name, activity, records.next_offset - first, end - first))
+
+
+def _drop_records(records: RecordColumns, offsets: Sequence[int]) -> RecordColumns:
+    return select_records(records, np.flatnonzero(~np.isin(records.offset, offsets))) if offsets else records
+
+
+def erase_events(table: StoredTable, id_parts: Sequence[I64]) -> None:
+    """Remove the events with some ids."""
+    if id_parts:
+        ids = np.concatenate(id_parts)
+        table.erase(lambda events: np.isin(numbers_of(events, ID), ids))
+
+
+def continue_partition(factory: StageFactory, partition: TablePartition) -> PartitionStage:
+    """Return a stage whose steps all begin at the offset of a partition, and whose table is that partition."""
+    stage = factory.new_stage(partition.table.declared.task_topic, partition.table.partition)
+    [operator] = stage.operators_of(TableOperator)
+    operator.table = partition.table
+    for branch in stage.branches:
+        branch.next_offset = partition.next_offset
+    return stage

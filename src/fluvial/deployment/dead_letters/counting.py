@@ -1,0 +1,117 @@
+"""Counts the dead letters that are neither redriven nor discarded. It is quick enough for ``fluvial status``."""
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+
+import numpy as np
+
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import SchemaSource, load_schema
+from fluvial.base.formats.columnar.records import I64, RecordColumns
+from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.erased import read_erased
+from fluvial.base.transport.offsets import PartitionId
+from fluvial.base.transport.reading import LogReader, read_batches
+from fluvial.deployment.dead_letters.letters import REPORT_ERRORS, SUFFIX
+from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
+from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.plan.graph import DEAD_LETTER
+
+# Of a partition of a dead-letter topic, only so many of the newest records are counted.
+MAX_LETTERS = 500_000
+_NUMBERS = ("partition", "offset", "timestamp")
+_TEXTS = ("topic", "error_type", "error_message")
+# The columns of a summary. ``_MARK`` is the hash of a `mark_key`, and ``_IDENTITY`` that of what repetitions have in common.
+_OFFSET, _MARK, _IDENTITY = range(3)
+_NO_RECORDS = np.zeros((0, 3), np.int64)
+
+
+class OpenLetterCounter:
+    """Reads each dead letter and mark once, however often it counts. Blocking."""
+
+    def __init__(self, kafka: KafkaSettings) -> None:
+        self._kafka = kafka
+        self._marks_topic = kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
+        self._topic_ids: dict[str, str] = {}
+        self._summaries: dict[PartitionId, I64] = {}
+        self._next_offsets: dict[PartitionId, int] = {}
+
+    def count(self, queues: Collection[str], schemas: SchemaSource) -> dict[str, int]:
+        """Return the numbers of some dead-letter topics that have any, by their names without the suffix.
+
+        Raises:
+            FluvialError: Kafka or the registry does not answer.
+        """
+        admin = KafkaAdmin.connect(self._kafka)
+        places = partitions_of(admin.find_partition_counts({*queues, self._marks_topic}))
+        firsts = admin.first_offsets(places)
+        ranges = {
+            place: (firsts[place], end) for place, end in admin.end_offsets(places).items() if end > firsts[place]
+        }
+        topics = {topic for topic, _ in ranges}
+        filled_queues = sorted(topics - {self._marks_topic})
+        if not filled_queues:
+            return {}
+        self._forget_former_topics(admin.topic_ids(topics))
+        if any(self._next_offsets.get(place, 0) < end for place, (_, end) in ranges.items()):
+            asyncio.run(self._read_new_records(list(ranges), _create_letter_summarizer(schemas)))
+        erased = read_erased(self._kafka, filled_queues)
+        for place, summary in self._summaries.items():
+            offsets = summary[:, _OFFSET]
+            is_present = (offsets >= firsts.get(place, 0)) & ~np.isin(offsets, erased.get(place, ()))
+            self._summaries[place] = summary[is_present]
+        marks = self._collect(self._marks_topic)[:, _MARK]
+        counts = {}
+        for queue in filled_queues:
+            letters = self._collect(queue)
+            if open_count := len(np.unique(letters[~np.isin(letters[:, _MARK], marks), _IDENTITY])):
+                counts[queue.removesuffix(SUFFIX)] = open_count
+        return counts
+
+    def _forget_former_topics(self, topic_ids: Mapping[str, str]) -> None:
+        for place in list(self._next_offsets):
+            if topic_ids.get(place[0]) != self._topic_ids.get(place[0]):
+                del self._next_offsets[place], self._summaries[place]
+        self._topic_ids = dict(topic_ids)
+
+    async def _read_new_records(self, places: list[PartitionId], summarize: Callable[[RecordColumns], I64]) -> None:
+        async with LogReader(self._kafka, {topic for topic, _ in places}, wait_ms=10) as reader:
+            for place, (first, end) in (await reader.bounds(places)).items():
+                topic, partition = place
+                is_mark = topic == self._marks_topic
+                begin = max(first, self._next_offsets.get(place, 0), 0 if is_mark else end - MAX_LETTERS)
+                convert = _summarize_marks if is_mark else summarize
+                batches = read_batches(reader, topic, {partition: (begin, end)})
+                parts = [convert(batch.columns()) async for batch in batches]
+                self._summaries[place] = np.concatenate([self._summaries.get(place, _NO_RECORDS), *parts])
+                self._next_offsets[place] = end
+
+    def _collect(self, topic: str) -> I64:
+        return np.concatenate([_NO_RECORDS, *(one for place, one in self._summaries.items() if place[0] == topic)])
+
+
+def _summarize_marks(records: RecordColumns) -> I64:
+    hashes = np.fromiter(map(hash, records.key.tolist()), np.int64, len(records))
+    return np.column_stack([records.offset, hashes, hashes])[records.value.length > 0]
+
+
+def _create_letter_summarizer(schemas: SchemaSource) -> Callable[[RecordColumns], I64]:
+    schema = load_schema(DEAD_LETTER)
+    decoder = Decoder(
+        schema | {"fields": [one for one in schema["fields"] if one["name"] in _NUMBERS + _TEXTS]}, schemas
+    )
+    report_errors = {error.encode() for error in REPORT_ERRORS}
+
+    def summarize(records: RecordColumns) -> I64:
+        letters = decoder.decode(records)
+        rows = np.flatnonzero(letters.ok)
+        topics, errors, messages = (letters.spans(name).take(rows).tolist() for name in _TEXTS)
+        numbers = (letters.longs(name).values[rows].tolist() for name in _NUMBERS)
+        marks = [hash(b"%s[%d]@%d %d" % record) for record in zip(topics, *numbers, strict=True)]
+        identities = [
+            hash((mark, message)) if error in report_errors else mark
+            for mark, error, message in zip(marks, errors, messages, strict=True)
+        ]
+        return np.array([records.offset[rows], marks, identities], np.int64).T
+
+    return summarize

@@ -1,0 +1,43 @@
+"""Dead letters of external topics. A redrive converts them again, because fluvial never writes to their source."""
+
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.dead_letters.letters import TOO_LARGE_TO_KEEP, StoredDeadLetter
+from fluvial.producers.external.conversion import Conversion, Converter, new_converter
+from fluvial.producers.external.positions import read_positions
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
+from fluvial.stream_apps.plan.graph import Catalog
+
+
+class ExternalLetters:
+    """Converts dead letters by the current declarations. Its methods raise `RegistryUnavailableError`."""
+
+    def __init__(self, settings: Settings, catalog: Catalog, registry: Registry) -> None:
+        self._settings, self._catalog, self._registry = settings, catalog, registry
+        self._topics = {topic.name + SOURCE_SUFFIX: topic for topic in catalog.external_topics()}
+        self._converters: dict[str, Converter] = {}
+
+    def __contains__(self, topic: str) -> bool:
+        """Return whether the topic of a dead letter's record stands for an external one."""
+        return topic in self._topics
+
+    def failure(self, letter: StoredDeadLetter) -> str | None:
+        """Return why a letter would fail again; None if it would not."""
+        if letter.payload is None:
+            return TOO_LARGE_TO_KEEP if letter.left_out else "the record was not kept, because it has private fields"
+        errors = self.convert(letter).errors
+        return f"{errors[0].stage}, {errors[0].error_type}: {errors[0].message}" if errors else None
+
+    def convert(self, letter: StoredDeadLetter) -> Conversion:
+        """Return what the record of a letter becomes now."""
+        record = letter.record
+        if record.topic not in self._converters:
+            topic = self._topics[record.topic]
+            self._converters[record.topic] = new_converter(self._settings, self._catalog, self._registry, topic)
+            for position in read_positions(self._settings.kafka, [topic.name]).values():
+                self._converters[record.topic].adopt_encodings(position.encodings)
+        plain = PlainRecord(record.offset, record.timestamp, letter.key, letter.payload, letter.headers)
+        return self._converters[record.topic].convert(
+            columns_of(record.topic, record.partition, [plain], record.offset + 1)
+        )

@@ -1,0 +1,1 @@
+"""The ledger accounts for every record: aggregated, late, duplicate or dead."""

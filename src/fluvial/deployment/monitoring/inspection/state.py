@@ -1,0 +1,97 @@
+"""Finds lost rows, split keys, unfinished changes, and alerts that nobody sends. All functions block."""
+
+import time
+from collections.abc import Iterator, Mapping
+
+from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.deployment.ledger.split_keys import find_split_topics
+from fluvial.deployment.monitoring.observations import Problem
+from fluvial.deployment.monitoring.problems import join_names
+from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS
+from fluvial.deployment.monitoring.stored_tables import read_left_out_tables
+from fluvial.deployment.monitoring.view_health import LATE_SECONDS
+from fluvial.deployment.stores.losses import describe_losses, find_losses
+from fluvial.deployment.stores.saved_views import SavedViews
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT
+
+_FINISH_HINT = "run `fluvial apply`, unless it is running"
+
+
+def check_stores(settings: Settings, catalog: Catalog, max_sampled_tables: int) -> Iterator[Problem]:
+    """Return what was lost, recreated or restored since rows were written."""
+    if len(catalog.results) > max_sampled_tables:
+        losses = find_losses(settings, catalog, trusted_names=catalog.results)
+    else:
+        saved_views = SavedViews(settings, catalog.select_views(settings.worker.pipelines))
+        losses = saved_views.add_losses(find_losses(settings, catalog))
+    for stops_services, why in ((True, "new rows would be wrong, so services stop"), (False, "rows are missing")):
+        for cause in describe_losses([loss for loss in losses if loss.stops_services == stops_services]):
+            yield Problem(cause, APPLY_HINT, why, "stores", "error")
+
+
+def check_keys(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
+    """Return the topics whose keys have events in several partitions, as of the workers' checkpoints."""
+    for split in find_split_topics(settings, catalog):
+        details = Problem(split.problem, split.remedy, split.cause, "partitions", "error")
+        what = f"{split.topic} has keys with events in several partitions, so rows may lack events"
+        yield Problem(what, "run fluvial doctor", level="error", details=(details,))
+
+
+def check_changes(settings: Settings, catalog: Catalog, manifests: Mapping[StateId, Manifest]) -> Iterator[Problem]:
+    """Return what `fluvial apply` has not finished, and what is left out. Views have a state that says so."""
+    deployment = read_deployment(settings)
+    if deployment.is_sealed:
+        yield Problem("a resize is not finished", _FINISH_HINT, "views get no new rows until then", "views")
+    unfinished = {name for name, rebuild in deployment.rebuilds.items() if rebuild.is_unfinished}
+    if names := [pipeline.name for pipeline in catalog.pipelines if pipeline.name in unfinished]:
+        yield Problem(f"the rebuild of {join_names(names)} is not finished", _FINISH_HINT, "rows may be old", "views")
+    components = (one for manifest in manifests.values() for one in manifest.values.get("components", {}).values())
+    left_out = {component["owner"] for component in components if component.get(IS_LEFT_OUT)}
+    left_out = (left_out | _list_unread_pipelines(settings, catalog)) - unfinished
+    if names := [one.name for one in catalog.select(settings.worker.pipelines) if one.name in left_out]:
+        yield Problem(
+            f"the workers leave out {join_names(names)}", "see their log", "no new rows are computed", "views"
+        )
+    segments = settings.kafka.topic(f"{settings.worker.group}.checkpoints.segments")
+    has_stored_tables = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).find_partition_counts([segments])
+    if has_stored_tables and (tables := read_left_out_tables(settings, catalog)):
+        what = f"tables {join_names(tables)} are" if len(tables) > 1 else f"table {tables[0]} is"
+        remedy = "check worker.declarations, or run `fluvial apply --drop-removed`"
+        yield Problem(f"{what} no longer declared", remedy, "new records are not stored", "views")
+
+
+def _list_unread_pipelines(settings: Settings, catalog: Catalog) -> set[str]:
+    """No checkpoint calls a pipeline left out if the workers have given up its whole topic."""
+    group = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).describe_group(settings.worker.group)
+    read_topics = {topic for places in group.assignments.values() for topic, _ in places}
+    if group.state != "stable" or not read_topics:
+        return set()
+    plans = catalog.plans(settings.worker.pipelines)
+    return {pipeline.name for topic in plans.keys() - read_topics for pipeline in plans[topic].pipelines}
+
+
+def check_notifier(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
+    """Return a problem if alerts wait for a notifier. It is optional, so one must have run, or a webhook must be set."""
+    if not catalog.alert_sources:
+        return
+    admin = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS)
+    group = settings.alerts.group
+    positions = GroupProgress(settings.kafka, admin=admin).positions(group, [settings.kafka.topic(ALERTS_TOPIC)])
+    is_used = any(at.committed >= 0 for at in positions) or settings.alerts.secret("webhook_url") is not None
+    why = f"the webhook lacks {count_of(sum(at.lag for at in positions), 'alert')}"
+    if admin.describe_group(group).members:
+        late_ms = int(1000 * (time.time() - LATE_SECONDS))
+        waiting = {(at.topic, at.partition): at for at in positions if at.lag}
+        recent = admin.first_since(dict.fromkeys(waiting, late_ms)) if waiting else {}
+        if any(place not in recent or at.next_offset < recent[place][0] for place, at in waiting.items()):
+            yield Problem("the notifier is over a minute behind", "check its log, and the webhook", why, "groups")
+    elif is_used:
+        yield Problem("no notifier is running", "start fluvial alerts notify", why, "groups")

@@ -1,0 +1,48 @@
+"""The views that workers have paused, according to the newest checkpoints."""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
+from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
+
+
+@dataclass(frozen=True, slots=True)
+class PausedView:
+    """``partitions`` are like ``readings[0]``. ``reason`` is the error in the first of them, with the next step."""
+
+    view: str
+    partitions: tuple[str, ...]
+    reason: str
+
+    @property
+    def problem(self) -> str:
+        """Says which view is paused, and where."""
+        place = self.partitions[0] if len(self.partitions) == 1 else f"{len(self.partitions)} partitions"
+        return f"view {self.view} is paused in {place}"
+
+
+def find_paused_views(manifests: Mapping[StateId, Manifest]) -> tuple[PausedView, ...]:
+    """Return the paused views in the checkpoints of some partitions."""
+    reasons = defaultdict[str, dict[str, str]](dict)
+    for place in sorted(manifests, key=lambda place: (place.topic, place.partition)):
+        for component in manifests[place].values.get("components", {}).values():
+            if PAUSED in component and not component.get(IS_LEFT_OUT):
+                reasons[component["owner"]][f"{place.topic}[{place.partition}]"] = component[PAUSED]
+    return tuple(
+        PausedView(view, tuple(by_partition), next(iter(by_partition.values())))
+        for view, by_partition in sorted(reasons.items())
+    )
+
+
+def read_paused_views(settings: Settings) -> tuple[PausedView, ...]:
+    """Return all paused views. Blocking.
+
+    Raises:
+        TransportError, CheckpointError: Kafka does not answer.
+    """
+    return find_paused_views(read_newest_manifests(settings))

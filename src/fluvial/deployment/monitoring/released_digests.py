@@ -1,0 +1,51 @@
+"""Finds the states in which an edit of Python code can go unnoticed, because they have a digest of 0.4.
+
+Such a digest does not cover the classes and objects that a function uses: see `fluvial.stream_apps.declare.digest_suffixes`.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from fluvial.pipelines.plan.fingerprints import pipeline_fingerprint, rekey_fingerprint
+from fluvial.pipelines.plan.steps import reader_of
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
+from fluvial.stream_apps.declare.digest_suffixes import SUFFIX, remove_suffixes
+from fluvial.stream_apps.plan.graph import Catalog
+
+
+def read_current_manifests(settings: Settings) -> Iterator[Manifest]:
+    """Yield the checkpoints that workers would continue. Blocking."""
+    for stored in read_all_checkpoints(settings):
+        if stored.place.generation == settings.worker.generation and not stored.place.is_seed:
+            yield from (newest.manifest for newest in stored.complete()[:1])
+
+
+def find_untracked_definitions(
+    catalog: Catalog, partitions: Mapping[str, int], manifests: Iterable[Manifest]
+) -> list[str]:
+    """Return the views and pipelines that use such definitions, and seem unchanged by a digest that does not cover them.
+
+    ``partitions`` has the count of each topic that pipelines read.
+    """
+    released_digests = [
+        (name, remove_suffixes(digest)) for name, digest in _list_digests(catalog, partitions) if SUFFIX.search(digest)
+    ]
+    if not released_digests:
+        return []
+    components = (component for manifest in manifests for component in manifest.values.get("components", {}).values())
+    stored_digests = {component["fingerprint"] for component in components}
+    return sorted({name for name, digest in released_digests if digest in stored_digests})
+
+
+def _list_digests(catalog: Catalog, partitions: Mapping[str, int]) -> Iterator[tuple[str, str]]:
+    """Yield the name of each view and pipeline with each digest that workers may write for it."""
+    for view in catalog.views:
+        yield from ((view.name, version.digest) for version in view.deployable_plans)
+    plans = catalog.plans()
+    for pipeline in catalog.pipelines:
+        upstream = plans[pipeline.source].upstream
+        upstream_partitions = partitions.get(upstream, 0) if upstream else 0
+        yield pipeline.name, pipeline_fingerprint(pipeline, upstream_partitions).digest
+    for rekey in catalog.rekeys:
+        yield reader_of(rekey), rekey_fingerprint(rekey).digest

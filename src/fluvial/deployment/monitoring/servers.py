@@ -1,0 +1,602 @@
+"""The servers: a quick check whether they answer, and the status of Kafka, the registry and Cassandra.
+
+The check runs before clients start, which retry for half a minute and log each attempt. The status of each server is
+queried separately, so that a failure hides no other server.
+"""
+
+import json
+import logging
+import socket
+import ssl
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from threading import Thread
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from urllib.parse import urlsplit
+from zipfile import BadZipFile, ZipFile
+
+from fluvial.base.cassandra_services import unsupported_service
+from fluvial.base.formats.division import ROUTER_INFIX, is_task_topic
+from fluvial.errors import FluvialError
+from fluvial.secret_texts import mask_credentials
+from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
+
+if TYPE_CHECKING:
+    from fluvial.base.transport.admin import KafkaAdmin
+
+log = logging.getLogger(__name__)
+
+Server = Literal["kafka", "registry", "cassandra"]
+# Takes its time limit in seconds.
+Attempt = Callable[[float], None]
+
+SERVER_NAMES: dict[Server, str] = {"kafka": "Kafka", "registry": "the schema registry", "cassandra": "Cassandra"}
+ADDRESSES: dict[Server, str] = {
+    "kafka": "kafka.brokers",
+    "registry": "registry.url",
+    "cassandra": "cassandra.contact_points",
+}
+ANSWER_TIMEOUT_SECONDS = 4.0
+# What the attempts import: on a busy machine that takes seconds, which are no delay of the servers.
+LIBRARIES: dict[Server, tuple[str, ...]] = {
+    "kafka": ("fluvial.base.transport.admin",),
+    "registry": ("urllib.request",),
+}
+# If all brokers refuse connections, librdkafka has tried all of their addresses within this time.
+KAFKA_STEP_SECONDS = 0.3
+# Native protocol version 5: an OPTIONS request, which requires no login, and the response bit of the first byte.
+CASSANDRA_OPTIONS = bytes([5, 0, 0, 0, 5, 0, 0, 0, 0])
+CASSANDRA_ANSWER = 0x80
+OTHER_SERVER = "another kind of server answers at this address"
+NO_ANSWER = "no answer within"
+# How long `fluvial status` and `fluvial doctor` wait for a slow server.
+TIMEOUT_SECONDS = 20.0
+SLOW_HINT = "check the load of its machine, and the network"
+
+T = TypeVar("T")
+
+
+class UnreachableError(FluvialError):
+    """Required servers do not answer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unreachable:
+    """A server that does not answer or rejects the login: address, reason, and the settings to check."""
+
+    server: Server
+    address: str
+    reason: str
+    settings: str
+
+    @property
+    def is_timeout(self) -> bool:
+        """Whether the server may only be slow."""
+        return self.reason.startswith(NO_ANSWER)
+
+    def __str__(self) -> str:
+        return f"{SERVER_NAMES[self.server]} at {self.address} ({self.reason})"
+
+
+class _Failure(Exception):
+    """The reason why an attempt failed; ``settings`` are those to check if it is not the address."""
+
+    def __init__(self, reason: str, settings: str = "") -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.settings = settings
+
+
+def require(settings: Settings, servers: Iterable[Server], slow_seconds: float = 0.0) -> None:
+    """Check that all given servers answer.
+
+    Servers that accept connections but answer slowly, as on a busy machine, are logged and get ``slow_seconds`` more.
+
+    Raises:
+        UnreachableError: a server does not answer. The message contains the address and the reason for each.
+    """
+    missing = unreachable(settings, servers)
+    deadline = time.monotonic() + slow_seconds
+    if slow_seconds and _only_slow(missing):
+        listed = ", ".join(map(str, missing))
+        log.warning("waiting up to %.0f s more for %s; %s", slow_seconds, listed, next_step(missing))
+        while _only_slow(missing) and time.monotonic() < deadline:
+            missing = unreachable(settings, [m.server for m in missing])
+    if missing:
+        listed = ",\n  ".join(map(str, missing))
+        raise UnreachableError(f"cannot reach {listed}", hint=next_step(missing))
+
+
+def _only_slow(missing: Sequence[Unreachable]) -> bool:
+    return bool(missing) and all(m.is_timeout for m in missing)
+
+
+def next_step(missing: Sequence[Unreachable]) -> str:
+    """Return what to do about unreachable servers."""
+    check = f"check {', '.join(m.settings for m in missing)}"
+    if all(m.settings != ADDRESSES[m.server] for m in missing):
+        return check
+    return f"`fluvial up` to start servers on this machine; for others, {check}"
+
+
+def retry_slow(settings: Settings, missing: Sequence[Unreachable]) -> tuple[list[Unreachable], list[Server]]:
+    """Give more time to the servers that have not refused. Return those that are still missing, and the slow ones."""
+    silent = [m.server for m in missing if m.is_timeout]
+    still_silent = unreachable(settings, silent, TIMEOUT_SECONDS)
+    slow = [server for server in silent if all(m.server != server for m in still_silent)]
+    return [m for m in missing if not m.is_timeout] + still_silent, slow
+
+
+def unreachable(settings: Settings, servers: Iterable[Server], seconds: float | None = None) -> list[Unreachable]:
+    """Return the servers that do not answer, in the given order. Takes at most ``seconds``, or `ANSWER_TIMEOUT_SECONDS`.
+
+    One working address per server is sufficient. The actual clients verify certificates and Cassandra's login.
+    """
+    seconds = seconds or ANSWER_TIMEOUT_SECONDS
+    answers: SimpleQueue[tuple[Server, _Failure | None]] = SimpleQueue()
+    needed = list(dict.fromkeys(servers))
+    for library in (name for server in needed for name in LIBRARIES.get(server, ())):
+        import_module(library)
+    pending: Counter[Server] = Counter()
+    for server in needed:
+        for attempt in _attempts(settings, server):
+            pending[server] += 1
+            # Daemon threads, because resolving a host name can take longer than the time limit.
+            Thread(target=_probe, args=(server, attempt, seconds, answers), daemon=True).start()
+    reached: set[Server] = set()
+    failures: dict[Server, _Failure] = {}
+    deadline = time.monotonic() + seconds
+    while any(pending[s] for s in needed if s not in reached):
+        try:
+            server, failure = answers.get(timeout=max(0.0, deadline - time.monotonic()))
+        except Empty:
+            break
+        pending[server] -= 1
+        if failure is None:
+            reached.add(server)
+        else:
+            failures.setdefault(server, failure)
+    return [_unreachable(settings, s, failures.get(s) or _no_answer(seconds)) for s in needed if s not in reached]
+
+
+def _unreachable(settings: Settings, server: Server, failure: _Failure) -> Unreachable:
+    cassandra = settings.cassandra
+    address = {
+        "kafka": settings.kafka.brokers,
+        "registry": mask_credentials(settings.registry.url),
+        "cassandra": (
+            f"{cassandra.contact_points} port {cassandra.port}"
+            if cassandra.secure_connect_bundle is None
+            else f"the address in {cassandra.secure_connect_bundle}"
+        ),
+    }[server]
+    return Unreachable(server, address, failure.reason, failure.settings or ADDRESSES[server])
+
+
+def _attempts(settings: Settings, server: Server) -> Iterator[Attempt]:
+    """Yield one attempt per address, unless the server's client tries all addresses itself."""
+    if server == "kafka":
+        yield partial(_probe_kafka, settings.kafka)
+    elif server == "registry":
+        for url in settings.registry.url.split(","):
+            yield partial(_probe_registry, url.strip())
+    else:
+        cassandra = settings.cassandra
+        if cassandra.secure_connect_bundle is not None:
+            yield partial(_probe_bundle, cassandra.secure_connect_bundle)
+            return
+        if (reason := unsupported_service(cassandra.contact_points)) is not None:
+            yield partial(_fail, _Failure(reason, "cassandra.contact_points"))
+            return
+        hosts = [host.strip() for host in cassandra.contact_points.split(",")]
+        yield from (partial(_probe_cassandra, host, cassandra) for host in hosts if host)
+
+
+def _fail(failure: _Failure, _seconds: float) -> None:
+    raise failure
+
+
+def _probe(
+    server: Server, attempt: Attempt, seconds: float, answers: "SimpleQueue[tuple[Server, _Failure | None]]"
+) -> None:
+    try:
+        attempt(seconds)
+    except TimeoutError:
+        answers.put((server, _no_answer(seconds)))
+    except _Failure as e:
+        answers.put((server, e))
+    except OSError as e:
+        answers.put((server, _of_socket(e)))
+    else:
+        answers.put((server, None))
+
+
+def _no_answer(seconds: float) -> _Failure:
+    return _Failure(f"{NO_ANSWER} {seconds:g} s")
+
+
+def _of_socket(error: OSError) -> _Failure:
+    if isinstance(error, socket.gaierror):
+        return _Failure("the host name does not resolve")
+    return _Failure((error.strerror or str(error)).lower())
+
+
+def _probe_kafka(kafka: KafkaSettings, seconds: float) -> None:
+    """Request metadata as every client does, with TLS and login."""
+    from fluvial.base.transport.admin import probe_kafka
+
+    try:
+        errors = probe_kafka(kafka, seconds, KAFKA_STEP_SECONDS)
+    except FluvialError as e:
+        raise _Failure(e.message, "the [kafka] settings") from None
+    if errors is not None:
+        raise _of_kafka(errors) or _no_answer(seconds)
+
+
+def _of_kafka(texts: dict[str, str]) -> _Failure | None:
+    """Explain librdkafka's errors, which are given by name. Return None if they name no cause."""
+    if "_AUTHENTICATION" in texts:
+        reason = _detail(texts["_AUTHENTICATION"])
+        return _Failure(reason, "kafka.security_protocol and kafka.sasl_*")
+    if "_BAD_MSG" in texts:
+        return _Failure(OTHER_SERVER)
+    if "_RESOLVE" in texts:
+        return _Failure("the host name does not resolve")
+    text = texts.get("_SSL") or texts.get("_TRANSPORT", "")
+    if "SSL" in text:
+        return _Failure(f"no TLS: {_detail(text)}", "kafka.security_protocol and kafka.ssl_ca_location")
+    if "refused" in text:
+        return _Failure("connection refused")
+    return _Failure(_detail(text)) if text and "timed out" not in text else None
+
+
+def _detail(text: str) -> str:
+    """Return librdkafka's message without the leading broker and the trailing state."""
+    return text.partition(": ")[2].rpartition(" (after ")[0].rstrip(": ") or text
+
+
+def _probe_registry(url: str, seconds: float) -> None:
+    """Request the schema types. Any HTTP response is sufficient; the actual client reports other errors."""
+    # A client such as httpx would take a tenth of a second to import.
+    from http.client import HTTPException, InvalidURL
+    from urllib.error import URLError
+
+    try:
+        _request_anonymously(f"{url.rstrip('/')}/schemas/types", seconds)
+    except URLError as e:
+        if isinstance(e.reason, OSError) and not isinstance(e.reason, ssl.SSLError):
+            raise e.reason from None
+    except (InvalidURL, ValueError) as e:
+        raise _Failure(str(e)) from None
+    except HTTPException:
+        raise _Failure(OTHER_SERVER) from None
+    except (ConnectionError, ssl.SSLError):
+        return  # a server answered, but closed the connection
+
+
+def _request_anonymously(url: str, seconds: float) -> None:
+    """Send a GET without credentials, through any proxy of the environment. It follows no redirect."""
+    from urllib import request
+
+    proxies = request.getproxies()
+    if "all" in proxies:
+        proxies = {"http": proxies["all"], "https": proxies["all"], **proxies}
+    opener = request.OpenerDirector()
+    opener.add_handler(request.ProxyHandler(proxies))
+    opener.add_handler(request.HTTPHandler())
+    opener.add_handler(request.HTTPSHandler(context=_create_unverified_context()))
+    opener.add_handler(request.UnknownHandler())
+    parts = urlsplit(url)
+    opener.open(parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl(), timeout=seconds).close()
+
+
+def _create_unverified_context() -> ssl.SSLContext:
+    """The actual clients verify the certificates."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def _probe_bundle(bundle: Path, seconds: float) -> None:
+    """Connect to the service in a secure connect bundle that knows the nodes' addresses."""
+    try:
+        with ZipFile(bundle) as archive:
+            config = json.loads(archive.read("config.json"))
+        host, port = str(config["host"]), int(config["port"])
+    except (OSError, BadZipFile, KeyError, ValueError) as e:
+        reason = e.strerror if isinstance(e, OSError) else "it is not a secure connect bundle"
+        raise _Failure(f"{bundle}: {reason}", "cassandra.secure_connect_bundle") from None
+    socket.create_connection((host, port), seconds).close()
+
+
+def _probe_cassandra(host: str, cassandra: CassandraSettings, seconds: float) -> None:
+    """Request the protocol options. With TLS, the start of a handshake is sufficient."""
+    with socket.create_connection((host, cassandra.port), seconds) as connection:
+        if cassandra.ssl_ca_location is not None:
+            with suppress(ssl.SSLError):
+                _create_unverified_context().wrap_socket(connection).close()
+            return
+        connection.sendall(CASSANDRA_OPTIONS)
+        answer = connection.recv(1)
+    if not answer or not answer[0] & CASSANDRA_ANSWER:
+        raise _Failure(OTHER_SERVER)
+
+
+@dataclass(frozen=True)
+class TopicStatus:
+    """A topic. ``records`` is the number of offsets in its log; including compacted records and transaction markers."""
+
+    name: str
+    partitions: int
+    replicas: int
+    under_replicated: int
+    records: int
+
+
+@dataclass(frozen=True)
+class GroupStatus:
+    """A consumer group and its lag in one topic, in records."""
+
+    group: str
+    state: str
+    topic: str
+    lag: int
+
+
+@dataclass(frozen=True)
+class KafkaStatus:
+    """Available brokers, topics without internal ones, and groups."""
+
+    brokers: tuple[str, ...]
+    topics: tuple[TopicStatus, ...]
+    groups: tuple[GroupStatus, ...]
+
+
+@dataclass(frozen=True)
+class RegistryStatus:
+    """The registry's subjects."""
+
+    url: str
+    subjects: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class NodeStatus:
+    """A Cassandra node in the driver's view."""
+
+    address: str
+    datacenter: str
+    version: str
+    up: bool
+
+
+@dataclass(frozen=True)
+class TableStatus:
+    """A table, with its size on disk in MiB on the queried node; None if it is empty or the size is not readable."""
+
+    name: str
+    mebibytes: int | None
+
+
+@dataclass(frozen=True)
+class CassandraStatus:
+    """The nodes, and the tables of the keyspace."""
+
+    nodes: tuple[NodeStatus, ...]
+    keyspace: str
+    tables: tuple[TableStatus, ...]
+
+
+@dataclass(frozen=True)
+class NotAnswering:
+    """A server that does not answer, and the reason."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class Status:
+    """The status of all three servers."""
+
+    kafka: KafkaStatus | NotAnswering
+    registry: RegistryStatus | NotAnswering
+    cassandra: CassandraStatus | NotAnswering
+    slow_servers: tuple[Server, ...] = ()
+
+    @property
+    def ok(self) -> bool:
+        """Whether all three answer and every node is up."""
+        if (
+            isinstance(self.kafka, NotAnswering)
+            or isinstance(self.registry, NotAnswering)
+            or isinstance(self.cassandra, NotAnswering)
+        ):
+            return False
+        return all(n.up for n in self.cassandra.nodes)
+
+
+def read_status(settings: Settings) -> Status:
+    """Query all three servers in parallel, in detail only if they answer."""
+    failures, slow_servers = retry_slow(settings, unreachable(settings, SERVER_NAMES))
+    missing = {m.server: NotAnswering(f"{m.reason} at {m.address}") for m in failures}
+    if "registry" not in missing:
+        # Imported in this thread: confluent_kafka has circular imports, which fail if two threads run them at once.
+        import fluvial.base.transport.registry  # noqa: F401
+
+    with ThreadPoolExecutor(3) as pool:
+        kafka = pool.submit(_answer, lambda: kafka_status(settings.kafka), missing.get("kafka"))
+        registry = pool.submit(
+            _answer, lambda: registry_status(settings.registry, settings.kafka.topic_prefix), missing.get("registry")
+        )
+        cassandra = pool.submit(_answer, lambda: cassandra_status(settings.cassandra), missing.get("cassandra"))
+        return Status(kafka.result(), registry.result(), cassandra.result(), tuple(slow_servers))
+
+
+def kafka_status(settings: KafkaSettings) -> KafkaStatus:
+    """Query Kafka about the topics with the configured prefix, and the groups that read them.
+
+    Raises:
+        FluvialError: Kafka does not answer.
+    """
+    from fluvial.base.transport.admin import KafkaAdmin
+
+    admin = KafkaAdmin.connect(settings, TIMEOUT_SECONDS)
+    metadata = admin.metadata()
+    names = [name for name in metadata.topics if name.startswith(settings.topic_prefix) and not name.startswith("__")]
+    names += _sources(settings, names)
+    topics = {name: metadata.topics[name] for name in sorted(names) if name in metadata.topics}
+    places = [(name, partition) for name, topic in topics.items() for partition in topic.partitions]
+    begins = admin.first_offsets(places)
+    ends = admin.end_offsets(places)
+    groups = _groups(settings, admin, begins, ends)
+    brokers = tuple(f"{b.host}:{b.port}" for _, b in sorted(metadata.brokers.items()))
+    return KafkaStatus(brokers, tuple(_topic(name, t, begins, ends) for name, t in topics.items()), groups)
+
+
+def _sources(settings: KafkaSettings, topics: Sequence[str]) -> list[str]:
+    """Return the external topics that are copied into some of these, which the prefix does not select."""
+    from fluvial.stream_apps.plan.copy_names import POSITION_SUFFIX
+
+    copies = [name.removesuffix(POSITION_SUFFIX) for name in topics if name.endswith(POSITION_SUFFIX)]
+    if not copies or not settings.topic_prefix:
+        return []
+    import asyncio
+
+    from fluvial.producers.external.positions import read_position
+
+    return [position.source for name in copies if (position := asyncio.run(read_position(settings, name)))]
+
+
+def registry_status(settings: RegistrySettings, topic_prefix: str) -> RegistryStatus:
+    """Query the registry about the subjects of the topics with a prefix.
+
+    Raises:
+        FluvialError: the registry does not answer.
+    """
+    from fluvial.base.formats.avro.schema import RegistryUnavailableError
+    from fluvial.base.transport.registry import Registry
+
+    try:
+        with Registry(settings, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
+            subjects = [subject for subject in registry.subjects() if subject.startswith(topic_prefix)]
+    except RegistryUnavailableError as e:
+        raise FluvialError(e.message) from None
+    return RegistryStatus(settings.url, tuple(subjects))
+
+
+def cassandra_status(settings: CassandraSettings) -> CassandraStatus:
+    """Query Cassandra.
+
+    Raises:
+        FluvialError: Cassandra does not answer.
+    """
+    from fluvial.base.cassandra import connected
+
+    with connected(settings, "read") as session:
+        hosts = sorted(session.cluster.metadata.all_hosts(), key=lambda h: str(h.address))
+        nodes = tuple(NodeStatus(h.address, h.datacenter, str(h.release_version), bool(h.is_up)) for h in hosts)
+        sizes = table_sizes(session, settings.keyspace)
+        return CassandraStatus(nodes, settings.keyspace, tuple(TableStatus(*table) for table in sizes.items()))
+
+
+def table_sizes(session: Any, keyspace: str) -> dict[str, int | None]:
+    """Return the tables of a keyspace with their sizes in MiB on the queried node.
+
+    The size is None if a table is empty, if the session's role cannot read system views, or if the server has none.
+
+    Raises:
+        FluvialError: Cassandra does not answer.
+    """
+    from cassandra import InvalidRequest, Unauthorized
+
+    from fluvial.base.cassandra import DRIVER_ERRORS
+
+    try:
+        names = session.execute("SELECT table_name FROM system_schema.tables WHERE keyspace_name = %s", [keyspace])
+        found: dict[str, int | None] = {row.table_name: None for row in names}
+        with suppress(InvalidRequest, Unauthorized):
+            # Cassandra 4 cannot select a keyspace.
+            sizes = session.execute("SELECT keyspace_name, table_name, mebibytes FROM system_views.disk_usage")
+            found |= {
+                row.table_name: row.mebibytes
+                for row in sizes
+                if row.keyspace_name == keyspace and row.table_name in found
+            }
+        return found
+    except (*DRIVER_ERRORS, OSError) as e:
+        raise FluvialError(f"Cassandra does not answer: {e}") from None
+
+
+def _answer(read: Callable[[], T], failure: NotAnswering | None) -> T | NotAnswering:
+    if failure is not None:
+        return failure
+    try:
+        return read()
+    except FluvialError as e:
+        return NotAnswering(e.message)
+
+
+def _topic(name: str, topic: Any, begins: dict[Any, int], ends: dict[Any, int]) -> TopicStatus:
+    partitions = topic.partitions.values()
+    return TopicStatus(
+        name,
+        partitions=len(partitions),
+        replicas=max((len(p.replicas) for p in partitions), default=0),
+        under_replicated=sum(len(p.isrs) < len(p.replicas) for p in partitions),
+        records=sum(ends[name, p.id] - begins[name, p.id] for p in partitions),
+    )
+
+
+def _groups(
+    settings: KafkaSettings, admin: "KafkaAdmin", begins: dict[Any, int], ends: dict[Any, int]
+) -> tuple[GroupStatus, ...]:
+    from fluvial.base.transport.admin import KafkaRequestError
+    from fluvial.base.transport.groups import CommittedOffsets
+
+    listing = admin.list_groups()
+    if listing.problems:
+        log.warning("some consumer groups may be missing: %s", listing.problems[0])
+    statuses = []
+    for group, state in sorted(listing.states.items()):
+        workers, _, task_topic = group.partition(ROUTER_INFIX)
+        is_router = is_task_topic(task_topic)
+        if is_router and (task_topic, 0) not in ends:
+            continue  # a resize has replaced it
+        shown_state = listing.states.get(workers, state) if is_router else state
+        try:
+            with closing(CommittedOffsets(settings, group)) as committed:
+                offsets = committed.read(ends, TIMEOUT_SECONDS)
+                if any(other.startswith(group + ROUTER_INFIX) for other in listing.states):
+                    offsets = _drop_former_tasks(committed.read_commits(offsets, TIMEOUT_SECONDS))
+        except KafkaRequestError as error:
+            if error.is_timeout:  # each further group could take as long
+                raise
+            log.warning("%s", error.message)
+            continue
+        lags = Counter[str]()
+        for place, offset in offsets.items():
+            lags[place[0]] += max(0, ends[place] - max(offset, begins[place]))
+        statuses += [GroupStatus(group, shown_state, topic, lag) for topic, lag in sorted(lags.items())]
+    return tuple(statuses)
+
+
+def _drop_former_tasks(commits: Mapping[tuple[str, int], tuple[int, str]]) -> dict[tuple[str, int], int]:
+    """Kafka keeps the offsets of division 0. They would show a growing lag in topics that only routers read now."""
+    from fluvial.base.transport.groups import split_revision
+    from fluvial.stream_apps.views.freshness.positions import decode_table_digest
+
+    has_tasks = any(is_task_topic(topic) for topic, _ in commits)
+    return {
+        place: offset
+        for place, (offset, metadata) in commits.items()
+        if not has_tasks or is_task_topic(place[0]) or not decode_table_digest(split_revision(metadata)[0])
+    }

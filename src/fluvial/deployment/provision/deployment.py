@@ -1,0 +1,155 @@
+"""Create missing topics, subjects, keyspaces and tables, and verify existing ones."""
+
+from collections.abc import Collection
+from pathlib import Path
+
+from fluvial.base.cassandra import cassandra_errors, connected
+from fluvial.base.formats.avro.schema import SCHEMA_DIR
+from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.deployment import APPLY_HINT
+from fluvial.base.transport.registry import COMPATIBILITY, Registry
+from fluvial.deployment.provision import Finding, ProvisioningReport, SettingDifference, compared_finding
+from fluvial.deployment.provision.retention import raise_retentions
+from fluvial.deployment.provision.table_subjects import list_endangered_columns, list_reused_columns
+from fluvial.deployment.provision.tables import (
+    CqlSession,
+    Migration,
+    TableDefinitions,
+    apply_migrations,
+    created_tables,
+    ensure_keyspace,
+    ensure_table,
+    migrations_in,
+    verify_table,
+)
+from fluvial.deployment.provision.topics import ensure_topics, required_retentions, topic_specs
+from fluvial.errors import SchemaError, TransportError
+from fluvial.pipelines.shipped import DECLARATION
+from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
+from fluvial.stream_apps.declare.topics import Topic
+from fluvial.stream_apps.plan.graph import Catalog, KafkaTopic
+
+SHIPPED_SCOPE = "fluvial"
+
+
+def provision(
+    kafka: KafkaSettings,
+    registry: RegistrySettings,
+    cassandra: CassandraSettings,
+    worker_group: str,
+    catalog: Catalog,
+    settled_topics: Collection[str] = (),
+) -> ProvisioningReport:
+    """Create everything that the declared pipelines need; report what was created, is correct or differs.
+
+    Repeatable; existing objects are not changed, except by `raise_retentions` and `ensure_table`. Hold the command lease,
+    because Cassandra does not order concurrent schema changes.
+
+    The declared schemas of ``settled_topics`` are known to have been registered. Their subjects only have to exist.
+
+    Raises:
+        ProvisioningError: Kafka is unavailable, or a server rejects a request.
+        CassandraError: Cassandra is unavailable or rejects the login.
+        SchemaError: the declarations do not match the Avro files, or a schema is incompatible with a registered one.
+        RegistryUnavailableError: the registry is unavailable.
+    """
+    admin = KafkaAdmin.connect(kafka)
+    sources = [_source(admin, topic, catalog) for topic in catalog.external_topics()]
+    retentions = required_retentions(catalog, kafka, worker_group)
+    alterations = {finding.name: finding for finding in raise_retentions(admin, retentions)}
+    findings = [
+        alterations.get(finding.name, finding) if finding.state == "verified" else finding
+        for finding in ensure_topics(admin.client, topic_specs(catalog, kafka, worker_group))
+    ]
+    findings += sources
+    with Registry(registry) as client:
+        subjects = set(client.subjects() if settled_topics else ())
+        for topic in catalog.topics:
+            if topic.name not in settled_topics or topic.subject not in subjects:
+                findings.append(_subject(client, admin, topic))
+    with cassandra_errors(), connected(cassandra, "write") as session:
+        findings += _tables(session, cassandra, catalog)
+    return ProvisioningReport(tuple(findings))
+
+
+def _source(admin: KafkaAdmin, topic: Topic, catalog: Catalog) -> Finding:
+    """Check the source of a topic. It may be missing: its producer, or the rights to read it, can come later."""
+    from fluvial.producers.external.fields import FieldMapping  # slow to import
+
+    assert topic.source is not None
+    FieldMapping(topic, catalog.schema_of(topic.name))
+    name = topic.source.topic
+    try:
+        problem = "" if admin.topic_shapes([name]) else "it does not exist"
+    except TransportError as e:
+        problem = e.message
+    notes = (f"{problem}; the copier needs it as the source of {topic.name}",) if problem else ()
+    return Finding("topic", name, "verified", notes=notes)
+
+
+def _has_had_records(admin: KafkaAdmin, topic: str) -> bool:
+    partition_count = admin.find_partition_counts([topic]).get(topic, 0)
+    return partition_count > 0 and any(admin.end_offsets(partitions_of({topic: partition_count})).values())
+
+
+def _subject(registry: Registry, admin: KafkaAdmin, topic: KafkaTopic) -> Finding:
+    subject, schema = topic.subject, dict(topic.schema)
+    before = registry.compatibility(subject)
+    known = registry.registered_id(subject, schema)
+    if known is None:
+        # Once it is registered, `fluvial apply` would take the edit for accepted, and not ask.
+        columns = list_endangered_columns(registry, subject, schema) + list_reused_columns(registry, subject, schema)
+        if columns and _has_had_records(admin, topic.name):
+            edit = f"with an edit of {', '.join(columns)}"
+            difference = SettingDifference("schema", found="of an earlier declaration", declared=edit, hint=APPLY_HINT)
+            return compared_finding("subject", subject, [difference])
+        try:
+            registry.register(subject, schema)
+        except SchemaError:
+            if topic.role not in ("results", "rekeyed") or before is None:
+                raise
+            difference = SettingDifference("schema", "of an earlier declaration", "with other fields", APPLY_HINT)
+            return compared_finding("subject", subject, [difference])
+        before = registry.compatibility(subject)
+    if before is None:
+        registry.set_compatibility(subject)
+    elif before != COMPATIBILITY:
+        hint = f"set it with PUT /config/{subject}, or keep it and accept that old records may become unreadable"
+        return compared_finding("subject", subject, [SettingDifference("compatibility", before, COMPATIBILITY, hint)])
+    return Finding("subject", subject, "created" if known is None else "verified")
+
+
+def provision_keyspace(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog) -> list[Finding]:
+    """Create the keyspace and the tables of CQL files, and let the session use it."""
+    findings = [ensure_keyspace(session, cassandra)]
+    # The name has been checked by the settings' pattern.
+    session.execute(f"USE {cassandra.keyspace}", timeout=60.0)
+    return [*findings, *apply_migrations(session, cassandra.keyspace, declared_migrations(catalog))]
+
+
+def _tables(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog) -> list[Finding]:
+    findings = provision_keyspace(session, cassandra, catalog)
+    # Tables with CQL files are only verified: whoever maintains the files changes the tables.
+    own = created_tables(declared_migrations(catalog))
+    specs = [result.spec for result in catalog.select_results()]
+    tables = TableDefinitions(session, cassandra.keyspace)
+    return findings + [
+        verify_table(tables, spec) if spec.name in own else ensure_table(session, tables, spec) for spec in specs
+    ]
+
+
+def declared_migrations(catalog: Catalog) -> tuple[Migration, ...]:
+    """Return the CQL files of the declarations, the shipped ones first. Those of undeclared shipped pipelines are left out."""
+    directories = dict.fromkeys([SCHEMA_DIR, *(d.schema_dir for d in catalog.declarations)])
+    declared = [p for d in catalog.declarations for p in d.pipelines]
+    shipped = {p.name: p in declared for p in DECLARATION.pipelines}
+
+    def is_needed(migration: Migration) -> bool:
+        tables = created_tables([migration]) & shipped.keys()
+        return migration.scope != SHIPPED_SCOPE or not tables or any(shipped[name] for name in tables)
+
+    return tuple(m for d in directories for m in migrations_in(d, _scope(d)) if is_needed(m))
+
+
+def _scope(directory: Path) -> str:
+    return SHIPPED_SCOPE if directory == SCHEMA_DIR else directory.resolve().name

@@ -1,0 +1,104 @@
+"""Chooses the division in which a new deployment begins. All functions block, and raise `FluvialError` if Kafka fails."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import count
+
+from fluvial.base.formats.division import Division, choose_default_tasks, read_division_number
+from fluvial.base.transport.admin import KafkaAdmin, TopicShape, count_partitions
+from fluvial.base.transport.deployment import DeploymentRecord, deployment_topic, read_deployment, store_deployment
+from fluvial.deployment.provision.topics import ensure_topics, topic_specs
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, select_newest
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
+from fluvial.stream_apps.plan.graph import Catalog
+
+
+def settle_division(settings: Settings, catalog: Catalog) -> Catalog:
+    """Return a catalog with the deployed division. A new deployment first gets one."""
+    if not catalog.tables:
+        return catalog
+    deployment = read_deployment(settings)
+    division = choose_first_division(settings, catalog, deployment)
+    if division != deployment.division:
+        _store_first(settings, catalog, replace(deployment, division=division))
+    return catalog.with_division(division)
+
+
+def adopt_division(
+    settings: Settings, catalog: Catalog, partitions: Sequence[ListedTable], of_snapshots: Sequence[Division]
+) -> Division:
+    """Return the division for the rows of a restore, after recording it. They never return to an earlier division."""
+    deployment = read_deployment(settings)
+    newest = max(partitions, key=lambda one: read_division_number(one.topic), default=None)
+    if newest is None or (number := read_division_number(newest.topic)) <= deployment.division.number:
+        return deployment.division
+    admin = KafkaAdmin.connect(settings.kafka)
+    if admin.topic_shapes([newest.topic]).get(newest.topic) != TopicShape(newest.topic_id, newest.partitions):
+        number = find_free_number(admin, catalog, number - 1)
+    version_base = max((one.version_base for one in of_snapshots if one.number == number), default=0)
+    division = Division(number, newest.partitions, version_base)
+    _store_first(settings, catalog, replace(deployment, division=division, revision=deployment.revision + 1, reloads=0))
+    return division
+
+
+def _store_first(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
+    """It precedes the other topics, without which no worker starts."""
+    name = settings.kafka.topic(deployment_topic(settings.worker.group))
+    specs = [spec for spec in topic_specs(catalog, settings.kafka, settings.worker.group) if spec.name == name]
+    ensure_topics(KafkaAdmin.connect(settings.kafka).client, specs)
+    store_deployment(settings, deployment)
+
+
+def _find_lost_division(settings: Settings) -> Division | None:
+    """Return that of the checkpoints, if the deployment topic is lost.
+
+    Its ``version_base`` is lost too. But a resize raises the generations of the tables, so that all views are rebuilt then.
+    """
+    if count_partitions(settings.kafka, settings.kafka.topic(deployment_topic(settings.worker.group))):
+        return None
+    manifests = select_newest(read_all_checkpoints(settings)).items()
+    tasks = {read_division_number(place.topic): manifest.values.get("partitions", 0) for place, manifest in manifests}
+    number = max(tasks, default=0)
+    return Division(number, tasks[number]) if number else None
+
+
+def choose_first_division(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Division:
+    """Return the division for the settings and topics if no table has been provisioned yet, and otherwise the recorded one."""
+    if catalog.tables and (lost_division := _find_lost_division(settings)):
+        return lost_division
+    if not catalog.tables or deployment.division.is_routed:
+        return deployment.division
+    admin = KafkaAdmin.connect(settings.kafka)
+    catalog = catalog.with_division(Division())
+    topics = _list_task_topics(catalog)
+    segments = settings.kafka.topic(f"{checkpoint_topic(settings.worker.group)}.segments")
+    existing_counts = admin.find_partition_counts([*topics, segments])
+    declared_counts = {
+        spec.name: spec.partitions for spec in topic_specs(catalog, settings.kafka, settings.worker.group)
+    }
+    counts = {(declared_counts | existing_counts)[topic] for topic in topics}
+    parallelism = settings.worker.parallelism
+    tasks = parallelism or choose_default_tasks(max(counts))
+    needs_routers = counts != {tasks} if parallelism else tasks < max(counts)
+    # That topic comes with the first table. From then on, a worker may have state, and only a resize is safe.
+    if segments in existing_counts or not needs_routers:
+        return deployment.division
+    if any(stored.place.topic in topics for stored in read_all_checkpoints(settings)):
+        return deployment.division
+    return Division(find_free_number(admin, catalog, 0), tasks)
+
+
+def find_free_number(admin: KafkaAdmin, catalog: Catalog, after: int) -> int:
+    """Return the number for the next division. Other worker groups may have task topics for the same tables."""
+
+    def is_free(number: int) -> bool:
+        divided = catalog.with_division(Division(number, 1))
+        return not admin.find_partition_counts({*_list_task_topics(divided), divided.shuffle_topic})
+
+    return next(filter(is_free, count(after + 1)))
+
+
+def _list_task_topics(catalog: Catalog) -> set[str]:
+    return {topic for topic, plan in catalog.plans().items() if plan.erasing_steps}

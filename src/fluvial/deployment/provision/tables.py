@@ -1,0 +1,360 @@
+"""Create the keyspace and the tables of pipelines where they are missing, and compare existing ones.
+
+The ``.cql`` files of a directory are applied once each, by name; their checksums are recorded.
+"""
+
+import hashlib
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Protocol
+
+from cassandra.metadata import protect_value
+from cassandra.protocol import ConfigurationException
+
+from fluvial.base.cassandra.names import protect_name
+from fluvial.base.formats.quoting import quote_text
+from fluvial.base.results.layout import ViewLayout
+from fluvial.base.transport.deployment import APPLY_HINT
+from fluvial.base.transport.fencing import require_lease
+from fluvial.deployment.provision import Finding, SettingDifference, compared_finding
+from fluvial.errors import FluvialError, ProvisioningError
+from fluvial.settings import CassandraSettings
+from fluvial.stream_apps.plan.results import TableSpec
+
+
+class CqlSession(Protocol):
+    """The used part of a driver's session, which has a keyspace."""
+
+    def execute(self, query: Any, parameters: Any = None, timeout: float = ...) -> Any:
+        """Run one statement."""
+        ...
+
+
+RECORD_TABLE = """
+CREATE TABLE IF NOT EXISTS schema_migrations (
+    scope text, name text, checksum text, applied_at timestamp, PRIMARY KEY (scope, name)
+) WITH comment = 'Which CQL files fluvial init has applied.'
+"""
+DDL_SECONDS = 60.0
+_TABLE = r"(?:\w+\.)?\"?(\w+)\"?"
+_ABOUT = re.compile(
+    rf"(CREATE TABLE|ALTER TABLE|DROP TABLE|CREATE (?:CUSTOM )?INDEX .*? ON)(?: IF (?:NOT )?EXISTS)? {_TABLE}", re.I
+)
+
+
+# New in Cassandra 5.0. With these parameters, it works like the size-tiered strategy of older releases.
+_UNIFIED = re.compile(r"'UnifiedCompactionStrategy', 'scaling_parameters': 'T4'")
+_SIZE_TIERED = "'SizeTieredCompactionStrategy'"
+
+
+@dataclass(frozen=True, slots=True)
+class Migration:
+    """One CQL file. ``scope`` distinguishes the shipped files from those of other declarations."""
+
+    scope: str
+    name: str
+    text: str
+
+    @property
+    def checksum(self) -> str:
+        """SHA-256 of its statements, without comments and whitespace outside of strings."""
+        return hashlib.sha256("\n".join(statements(self.text)).encode()).hexdigest()
+
+
+def migrations_in(directory: Path, scope: str) -> tuple[Migration, ...]:
+    """Return the CQL files of a directory by name."""
+    return tuple(Migration(scope, p.name, p.read_text(encoding="utf-8")) for p in sorted(directory.glob("*.cql")))
+
+
+def created_tables(migrations: Iterable[Migration]) -> frozenset[str]:
+    """Return the tables that migrations create and do not drop."""
+    created = set[str]()
+    for statement in (s for m in migrations for s in statements(m.text)):
+        if about := _ABOUT.match(statement):
+            (created.discard if about[1].upper().startswith("DROP") else created.add)(about[2])
+    return frozenset(created)
+
+
+def missing_tables(session: CqlSession, keyspace: str, migrations: Iterable[Migration]) -> frozenset[str]:
+    """Return the tables that migrations create and do not drop, but that the keyspace does not have."""
+    return created_tables(migrations) - _list_tables(session, keyspace)
+
+
+def _list_tables(session: CqlSession, keyspace: str) -> set[str]:
+    rows = session.execute(
+        "SELECT table_name FROM system_schema.tables WHERE keyspace_name = %s", (keyspace,), timeout=DDL_SECONDS
+    )
+    return {row.table_name for row in rows}
+
+
+def apply_migrations(session: CqlSession, keyspace: str, migrations: tuple[Migration, ...]) -> list[Finding]:
+    """Apply new migrations. Their statements should be repeatable (IF NOT EXISTS), in case a run is interrupted.
+
+    A table that was dropped later is created again, by the statements about it. A file that has changed since it was applied
+    is reported, and neither applied nor recorded.
+
+    Raises:
+        ProvisioningError: Cassandra rejects a statement.
+    """
+    existing = _list_tables(session, keyspace)
+    if "schema_migrations" not in existing:  # even without an effect, the statement waits for all other schema changes
+        session.execute(RECORD_TABLE, timeout=DDL_SECONDS)
+    missing = created_tables(migrations) - existing
+    findings = []
+    for scope in dict.fromkeys(m.scope for m in migrations):
+        rows = session.execute(
+            "SELECT name, checksum FROM schema_migrations WHERE scope = %s", (scope,), timeout=DDL_SECONDS
+        )
+        applied: Mapping[str, str] = {row.name: row.checksum for row in rows}
+        findings += [_applied(session, m, applied.get(m.name), missing) for m in migrations if m.scope == scope]
+    return findings
+
+
+def change_schema(session: CqlSession, statement: str) -> None:
+    """Run a statement that creates, alters or drops a table, with a compaction strategy that the server has."""
+    require_lease()
+    try:
+        session.execute(statement, timeout=DDL_SECONDS)
+    except ConfigurationException:
+        # The release does not tell which strategies a compatible server has: Astra has only the unified one.
+        if not _UNIFIED.search(statement):
+            raise
+        session.execute(_UNIFIED.sub(_SIZE_TIERED, statement), timeout=DDL_SECONDS)
+
+
+def _applied(session: CqlSession, migration: Migration, recorded: str | None, missing: frozenset[str]) -> Finding:
+    name = f"{migration.scope}/{migration.name}"
+    pending = list(statements(migration.text))
+    if recorded == migration.checksum:
+        pending = [s for s in pending if (about := _ABOUT.match(s)) and about[2] in missing]
+        if not pending:
+            return Finding("migration", name, "verified")
+    elif recorded is not None:
+        hint = "restore the file and put the change into a new one with a higher number"
+        difference = SettingDifference(
+            "checksum", migration.checksum[:12], f"{recorded[:12]} when it was applied", hint
+        )
+        return Finding("migration", name, "differs", (difference,))
+    for number, statement in enumerate(pending, 1):
+        try:
+            change_schema(session, statement)
+        except FluvialError:
+            raise
+        except Exception as e:
+            raise ProvisioningError(
+                f"{name}, statement {number}: {type(e).__name__}: {e}",
+                hint="correct the file and run `fluvial init` again",
+            ) from e
+    session.execute(
+        "INSERT INTO schema_migrations (scope, name, checksum, applied_at) VALUES (%s, %s, %s, toTimestamp(now()))",
+        (migration.scope, migration.name, migration.checksum),
+        timeout=DDL_SECONDS,
+    )
+    return Finding("migration", name, "created")
+
+
+@lru_cache(256)
+def statements(text: str) -> tuple[str, ...]:
+    """Split CQL into statements without comments; whitespace outside of quotes is normalised."""
+    out: list[str] = []
+    current: list[str] = []
+    i = 0
+    while i < len(text):
+        two = text[i : i + 2]
+        if two in ("--", "//"):
+            end = text.find("\n", i)
+            i = len(text) if end < 0 else end
+        elif two == "/*":
+            end = text.find("*/", i + 2)
+            i = len(text) if end < 0 else end + 2
+            current.append(" ")
+        elif text[i] in "'\"":
+            end = text.find(text[i], i + 1)
+            end = len(text) - 1 if end < 0 else end
+            current.append(text[i : end + 1])
+            i = end + 1
+        elif text[i] == ";":
+            out.append("".join(current).strip())
+            current = []
+            i += 1
+        elif text[i].isspace():
+            if current and current[-1] != " ":
+                current.append(" ")
+            i += 1
+        else:
+            current.append(text[i])
+            i += 1
+    out.append("".join(current).strip())
+    return tuple(filter(None, out))
+
+
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
+
+
+def ensure_keyspace(session: CqlSession, cassandra: CassandraSettings) -> Finding:
+    """Create the keyspace if it is missing; otherwise compare its replication."""
+    name, datacenter = cassandra.keyspace, cassandra.local_datacenter
+    declared = {datacenter: str(cassandra.replication_factor)}
+    query = "SELECT replication FROM system_schema.keyspaces WHERE keyspace_name = %s"
+    row = session.execute(query, (name,), timeout=DDL_SECONDS).one()
+    if row is None:
+        if not _NAME.fullmatch(name):
+            raise ProvisioningError(
+                f"{name!r} is not a valid keyspace name", hint="use letters, digits and underscores"
+            )
+        # Neither names nor options can be bound; the name has been checked and the data centre is quoted.
+        session.execute(
+            f"CREATE KEYSPACE IF NOT EXISTS {name} WITH replication = "
+            f"{{'class': 'NetworkTopologyStrategy', {quote_text(datacenter)}: {cassandra.replication_factor}}}",
+            timeout=DDL_SECONDS,
+        )
+        return Finding("keyspace", name, "created")
+    found = dict(row.replication)
+    strategy = found.pop("class", "").rsplit(".", 1)[-1]
+    differences = []
+    if strategy != "NetworkTopologyStrategy":
+        hint = "ALTER KEYSPACE, then repair"
+        differences.append(SettingDifference("replication class", strategy, "NetworkTopologyStrategy", hint))
+    elif found.get(datacenter) != declared[datacenter]:
+        hint = (
+            "ALTER KEYSPACE and repair, or set cassandra.local_datacenter and replication_factor to the existing values"
+        )
+        differences.append(SettingDifference("replication", _shown(found), _shown(declared), hint))
+    return compared_finding("keyspace", name, differences)
+
+
+def create_statement(spec: TableSpec) -> str:
+    """Return the CQL that creates a table."""
+    columns = [f"{protect_name(name)} {kind}" for name, kind in spec.columns.items()]
+    partition_key = ", ".join(map(protect_name, spec.partition_key))
+    primary_key = ", ".join([f"({partition_key})", *(protect_name(name) for name, _ in spec.clustering)])
+    order = ", ".join(f"{protect_name(name)} {direction.upper()}" for name, direction in spec.clustering)
+    # Time-window compaction would group rows by their write timestamps, which are offsets.
+    compaction = "{'class': 'UnifiedCompactionStrategy', 'scaling_parameters': 'T4'}"
+    comment = spec.own_comment if spec.owns_comment else f"Rows of the pipeline {spec.name}. {spec.note}".strip()
+    return (
+        f"CREATE TABLE IF NOT EXISTS {protect_name(spec.name)} (\n    "
+        + ",\n    ".join([*columns, f"PRIMARY KEY ({primary_key})"])
+        + (f"\n) WITH CLUSTERING ORDER BY ({order})\n    AND " if order else "\n) WITH ")
+        + f"compaction = {compaction}"
+        + f"\n    AND comment = {protect_value(comment)}"
+    )
+
+
+class TableDefinitions:
+    """The tables of a keyspace, or ``only`` one, as Cassandra has them now. Any number takes two queries."""
+
+    def __init__(self, session: CqlSession, keyspace: str, only: str | None = None) -> None:
+        condition = "keyspace_name = %s AND table_name = %s" if only else "keyspace_name = %s"
+        values = (keyspace, only) if only else (keyspace,)
+
+        def select(columns: str, table: str) -> Any:
+            query = f"SELECT table_name, {columns} FROM system_schema.{table} WHERE {condition}"  # noqa: S608 (no values)
+            return session.execute(query, values, timeout=DDL_SECONDS)
+
+        self._columns: dict[str, dict[str, Any]] = defaultdict(dict)
+        for row in select("column_name, type, kind, position, clustering_order", "columns"):
+            self._columns[row.table_name][row.column_name] = row
+        self._options = {row.table_name: row for row in select("comment, compaction", "tables")}
+
+    def find(self, table: str) -> TableSpec | None:
+        """Return a table with its whole comment as the note; None if it is missing."""
+        if table not in self._columns or table not in self._options:
+            return None
+        columns = self._columns[table]
+        comment = self._options[table].comment
+        ViewLayout.from_comment(comment)  # refuses the table of a newer release, which `apply` would alter or drop
+        return TableSpec(
+            table,
+            {name: row.type for name, row in columns.items()},
+            _ordered(columns, "partition_key"),
+            tuple((name, columns[name].clustering_order) for name in _ordered(columns, "clustering")),
+            comment,
+        )
+
+    def name_compaction(self, table: str) -> str:
+        """Return the strategy of an existing table, without its package."""
+        return str(dict(self._options[table].compaction).get("class", "")).rpartition(".")[-1]
+
+
+def ensure_table(session: CqlSession, tables: TableDefinitions, spec: TableSpec) -> Finding:
+    """Create a table from its declaration if it is missing. Otherwise compare it, and update the hints in its comment.
+
+    Raises:
+        ProvisioningError: Cassandra rejects the statement.
+    """
+    stored = tables.find(spec.name)
+    if stored is None:
+        finding = Finding("table", spec.name, "created")
+        statement = create_statement(spec)
+    else:
+        finding = verify_table(tables, spec)
+        if finding.state == "differs" or not spec.owns_comment or stored.note == spec.own_comment:
+            return finding
+        finding = Finding(
+            "table", spec.name, "altered", notes=("its comment has the view's order and time for readers",)
+        )
+        statement = f"ALTER TABLE {protect_name(spec.name)} WITH comment = {protect_value(spec.own_comment)}"
+    try:
+        change_schema(session, statement)
+    except FluvialError:
+        raise
+    except Exception as e:
+        raise ProvisioningError(
+            f"table {spec.name}: {type(e).__name__}: {e}", hint="correct the declaration and run `fluvial init` again"
+        ) from e
+    return finding
+
+
+def stored_table(session: CqlSession, keyspace: str, table: str) -> TableSpec | None:
+    """Return a table as Cassandra has it, with its whole comment as the note; None if it is missing."""
+    return TableDefinitions(session, keyspace, only=table).find(table)
+
+
+def verify_table(tables: TableDefinitions, spec: TableSpec) -> Finding:
+    """Compare a table with what the pipeline's rows need."""
+    stored = tables.find(spec.name)
+    if stored is None:
+        hint = "run `fluvial init` to create it"
+        return compared_finding("table", spec.name, [SettingDifference("table", "missing", _shown(spec.columns), hint)])
+    differences = [
+        SettingDifference(f"column {name}", stored.columns.get(name, "missing"), declared, APPLY_HINT)
+        for name, declared in spec.columns.items()
+        if stored.columns.get(name) != declared
+    ]
+    if stored.partition_key != spec.partition_key:
+        keys = ", ".join(stored.partition_key), ", ".join(spec.partition_key)
+        differences.append(SettingDifference("partition key", *keys, APPLY_HINT))
+    if stored.clustering != spec.clustering:
+        orders = _order(stored.clustering), _order(spec.clustering)
+        differences.append(SettingDifference("clustering", *orders, APPLY_HINT))
+    differences += _check_compaction(tables.name_compaction(spec.name))
+    if spec.note not in stored.note:
+        hint = "readers would limit its quantiles to columns of other values: ALTER TABLE … WITH comment"
+        differences.append(
+            SettingDifference("comment", stored.note, spec.note, APPLY_HINT if spec.owns_comment else hint)
+        )
+    return compared_finding("table", spec.name, differences)
+
+
+def _check_compaction(strategy: str) -> list[SettingDifference]:
+    if strategy != "TimeWindowCompactionStrategy":
+        return []
+    hint = "it groups rows by write timestamps, which are offsets here: ALTER TABLE … WITH compaction"
+    return [SettingDifference("compaction", strategy, "UnifiedCompactionStrategy or size-tiered", hint)]
+
+
+def _ordered(actual: Mapping[str, Any], kind: str) -> tuple[str, ...]:
+    return tuple(row.column_name for row in sorted(actual.values(), key=lambda r: int(r.position)) if row.kind == kind)
+
+
+def _order(clustering: tuple[tuple[str, str], ...]) -> str:
+    return ", ".join(f"{name} {order}" for name, order in clustering)
+
+
+def _shown(settings: Mapping[str, str]) -> str:
+    return ", ".join(f"{k}: {v}" for k, v in settings.items())

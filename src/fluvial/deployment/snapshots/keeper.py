@@ -1,0 +1,153 @@
+"""Takes and removes the snapshots in ``storage.url``.
+
+A snapshot keeps its files as a checkpoint does, by links in the checkpoint topic. So the removal of files needs no request for
+snapshots, and workers of 0.4 respect them too. The folder decides: links that do not fit it are written again, or deleted.
+"""
+
+import time
+from collections import defaultdict
+from collections.abc import Iterable
+
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.transport.admin import count_partitions
+from fluvial.base.transport.messages import write_records
+from fluvial.deployment.snapshots.capture import ERASURE_KEY, capture_snapshot, read_erasure_number
+from fluvial.deployment.snapshots.folder import SnapshotFolder
+from fluvial.deployment.snapshots.model import SnapshotSummary
+from fluvial.errors import FluvialError, StorageError
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.links import link_key, pack_link
+from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
+from fluvial.stream_apps.checkpoints.reading import read_topic
+from fluvial.stream_apps.checkpoints.segments import FILES_PER_LINK
+from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
+from fluvial.stream_apps.checkpoints.storage import FileStorage, choose_link_partition
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
+
+_LINK_PREFIX = "@snapshot|"
+
+
+def open_keeper(settings: Settings) -> "SnapshotKeeper | None":
+    """Return None without ``storage.url``, and if the deployment has no folder there. Blocking."""
+    topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    if not settings.storage.url or not (partitions := count_partitions(settings.kafka, topic)):
+        return None
+    store = open_checkpoints(settings)
+    if store.storage is None or not store.storage.has_marker():
+        return None
+    store.check_storage()
+    return SnapshotKeeper(settings, store, store.storage, partitions)
+
+
+class SnapshotKeeper:
+    """The snapshots of a deployment. Several processes may have one. Blocking; methods raise `FluvialError`."""
+
+    def __init__(self, settings: Settings, store: CheckpointStore, storage: FileStorage, partitions: int) -> None:
+        self.folder = SnapshotFolder(storage)
+        self._settings = settings
+        self._store = store
+        self._partitions = partitions
+
+    def take(self, reason: str) -> SnapshotSummary | None:
+        """Take a snapshot. Return None if they are switched off, or no table is stored."""
+        if not self._settings.storage.snapshot_days:
+            return None
+        with lease_files(self._settings):  # until the links are written
+            return self._capture_and_link(reason)
+
+    def _capture_and_link(self, reason: str) -> SnapshotSummary | None:
+        storage = self.folder.storage
+        snapshot = capture_snapshot(self._settings, self._store, reason)
+        if not snapshot.summary.tables:
+            return None
+        refuse_set_back_kafka(self._settings, storage, snapshot.deployment, snapshot.logs)
+        if not all(map(storage.owns, snapshot.files)):
+            raise StorageError(f"workers have not moved all files to {storage} yet", hint="let them run")
+        self.folder.begin(snapshot, storage.root)
+        try:
+            self._write_links(snapshot.summary.id, snapshot.files)
+            self.folder.finish(snapshot.summary)
+            # A later erasure finds the snapshot in the folder. One that has overtaken it may have ended already.
+            if read_erasure_number(self._settings, self._store) > snapshot.summary.erasure_number:
+                raise StorageError("an erasure has run meanwhile", hint="repeat the command when it has ended")
+        except FluvialError:
+            self.folder.delete([snapshot.summary.id])
+            self._settle_links()
+            raise
+        return snapshot.summary
+
+    def remove_expired(self) -> None:
+        """Remove the snapshots that are too old. Workers then remove the files that nothing else needs."""
+        if expired_ids := self.folder.list_expired(_now_ms(), self._settings.storage.snapshot_days):
+            self.folder.delete(expired_ids)
+            self._settle_links()
+
+    def remove_for_erasure(self) -> None:
+        """Remove all snapshots, and outdate those that are being taken or are in backups."""
+        number = max(_now_ms(), read_erasure_number(self._settings, self._store) + 1)
+        write_records(self._settings.kafka, self._store.topic, {ERASURE_KEY: b"%d" % number}, 0)
+        self.folder.delete(self.folder.list_ids())
+        self.folder.delete_fragments()
+        self._settle_links()
+
+    def tend(self) -> None:
+        """Remove the outdated snapshots, and repair the links of the others."""
+        days = self._settings.storage.snapshot_days
+        self.folder.delete(self.folder.list_before_erasure(read_erasure_number(self._settings, self._store)))
+        self.folder.delete(self.folder.list_expired(_now_ms(), days))
+        self._settle_links()
+
+    def take_if_due(self) -> int:
+        """Take the daily snapshot, and return when the next one is due or any expires (epoch ms)."""
+        days = self._settings.storage.snapshot_days
+        summaries = self.folder.list_summaries()
+        if not summaries or summaries[-1].taken_ms + DAY_MS <= _now_ms():
+            summaries += filter(None, [self.take("daily")])
+        last_ms = summaries[-1].taken_ms if summaries else _now_ms()
+        return min([last_ms + DAY_MS, *(summary.compute_expiry_ms(days) for summary in summaries)])
+
+    def _name_owner(self, snapshot_id: str) -> str:
+        """With further partitions, the links of a file belong in another one."""
+        return f"{_LINK_PREFIX}{snapshot_id}/{self._partitions}"
+
+    def _write_links(self, snapshot_id: str, paths: Iterable[str]) -> None:
+        paths_by_partition = defaultdict(list)
+        for path in sorted(paths):
+            paths_by_partition[choose_link_partition(path, self._partitions)].append(path)
+        owner = self._name_owner(snapshot_id)
+        for partition, own_paths in paths_by_partition.items():
+            links = {
+                link_key(owner, first).decode(): pack_link(own_paths[first : first + FILES_PER_LINK])
+                for first in range(0, len(own_paths), FILES_PER_LINK)
+            }
+            write_records(self._settings.kafka, self._store.topic, links, partition)
+
+    def _settle_links(self) -> None:
+        # The topic before the folder: a snapshot that is being taken is in the folder before it has links.
+        links = self._read_links()
+        ids_by_owner = {self._name_owner(snapshot_id): snapshot_id for snapshot_id in self.folder.list_ids()}
+        self.folder.storage.require_marker()  # an unmounted directory looks empty
+        for owner in sorted(ids_by_owner.keys() - links.values()):  # as after Kafka was set back
+            snapshot_id = ids_by_owner[owner]
+            self._write_links(snapshot_id, (file.name for file in self.folder.read_files(snapshot_id)))
+        tombstones = defaultdict[int, dict[str, None]](dict)
+        for (partition, key), owner in links.items():
+            if owner not in ids_by_owner:
+                tombstones[partition][key] = None
+        for partition, values in tombstones.items():
+            write_records(self._settings.kafka, self._store.topic, values, partition)
+
+    def _read_links(self) -> dict[tuple[int, str], str]:
+        """Return the owners of the links of snapshots, by partition and key."""
+        spans = dict.fromkeys(range(self._partitions), (0, None))
+        exists = {
+            (record.partition, record.key.decode()): record.value is not None
+            for record in read_topic(self._settings.kafka, self._store.topic, spans)
+            if record.key.startswith(_LINK_PREFIX.encode())
+        }
+        return {(partition, key): key.rpartition("|")[0] for partition, key in exists if exists[partition, key]}
+
+
+def _now_ms() -> int:
+    return int(1_000 * time.time())

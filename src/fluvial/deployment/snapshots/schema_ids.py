@@ -1,0 +1,150 @@
+"""Records name their schemas by ids, which only the registry resolves. So Kafka keeps a copy of these beside the records.
+
+All functions block, and raise `FluvialError`.
+"""
+
+import json
+import logging
+import time
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from fluvial.base.diagnostics.housekeeping import optional_step
+from fluvial.base.formats.avro.schema import UnknownSchemaError
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.deployment import open_worker_records
+from fluvial.base.transport.registry import Registry
+from fluvial.errors import SchemaError
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
+from fluvial.stream_apps.log.bounds import read_logs
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+
+log = logging.getLogger(__name__)
+
+# An attribute that only makes a schema differ from an equal one with another id.
+RESTORED_ID = "restoredId"
+_KEY = "schemas"
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSchemas:
+    """The schemas of the records of a topic before ``end_offsets``.
+
+    Attributes:
+        version_ids: those of the versions of its subject.
+        schemas: by id, also those of deleted versions.
+    """
+
+    topic_id: str
+    end_offsets: Sequence[int]
+    recorded_ms: int
+    version_ids: Sequence[int]
+    schemas: Mapping[int, Any]
+
+    def is_outdated_by(self, present: "TopicSchemas") -> bool:
+        """Return whether to record it again. A restore reads all records after ``end_offsets``, so these must advance too."""
+        has_changed = (self.version_ids, self.schemas) != (present.version_ids, present.schemas)
+        return has_changed or present.recorded_ms - self.recorded_ms > DAY_MS
+
+
+def read_recorded_schemas(settings: Settings) -> dict[str, TopicSchemas]:
+    """Return those of the topics that still exist."""
+    record = open_worker_records(settings).read_newest(_KEY)
+    if not record:
+        return {}
+    topics = json.loads(zlib.decompress(b64decode(record["topics"])))
+    admin = KafkaAdmin.connect(settings.kafka)
+    existing_topics = sorted(admin.find_partition_counts(topics))
+    ids = admin.topic_ids(existing_topics)
+    for fields in topics.values():
+        fields["schemas"] = {int(schema_id): schema for schema_id, schema in fields["schemas"].items()}
+    return {
+        topic: TopicSchemas(**topics[topic])
+        for topic in existing_topics
+        if ids.get(topic, "") == topics[topic]["topic_id"]
+    }
+
+
+def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged_views: Collection[str] = ()) -> None:
+    """Add the present versions of the recorded topics, and of those of a catalog. A failure is only logged."""
+    if not settings.storage.url:
+        return
+    with optional_step(log, "a lost registry could not be given its newest schemas again"):
+        recorded = read_recorded_schemas(settings)
+        topics = [topic.name for topic in read_deployed_catalog(settings, catalog).topics] if catalog else []
+        settled_topics = list_settled_topics(catalog, unchanged_views, recorded) if catalog else set()
+        present = dict(_read_present_schemas(settings, sorted({*topics, *recorded} - settled_topics), recorded))
+        has_news = any(topic not in recorded or recorded[topic].is_outdated_by(one) for topic, one in present.items())
+        # The record of a lost registry must outlive its successor.
+        if has_news and not list_unreadable_topics(settings, recorded):
+            text = json.dumps({topic: asdict(one) for topic, one in (recorded | present).items()})
+            open_worker_records(settings).write({_KEY: {"topics": b64encode(zlib.compress(text.encode())).decode()}})
+
+
+def list_settled_topics(catalog: Catalog, views: Collection[str], recorded: Mapping[str, TopicSchemas]) -> set[str]:
+    """Return the topics of some views whose declared schemas were recorded within a day. Nobody writes others there."""
+    result_topics = {view.result_topic for view in catalog.views if view.name in views}
+    day_ago_ms = time.time_ns() // 1_000_000 - DAY_MS
+    newest_schemas = {
+        topic: one.schemas[max(one.version_ids)] for topic, one in recorded.items() if one.recorded_ms > day_ago_ms
+    }
+    own_topics = (topic for topic in catalog.topics if topic.name.removesuffix(DEAD_LETTER_SUFFIX) in result_topics)
+    return {topic.name for topic in own_topics if newest_schemas.get(topic.name) == topic.schema}
+
+
+def _read_present_schemas(
+    settings: Settings, topics: Sequence[str], recorded: Mapping[str, TopicSchemas]
+) -> Iterator[tuple[str, TopicSchemas]]:
+    now_ms = time.time_ns() // 1_000_000
+    with Registry(settings.registry) as registry:
+        for topic, topic_log in read_logs(settings, topics).items():
+            if version_ids := list(registry.list_schema_ids(topic) or ()):
+                schemas = {schema_id: read_schema(registry, schema_id) for schema_id in version_ids}
+                if topic in recorded and any(topic_log.end_offsets):
+                    schemas |= recorded[topic].schemas
+                yield topic, TopicSchemas(topic_log.topic_id, topic_log.end_offsets, now_ms, version_ids, schemas)
+
+
+def list_unreadable_topics(settings: Settings, recorded: Mapping[str, TopicSchemas]) -> list[str]:
+    """Return the topics whose schemas the registry has lost. Until a deployment has had records, ids do not matter."""
+    if not recorded:
+        return []
+    with Registry(settings.registry) as registry:
+        is_empty = not registry.subjects()
+        topics = sorted(topic for topic, one in recorded.items() if is_empty or not _has_newest_schema(registry, one))
+    if topics and any(any(topic_log.end_offsets) for topic_log in read_logs(settings, recorded).values()):
+        return topics
+    return []
+
+
+def require_recorded_schemas(settings: Settings) -> None:
+    """Refuse to register schemas in a lost registry: they would get the ids of others."""
+    if settings.storage.url and (topics := list_unreadable_topics(settings, read_recorded_schemas(settings))):
+        raise SchemaError(
+            f"the registry lacks the schemas with which the records of {topics[0]} are written",
+            hint="check registry.url. If the registry is lost, run `fluvial storage restore`",
+        )
+
+
+def read_schema(registry: Registry, schema_id: int) -> Any:
+    """Return a schema as it is recorded, or None if its id is free. Of one that is not Avro, return only its type."""
+    try:
+        schema = registry.by_id(schema_id)
+    except UnknownSchemaError:
+        return None
+    except SchemaError:
+        return registry.schema_type(schema_id)
+    return (
+        {name: value for name, value in schema.items() if name != RESTORED_ID} if isinstance(schema, dict) else schema
+    )
+
+
+def _has_newest_schema(registry: Registry, recorded: TopicSchemas) -> bool:
+    schema_id = max(recorded.version_ids)
+    return bool(read_schema(registry, schema_id) == recorded.schemas[schema_id])

@@ -1,0 +1,399 @@
+"""Compare the marks of pipelines and views with Kafka and with their tables.
+
+A mark that shows a loss is not replaced. So the loss is found again by every service and command, until the pipeline has a
+higher generation, or what was lost is back.
+"""
+
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any, Literal
+
+from fluvial.base.cassandra import cassandra_errors, connected
+from fluvial.base.cassandra.names import protect_name
+from fluvial.base.diagnostics.housekeeping import isolated
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.results.layout import ROW_ID
+from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
+from fluvial.base.transport.groups import CommittedOffsets
+from fluvial.base.transport.offsets import PartitionId
+from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.stores.marks import (
+    Marks,
+    TopicMark,
+    WrittenMark,
+    has_marks_table,
+    has_table,
+    read_all_marks,
+    read_marks,
+    write_marks,
+)
+from fluvial.deployment.stores.rows import RowSampler
+from fluvial.deployment.stores.topics import first_offsets, mark_topics, truncated_partitions
+from fluvial.errors import FluvialError
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.results import ResultTable
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+
+# A broker that has just lost the leadership of a partition may still answer with its old end.
+CONFIRM_SECONDS = 2.0
+TIMEOUT_SECONDS = 10.0
+# Fewer missing rows may have been rejected by Cassandra, or deleted by hand.
+LOST_SHARE = 0.5
+# The check of a table mostly waits for the servers. So many tables are worth threads, each of which connects to Kafka.
+MANY_TABLES = 20
+THREADS = 3
+
+LossKind = Literal["topic recreated", "log truncated", "partitions added", "table lost"]
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """Something that has happened to a store of a pipeline.
+
+    Attributes:
+        pipeline: its name.
+        kind: what has happened.
+        reason: the same for people.
+        generation: that of the marks. In a higher one, the loss is over.
+        stops_services: whether further rows would be wrong. Otherwise earlier ones are missing.
+        topic: the topic to which it has happened; empty for a table.
+    """
+
+    pipeline: str
+    kind: LossKind
+    reason: str
+    generation: int
+    stops_services: bool
+    topic: str = ""
+
+
+class StoreLostError(FluvialError):
+    """The rows in Cassandra were computed from another log than the one that Kafka has now."""
+
+
+def find_losses(settings: Settings, catalog: Catalog, trusted_names: Collection[str] = ()) -> list[Loss]:
+    """Return the losses of the configured pipelines. Blocking; changes nothing. Missing topics and tables are no losses.
+
+    See `StoreCheck.find_losses` for ``trusted_names``.
+
+    Raises:
+        CassandraError, TransportError: a server does not answer, or denies access.
+    """
+    with _new_check(settings, catalog, read_deployment(settings)) as check:
+        return check.find_losses(trusted_names=trusted_names)
+
+
+def find_topic_losses(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> list[Loss]:
+    """Return those of `find_losses` that stop services. It needs no access to result topics and tables."""
+    with _new_check(settings, catalog, deployment) as check:
+        return check.find_source_losses()
+
+
+def describe_losses(losses: Sequence[Loss]) -> list[str]:
+    """Return a sentence for each cause, with the pipelines that it affects."""
+    pipelines: dict[str, list[str]] = {}
+    for loss in losses:
+        pipelines.setdefault(loss.reason, []).append(loss.pipeline)
+    return [f"{reason} (affects {', '.join(names)})" for reason, names in pipelines.items()]
+
+
+def describe_lost_table(keyspace: str, name: str, generation: int) -> Loss:
+    """Return the loss of rows in Cassandra."""
+    reason = (
+        f"table {keyspace}.{name} lacks rows that were written to it: "
+        "it was emptied, created again or restored from a backup"
+    )
+    return Loss(name, "table lost", reason, generation, stops_services=False)
+
+
+def require_same_log(losses: Sequence[Loss]) -> None:
+    """Check that none of the losses stops services.
+
+    Raises:
+        StoreLostError: one does.
+    """
+    if causes := describe_losses([loss for loss in losses if loss.stops_services]):
+        raise StoreLostError("; ".join(causes), hint=APPLY_HINT)
+
+
+@contextmanager
+def _new_check(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Iterator["StoreCheck"]:
+    with (
+        connected(settings.cassandra, "read") as session,
+        Registry(settings.registry) as registry,
+        closing(StoreCheck(settings, catalog, deployment, session, registry)) as check,
+    ):
+        yield check
+
+
+def _is_doubtful(marks: Marks | None, result_topic: str, current: Mapping[str, TopicMark]) -> bool:
+    if marks is None or result_topic not in marks.topics:
+        return True
+    has_lost_rows = marks.written is not None and marks.written.is_lost
+    return has_lost_rows or marks.topics[result_topic].id != current[result_topic].id
+
+
+class StoreCheck:
+    """Finds the losses of the configured pipelines. Its methods block, and must not run concurrently.
+
+    They raise `CassandraError` or `TransportError` if a server does not answer, or denies access.
+    """
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord, session: Any, registry: Registry
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._deployment = deployment
+        self._session = session
+        self._registry = registry
+        self._keyspace = settings.cassandra.keyspace
+        self._checkpoint_topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+        self._clients = ExitStack()
+        self._idle_readers: list[RecordReader] = []
+        self._decoders: dict[str, Decoder] = {}
+        # A backup of the keyspace brings back older marks, which fit its rows.
+        self._last_written: dict[str, WrittenMark] = {}
+        self._marks: dict[str, Marks] = {}
+        #: Those whose part of the last `find_losses` has failed. Only a background task goes on after that.
+        self.failed_names: set[str] = set()
+        # Of the result topics in the running check.
+        self._committed_offsets: dict[PartitionId, int] = {}
+        self._first_offsets: dict[PartitionId, int] = {}
+
+    @property
+    def is_provisioned(self) -> bool:
+        """Whether the table of the marks exists. Without it, nothing is found."""
+        return has_marks_table(self._session, self._keyspace)
+
+    def close(self) -> None:
+        """Close the connections to Kafka."""
+        self._clients.close()
+
+    def find_source_losses(self) -> list[Loss]:
+        """Return the losses of source and checkpoint topics."""
+        with cassandra_errors():
+            stored = self._read_marks(self._pipelines)
+            if not stored:
+                return []
+            current = mark_topics(self._admin, {topic for p in self._pipelines for topic in self._inputs(p)})
+            return self._source_losses(stored, current)
+
+    def list_names(self) -> list[str]:
+        """Return the names of the pipelines and views."""
+        return [pipeline.name for pipeline in self._pipelines]
+
+    def take_over(self, former: "StoreCheck") -> list[str]:
+        """Continue the check of an earlier revision. Return the names that are new since then, or have another rebuild."""
+        former_names = set(former.list_names())
+        unchanged_names = {
+            name
+            for name in former_names.intersection(self.list_names())
+            if former._deployment.rebuilds.get(name) == self._deployment.rebuilds.get(name)
+        }
+        self._last_written = {name: mark for name, mark in former._last_written.items() if name in unchanged_names}
+        return [name for name in self.list_names() if name not in unchanged_names]
+
+    def find_losses(self, names: Collection[str] | None = None, trusted_names: Collection[str] = ()) -> list[Loss]:
+        """Return the losses of some pipelines (None: of all), and prepare the marks that `store_marks` writes.
+
+        The rows of ``trusted_names`` are only sampled if their marks are missing, or show a loss.
+        """
+        self._marks = {}
+        self.failed_names = set()
+        if not self.is_provisioned:
+            return []
+        with cassandra_errors():
+            pipelines = [p for p in self._pipelines if names is None or p.name in names]
+            stored = self._read_marks(pipelines)
+            topics = {p.name: (*self._inputs(p), p.result_topic) for p in pipelines}
+            current = mark_topics(self._admin, {topic for own in topics.values() for topic in own})
+            losses = self._source_losses(stored, current)
+            result_topics = [p.result_topic for p in pipelines if p.result_topic in current]
+            places = partitions_of({topic: len(current[topic].ends) for topic in result_topics})
+            self._committed_offsets = self._committed.read(places, TIMEOUT_SECONDS)
+            self._first_offsets = self._admin.first_offsets(places)
+            lost_names = {loss.pipeline for loss in losses}
+            intact = [p for p in pipelines if p.name not in lost_names and current.keys() >= set(topics[p.name])]
+            intact = [
+                p
+                for p in intact
+                if p.name not in trusted_names or _is_doubtful(stored.get(p.name), p.result_topic, current)
+            ]
+            check = partial(self._try_checking, stored, current)
+            with ThreadPoolExecutor(THREADS, "fluvial-stores") as pool:
+                for own in pool.map(check, intact) if len(intact) >= MANY_TABLES else map(check, intact):
+                    losses += own
+            return self._drop_rebuilt(losses) if any(loss.stops_services for loss in losses) else losses
+
+    def _try_checking(
+        self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark], pipeline: ResultTable
+    ) -> list[Loss]:
+        with isolated(pipeline.name), cassandra_errors():
+            return self._check_pipeline(stored, current, pipeline)
+        self.failed_names.add(pipeline.name)
+        return []
+
+    def _check_pipeline(
+        self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark], pipeline: ResultTable
+    ) -> list[Loss]:
+        """Return the losses of its results, and prepare its marks. Other threads may check other pipelines."""
+        generation = self._deployment.generation(pipeline.name)
+        marks = stored.get(pipeline.name) or Marks(generation, {})
+        written, losses = self._check_results(pipeline, marks, current[pipeline.result_topic])
+        new_topics = {topic: current[topic] for topic in (*self._inputs(pipeline), pipeline.result_topic)}
+        new_topics |= {loss.topic: marks.topics[loss.topic] for loss in losses if loss.topic}
+        if marks.generation == generation:
+            self._marks[pipeline.name] = Marks(generation, new_topics, written)
+        return losses
+
+    def _drop_rebuilt(self, losses: Sequence[Loss]) -> list[Loss]:
+        """A sink that has slept through the start of a rebuild sees the topics that `fluvial apply` has created again."""
+        recorded = read_deployment(self._settings)
+        return [one for one in losses if recorded.raised_by(one.pipeline) <= self._deployment.raised_by(one.pipeline)]
+
+    def store_marks(self) -> None:
+        """Write the marks of the last `find_losses`."""
+        with cassandra_errors():
+            for pipeline, marks in self._marks.items():
+                write_marks(self._session, self._keyspace, pipeline, marks)
+                self._last_written.pop(pipeline, None)
+                if marks.written is not None and not marks.written.is_lost:
+                    self._last_written[pipeline] = marks.written
+
+    @cached_property
+    def _pipelines(self) -> tuple[ResultTable, ...]:
+        catalog = read_deployed_catalog(self._settings, self._catalog, self._deployment)
+        return catalog.select_results(self._settings.worker.pipelines)
+
+    @cached_property
+    def _admin(self) -> KafkaAdmin:
+        return KafkaAdmin.connect(self._settings.kafka, TIMEOUT_SECONDS)
+
+    @cached_property
+    def _committed(self) -> CommittedOffsets:
+        return self._clients.enter_context(closing(CommittedOffsets(self._settings.kafka, self._settings.sink.group)))
+
+    @contextmanager
+    def _borrow_reader(self) -> Iterator[RecordReader]:
+        try:
+            reader = self._idle_readers.pop()
+        except IndexError:
+            options = ReadOptions(fetches=SMALL_FETCHES, silence_seconds=TIMEOUT_SECONDS)
+            reader = self._clients.enter_context(closing(RecordReader(self._settings.kafka, options)))
+        try:
+            yield reader
+        finally:
+            self._idle_readers.append(reader)
+
+    def _read_marks(self, pipelines: Sequence[ResultTable]) -> dict[str, Marks]:
+        """Return the marks by pipeline, except those that a higher generation has outdated."""
+        names = [pipeline.name for pipeline in pipelines] if self.is_provisioned else []
+        stored = read_all_marks(self._session, self._keyspace, names) if names else {}
+        return {name: m for name, m in stored.items() if m.generation >= self._deployment.generation(name)}
+
+    def _inputs(self, pipeline: ResultTable) -> list[str]:
+        return [*pipeline.source_topics, self._checkpoint_topic]
+
+    def _source_losses(self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark]) -> list[Loss]:
+        losses: list[Loss] = []
+        changes: dict[tuple[str, TopicMark, TopicMark], tuple[LossKind, str] | None] = {}
+        for pipeline in (p for p in self._pipelines if p.name in stored):
+            marks, sources = stored[pipeline.name], pipeline.source_topics
+            for topic in (t for t in self._inputs(pipeline) if t in marks.topics and t in current):
+                mark = marks.topics[topic]
+                present = current[topic]
+                if topic in pipeline.routed_topics:
+                    present = replace(present, ends=present.ends[: len(mark.ends)])
+                if (topic, mark, present) not in changes:
+                    changes[topic, mark, present] = self._find_change(topic, mark, present)
+                change = changes[topic, mark, present]
+                # Without checkpoints, a complete log gives the same rows again. That of a resize lacks all earlier records.
+                is_moved = bool(pipeline.routed_topics and self._deployment.division.version_base)
+                if change and (topic in sources or is_moved or self._has_deleted_records(sources, current)):
+                    losses.append(Loss(pipeline.name, *change, marks.generation, stops_services=True, topic=topic))
+        return losses
+
+    def _find_change(self, topic: str, mark: TopicMark, current: TopicMark) -> tuple[LossKind, str] | None:
+        if mark.id != current.id:
+            return "topic recreated", f"topic {topic} was lost or created again after rows were computed with it"
+        if len(mark.ends) != len(current.ends):
+            return "partitions added", f"topic {topic} has {len(current.ends)} partitions now; it had {len(mark.ends)}"
+        if topic == self._checkpoint_topic or not truncated_partitions(self._admin, topic, mark):
+            return None
+        time.sleep(CONFIRM_SECONDS)
+        if partitions := truncated_partitions(self._admin, topic, mark):
+            return "log truncated", f"{topic}{partitions} has lost its newest records, as after a restore from a backup"
+        return None
+
+    def _has_deleted_records(self, topics: Sequence[str], current: Mapping[str, TopicMark]) -> bool:
+        return any(any(first_offsets(self._admin, t, len(current[t].ends))) for t in topics if t in current)
+
+    def _check_results(
+        self, pipeline: ResultTable, marks: Marks, current: TopicMark
+    ) -> tuple[WrittenMark | None, list[Loss]]:
+        """Return the next mark of a pipeline's written rows, and the losses of its result topic and table."""
+        topic, losses = pipeline.result_topic, []
+        if topic in marks.topics and marks.topics[topic].id != current.id:
+            reason = f"topic {topic} was lost or created again, perhaps with rows that were not written yet"
+            losses.append(
+                Loss(pipeline.name, "topic recreated", reason, marks.generation, stops_services=False, topic=topic)
+            )
+        if not has_table(self._session, self._keyspace, pipeline.name):
+            return marks.written, losses
+        with self._borrow_reader() as reader:
+            written = self._check_table(pipeline, marks, current, reader)
+        if written is not None and written.is_lost:
+            losses.append(describe_lost_table(self._keyspace, pipeline.name, marks.generation))
+        return written, losses
+
+    def _check_table(
+        self, pipeline: ResultTable, marks: Marks, current: TopicMark, reader: RecordReader
+    ) -> WrittenMark | None:
+        """Return the first mark whose rows are missing, or else the newest one."""
+        topic, partitions = pipeline.result_topic, len(current.ends)
+        earlier = [m for m in (marks.written, self._last_written.get(pipeline.name)) if m and m.topic_id == current.id]
+        offsets = tuple(self._committed_offsets.get((topic, p), 0) for p in range(partitions))
+        before = dict(enumerate(earlier[-1].offsets)) if earlier else {}
+        advance, partition = max((offset - before.get(p, 0), p) for p, offset in enumerate(offsets))
+        candidates = list(dict.fromkeys(earlier))
+        candidates += [WrittenMark(current.id, offsets, partition)] if advance > 0 else []
+        if not candidates:
+            return None
+        if topic not in self._decoders:
+            self._decoders[topic] = Decoder(self._catalog.schema_of(topic), self._registry)
+        tolerated_share = 0.0 if any(mark.is_lost for mark in candidates) else LOST_SHARE
+        sampler = RowSampler(
+            self._settings,
+            self._session,
+            reader,
+            self._decoders[topic],
+            pipeline,
+            marks.generation,
+            tolerated_share,
+        )
+        for mark in candidates:
+            end = min(mark.offsets[mark.partition], current.ends[mark.partition])
+            share = sampler.missing_share(mark.partition, self._first_offsets[topic, mark.partition], end)
+            # A loss is only over when all rows are seen to be back.
+            is_lost = share != 0 if mark.is_lost else share is not None and share > LOST_SHARE
+            if is_lost or (share is None and not marks.topics and self._is_in_new_keyspace(pipeline)):
+                return replace(mark, is_lost=True)
+        return replace(candidates[-1], is_lost=False)
+
+    def _is_in_new_keyspace(self, result: ResultTable) -> bool:
+        """Return whether a view that sinks have written has neither rows nor marks. That needs no record of its topic."""
+        rebuild = self._deployment.rebuilds.get(result.name)
+        is_being_replaced = rebuild is not None and rebuild.status != "done" and rebuild.frozen_rows is None
+        if result.has_final_rows or is_being_replaced or read_marks(self._session, self._keyspace, result.name):
+            return False
+        table = f"{protect_name(self._keyspace)}.{protect_name(result.name)}"
+        return self._session.execute(f"SELECT {ROW_ID} FROM {table} LIMIT 1").one() is None  # noqa: S608 (quoted)

@@ -1,0 +1,46 @@
+"""Ask Kafka for the marks of topics, and whether a log still is the one that a mark describes. Everything here blocks."""
+
+from collections.abc import Collection
+
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.deployment.stores.marks import TopicMark
+from fluvial.errors import TransportError
+
+
+def mark_topics(admin: KafkaAdmin, topics: Collection[str]) -> dict[str, TopicMark]:
+    """Return the marks of those topics that exist.
+
+    Raises:
+        TransportError: Kafka does not answer, or denies access.
+    """
+    shapes = admin.topic_shapes(topics)
+    places = {topic: [(topic, p) for p in range(shape.partitions)] for topic, shape in shapes.items()}
+    every_place = [place for own in places.values() for place in own]
+    ends = admin.end_offsets(every_place)
+    try:
+        # After the ends, so that it includes all records before them.
+        newest = admin.newest_timestamps(every_place)
+    except TransportError:  # brokers before Kafka 3.0 cannot tell
+        newest = {}
+    return {
+        topic: TopicMark(
+            shapes[topic].id,
+            tuple(ends[place] for place in own),
+            tuple(newest.get(place, -1) for place in own),
+        )
+        for topic, own in places.items()
+    }
+
+
+def first_offsets(admin: KafkaAdmin, topic: str, partitions: int) -> list[int]:
+    """Return the first offset that each partition still has."""
+    offsets = admin.first_offsets([(topic, p) for p in range(partitions)])
+    return [offsets[topic, p] for p in range(partitions)]
+
+
+def truncated_partitions(admin: KafkaAdmin, topic: str, mark: TopicMark) -> list[int]:
+    """Return the partitions that no longer have the records before the mark's ends, even if newer ones have their offsets."""
+    ends = admin.end_offsets([(topic, p) for p in range(len(mark.ends))])
+    later = {(topic, p): ms + 1 for p, ms in enumerate(mark.newest_ms) if ms >= 0}
+    first_later = {p: offset for (_, p), (offset, _) in admin.first_since(later).items()}
+    return [p for p, end in enumerate(mark.ends) if ends[topic, p] < end or first_later.get(p, end) < end]

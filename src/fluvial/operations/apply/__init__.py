@@ -1,0 +1,1 @@
+"""`fluvial apply`: `planning` decides what to do, and `run` does it."""

@@ -1,0 +1,177 @@
+"""Lets views continue a stored state: brings them to the seeds of their tables, and publishes their rows in a new generation.
+
+The rows follow the record of that generation, and precede all that workers publish in it. If the command is killed in between,
+the next one begins again with a further generation.
+"""
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.columnar.records import Spans, before_offset
+from fluvial.base.formats.record_batches import null_value_longs
+from fluvial.base.transport.erased import select_records
+from fluvial.base.transport.offsets import PartitionId
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.views.table_inputs import TableInputs
+from fluvial.deployment.changes.views.table_rows import continue_partition
+from fluvial.operations.apply.moving.later_tables import follow_tables
+from fluvial.operations.apply.moving.restarting import copy_views, restart_stage
+from fluvial.operations.apply.planning.changes import ChangePlan
+from fluvial.operations.apply.planning.replayed_views import select_plans
+from fluvial.operations.apply.views.continuation import can_read_on
+from fluvial.services.encoders import topic_encoders
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.log.sources import TopicSource
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.views.deployment.table_reader import TablePartition
+from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER
+from fluvial.stream_apps.views.messages.result_records import MAX_RECORD_BYTES
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.worker.encoding import TopicEncoders, encode_output
+from fluvial.stream_apps.worker.operators.protocol import StageOutput
+from fluvial.stream_apps.worker.output import publish_output
+from fluvial.stream_apps.worker.stage import PartitionStage
+from fluvial.stream_apps.worker.stage_factory import StageFactory
+
+
+class ContinuedViews:
+    """The views of a plan that continue. Blocking; methods raise `FluvialError`."""
+
+    def __init__(self, settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress) -> None:
+        assert plan.replayed_views is not None
+        self._settings = settings
+        self._catalog = catalog
+        self._plan = plan
+        self._report = report
+        self._source = plan.replayed_views
+        self._views = [continuation.view for continuation in plan.continuations.values()]
+        self._plans = select_plans(catalog, self._views)
+        self._settler = self._source.settler
+        self._settler.keep_steps({step.name for one in self._plans.values() for step in one.steps})
+        # Workers or the seeding of tables publish the dead letters of the records after the tails.
+        self._settler.publish = lambda stage, output: self._source.rows.add_output(stage, replace(output, dead=[]))
+        self._targets: dict[PartitionId, TablePartition] = {}
+
+    # --- seeds
+
+    def add_table(self, inputs: TableInputs, partitions: Sequence[TablePartition]) -> None:
+        """Take the seeds of a table. If events have expired since the snapshot, only the log has all that came before."""
+        table = inputs.recipe.step.table
+        topic = table.task_topic
+        if topic not in self._plans:
+            return
+        log = read_logs(self._settings, [topic])[topic]
+        self._source.schemas.registry = inputs.registry
+        readers = [one for one in self._plan.continuations.values() if table.name in one.view.tables]
+        for replayed, target in zip(self._source.tables[table.name], partitions, strict=True):
+            self._targets[topic, replayed.partition] = target
+            if target.table.history.horizon_ms == replayed.component["history"].get("horizon_ms", 0):
+                continue
+            if can_read_on(inputs, replayed, log):
+                asyncio.run(self._read_log(self._settler.stages[topic, replayed.partition], target.next_offset))
+            elif not all(table.name in reader.gaps for reader in readers):
+                problem = f"events of table {table.name} have expired since the plan was made"
+                raise ChangeError(problem, hint="repeat this command")
+
+    async def _read_log(self, stage: PartitionStage, end: int) -> None:
+        topic = stage.plan.topic
+        first = stage.next_offset
+        async with TopicSource(self._settings.kafka, topic) as source:
+            async for batch in source.read({stage.partition: (first, end)}):
+                records = before_offset(batch.columns(), end)
+                # Nobody reads the rows of these epochs.
+                is_barrier = null_value_longs(records, EPOCH_HEADER).valid
+                await asyncio.to_thread(self._settler.replay, select_records(records, np.flatnonzero(~is_barrier)))
+                await asyncio.to_thread(self._settler.deliver)
+                activity = f"later records of {topic}[{stage.partition}]"
+                self._report(ProgressStep(self._source.title, activity, records.next_offset - first, end - first))
+
+    def make_seeds(self, registry: Registry) -> Iterator[tuple[Log, list[PartitionStage]]]:
+        """Yield each topic with its partitions, once all tables are added."""
+        self._report(ProgressStep(self._source.title, "bringing its views up to date"))
+        follow_tables(self._settler, {place: target.table for place, target in self._targets.items()})
+        deployment = self._plan.deployment
+        logs = read_logs(self._settings, list(self._plans))
+        factory = StageFactory(
+            self._settings.worker,
+            self._plans,
+            {topic: Decoder(self._catalog.schema_of(topic), registry) for topic in self._plans},
+            {topic: len(log.end_offsets) for topic, log in logs.items()},
+            # The recorded offsets are not known yet.
+            replace(deployment, rebuilds={name: one.as_removed() for name, one in deployment.rebuilds.items()}),
+        )
+        for topic, log in logs.items():
+            settled = [stage for stage in self._settler.stages.values() if stage.plan.topic == topic]
+            if len(settled) != len(log.end_offsets):
+                raise ChangeError(f"{topic} has got partitions since the plan was made", hint="repeat this command")
+            yield log, [self._restart(factory, former, settled, log) for former in settled]
+
+    def collect_rows(self, topic: str) -> dict[str, State]:
+        """Return the rows that belong in the seeds of a topic, by view. With them, another run can begin again."""
+        return {view.name: self._source.rows.state(view) for view in self._views if topic == min(view.topics.values())}
+
+    def _restart(
+        self, factory: StageFactory, former: PartitionStage, settled: Sequence[PartitionStage], log: Log
+    ) -> PartitionStage:
+        place = (former.plan.topic, former.partition)
+        if former.plan.tables:
+            stage = continue_partition(factory, self._targets[place])
+        else:
+            stage = factory.new_stage(*place)
+            for branch in stage.branches:
+                branch.next_offset = log.end_offsets[former.partition]
+        copy_views(stage, former)
+        for runner in (runner for view in stage.operators_of(ViewOperator) for runner in view.runners):
+            if runner.alerts is not None:
+                runner.alerts.forget_alerts()
+        restart_stage(stage, [former, *settled])
+        return stage
+
+    # --- rows
+
+    async def publish_rows(self) -> None:
+        """Publish all rows of the views, and the dead letters since the snapshot."""
+        with Registry(self._settings.registry) as registry:
+            writers = topic_encoders(self._plans, set(), self._catalog, registry)
+        async with Publisher(self._settings.kafka) as publisher:
+            for view in self._views:
+                await self._publish_view(view, writers, publisher)
+            for topic, plan in self._plans.items():
+                letters = encode_output(StageOutput(dead=self._source.rows.letters[topic]), plan, writers, {})
+                await asyncio.gather(*await publish_output(letters, publisher))
+        self._report(ProgressStep(self._source.title, "ready: the rows of its views are published"))
+
+    async def _publish_view(self, view: PlannedView, writers: TopicEncoders, publisher: Publisher) -> None:
+        """Each part is read and encoded while the one before is published."""
+        parts = self._encode_rows(view, writers)
+        deliveries = []
+        row_count = 0
+        part = await asyncio.to_thread(next, parts, None)
+        while part is not None:
+            keys, values = part
+            part, delivery = await asyncio.gather(
+                asyncio.to_thread(next, parts, None), publisher.publish(view.result_topic, keys, values)
+            )
+            deliveries.append(delivery)
+            row_count += len(keys)
+            self._report(ProgressStep(self._source.title, f"publishing the rows of {view.name}: {row_count:,}"))
+            failpoints.hit("restore.amid-rows")
+        await asyncio.gather(*deliveries)
+
+    def _encode_rows(self, view: PlannedView, writers: TopicEncoders) -> Iterator[tuple[Spans, Spans]]:
+        generation = self._plan.deployment.generation(view.name)
+        for records in self._source.rows.read(view, self._settler.stages.values(), generation):
+            values = writers.encoders[records.topic].encode(records.columns)
+            fits = records.keys.length + values.length <= MAX_RECORD_BYTES  # workers leave the others out too
+            yield records.keys.take(fits), values.take(fits)

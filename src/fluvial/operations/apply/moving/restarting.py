@@ -1,0 +1,46 @@
+"""Lets settled views continue in new stages: on other logs, and possibly with other partitions or generations.
+
+A new stage knows no offsets of the former logs. So its receivers, queues, checksums and recipients are right as they are, and it
+only takes over the rest.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.worker.stage import PartitionStage
+
+# The first words of the arrays of a runner that refer to its log.
+_LOG_ARRAYS = frozenset(["part", "recipients", "epochs", "checksums", "input"])
+
+
+def copy_views(stage: PartitionStage, settled: PartitionStage) -> None:
+    """Give the views of a new stage the nodes and alerts of the same partition. No file is read."""
+    predecessors = {view.name: view for view in settled.operators_of(ViewOperator)}
+    for view in stage.operators_of(ViewOperator):
+        for runner, former in zip(view.runners, predecessors[view.name].runners, strict=True):
+            of_log = {name: array for name, array in runner.state().items() if _refers_to_log(name)}
+            of_rows = {name: array for name, array in former.state().items() if not _refers_to_log(name)}
+            runner.restore(arrays_of(of_log | of_rows))
+
+
+def _refers_to_log(array_name: str) -> bool:
+    return array_name.partition(".")[0] in _LOG_ARRAYS
+
+
+def restart_stage(stage: PartitionStage, settled: Iterable[PartitionStage]) -> None:
+    """Finish a new stage whose table, nodes and alerts have their rows.
+
+    ``settled`` has all former partitions of its place. It gets the horizons of the first.
+    """
+    predecessors = defaultdict[str, list[ViewOperator]](list)
+    for former in settled:
+        for view in former.operators_of(ViewOperator):
+            predecessors[view.name].append(view)
+    for view in stage.operators_of(ViewOperator):
+        for table in stage.operators_of(TableOperator):
+            view.share(table)
+        view.continue_after(predecessors[view.name])
+    stage.join_views()

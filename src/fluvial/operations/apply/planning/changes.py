@@ -1,0 +1,187 @@
+"""The options and the result of `fluvial plan`."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal
+
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.views.table_changes import TableRecipe
+from fluvial.deployment.provision.alterations import TableChange
+from fluvial.deployment.snapshots.model import RestoredTable
+from fluvial.operations.apply.planning.copies import CopyChange
+from fluvial.operations.apply.views.view_history import ViewHistories
+from fluvial.stream_apps.views.saved.folder import SavedView
+
+if TYPE_CHECKING:
+    from fluvial.operations.apply.planning.replayed_views import ReplayedViews
+    from fluvial.operations.apply.planning.snapshot_views import SnapshotViews
+    from fluvial.operations.apply.views.continuation import Continuation
+
+# "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
+# "copy": the declaration of an external topic has changed.
+# "alter": the columns of a table that is declared in SQL have changed.
+# "configure": a topic needs a longer retention.
+# "restore": the table of a view gets the rows back that Cassandra has lost.
+# "resize": the state of all tables and views moves into other tasks.
+# "resolve": a rule that is no longer declared has alerts that fire.
+Action = Literal["resize", "configure", "restore", "copy", "alter", "add", "rebuild", "finish", "remove", "resolve"]
+
+
+@dataclass(frozen=True, slots=True)
+class PlanOptions:
+    """The choices of the user.
+
+    Attributes:
+        incomplete: also recompute the windows and views that lack deleted events.
+        rebuild: pipelines, views and tables to rebuild, and external topics to copy again, although they have not changed.
+        forgets_gaps: the user has chosen ``rebuild``, and so may declare the gaps of these tables repaired.
+        drop_removed: drop the tables of removed pipelines and views, and the rows of removed tables.
+        waits: `fluvial apply` stays until the end, so tables can keep their rows until the new ones are complete.
+        workers_lack_archive: others will do the work, and their settings do not name the archive.
+        keep_copies: changes of external topics only apply to records that are not copied yet.
+        fills_tables: rebuild the stored tables that lack something of the archive, even if no view needs it.
+        restored: the tables that `fluvial storage restore` rebuilds from other rows, by name.
+        restored_rows: the views whose frozen rows return to those of a snapshot.
+        snapshot_views: the states that its rebuilt views can continue. One `Application` uses them up.
+    """
+
+    incomplete: bool = False
+    rebuild: tuple[str, ...] = ()
+    drop_removed: bool = False
+    waits: bool = True
+    workers_lack_archive: bool = False
+    keep_copies: bool = False
+    forgets_gaps: bool = False
+    fills_tables: bool = False
+    restored: Mapping[str, RestoredTable] = field(default_factory=dict)
+    restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
+    snapshot_views: "SnapshotViews | None" = None
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """What happens to a pipeline, a view, a table, a declared rekeyed topic, or the copy of an external topic.
+
+    Attributes:
+        name: its name.
+        action: the kind of change.
+        generation: of its rows afterwards.
+        reasons: what differs.
+        effects: what `fluvial apply` does.
+        recomputed_from: the first window start (RFC 3339) that is computed; None: all windows.
+        losses: what cannot be restored afterwards.
+        needs: what the user must do first. `fluvial apply` refuses the whole plan until then.
+    """
+
+    name: str
+    action: Action
+    generation: int
+    reasons: tuple[str, ...] = ()
+    effects: tuple[str, ...] = ()
+    recomputed_from: str | None = None
+    losses: tuple[str, ...] = ()
+    needs: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Refill:
+    """How the table of a view gets the rows back that Cassandra has lost.
+
+    Attributes:
+        generation: that of the rows in the storage and the result topic.
+        writes_rows: whether these fit the declaration.
+        has_gap: whether they may lack changes.
+        is_exact: whether the table is right afterwards. Otherwise a rebuild follows.
+    """
+
+    view: str
+    generation: int
+    writes_rows: bool
+    has_gap: bool
+    is_exact: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ChangePlan:
+    """All changes.
+
+    Attributes:
+        changes: each after those that it depends on.
+        deployment: the record with their rebuilds, in the current revision.
+        unchanged: the pipelines that continue.
+        notes: changes that only need a restart of the services.
+        lost_topics: those whose checkpoints do not fit their logs, or are no longer needed.
+        dropped_tables: of removed pipelines.
+        copies: what happens to the changed external topics.
+        recipes: how to make the seeds of stored tables and their views. Until then, ``deployment`` lacks their offsets.
+        incomplete_tables: what each stored table lacks afterwards, if anything.
+        dropped_topics: those of the views among ``dropped_tables``, and the task topics of dropped tables.
+        left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
+        tables_to_validate: those that get a NOT NULL without a rebuild; see `views.rebuild.edits.required_columns`.
+        continued_topics: those of the running views with whose states new readers begin.
+        histories: those of all views, by name. New readers begin with the frozen rows in their tables.
+        saved_views: those whose events expire, so that their rows belong in the storage.
+        tasks: how many a resize makes, after the other changes; 0: none.
+        is_first_step: it only lets views continue that stand still. Another plan must follow.
+        refills: for those of them whose tables have lost rows.
+        restored_rows: see `PlanOptions`.
+        continuations: the views that continue a stored state instead of computing it, by name.
+        replayed_views: those states. Unless they are of a snapshot, `fluvial apply` only reads them when it begins.
+    """
+
+    changes: tuple[Change, ...] = ()
+    deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
+    unchanged: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    lost_topics: tuple[str, ...] = ()
+    dropped_tables: tuple[str, ...] = ()
+    copies: tuple[CopyChange, ...] = ()
+    recipes: tuple[TableRecipe, ...] = ()
+    incomplete_tables: Mapping[str, list[str]] = field(default_factory=dict)
+    dropped_topics: tuple[str, ...] = ()
+    left_out_tables: Mapping[str, int] = field(default_factory=dict)
+    tables_to_validate: tuple[str, ...] = ()
+    continued_topics: tuple[str, ...] = ()
+    saved_views: tuple[str, ...] = ()
+    refills: tuple[Refill, ...] = ()
+    restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
+    tasks: int = 0
+    is_first_step: bool = False
+    histories: ViewHistories = field(default_factory=dict)
+    continuations: "Mapping[str, Continuation]" = field(default_factory=dict)
+    replayed_views: "ReplayedViews | None" = None
+
+    @property
+    def undone_tables(self) -> list[str]:
+        """Those that return to a snapshot."""
+        return [one.step.table.name for one in self.recipes if one.restored and one.restored.rebuild]
+
+    @property
+    def has_losses(self) -> bool:
+        """Whether something cannot be restored afterwards."""
+        return any(change.losses for change in self.changes)
+
+    def require_applicable(self) -> None:
+        """Check that no change needs anything.
+
+        Raises:
+            ChangeError: one does.
+        """
+        for change in self.changes:
+            if change.needs:
+                hint = f"it needs {change.needs[0]}"
+                if any(recipe.restored for recipe in self.recipes):
+                    hint = "see NEEDS. To accept these losses, repeat this command with --incomplete"
+                raise ChangeError(f"cannot {change.action} {change.name}, so nothing was changed", hint=hint)
+
+
+def table_effects(table: TableChange) -> Iterator[str]:
+    """Yield what `fluvial apply` does to a table."""
+    if table.is_missing:
+        yield "create its table"
+    if table.replaced_because:
+        yield f"drop its table and create it again, because {table.replaced_because}"
+    added: Mapping[str, str] = table.added
+    yield from (f"add column {name} ({kind})" for name, kind in added.items())
+    yield from (f"drop column {name}" for name in table.dropped)

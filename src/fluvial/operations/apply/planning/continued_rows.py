@@ -1,0 +1,113 @@
+"""All rows of the views that continue a stored state.
+
+Nodes can list their rows until events expire. Otherwise, the rows are the published ones and all that the view has computed since
+its checkpoints. These overlap, but a replay repeats the versions of the workers, so the newest version of each row is right.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from itertools import chain
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.transport.dead_letters import DeadLetter
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.views.messages.result_records import ViewChanges, cells_to_records, changes_to_records
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.views.saved.entries import convert_changes, describe_entries
+from fluvial.stream_apps.views.saved.folder import SavedView
+from fluvial.stream_apps.views.saved.history import open_saved_rows
+from fluvial.stream_apps.views.saved.merging import open_merge
+from fluvial.stream_apps.views.storage.portions import cut_portions
+from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
+from fluvial.stream_apps.views.storage.workspace import open_workspace
+from fluvial.stream_apps.worker.operators.protocol import Arrays, StageOutput, TopicColumns
+from fluvial.stream_apps.worker.stage import PartitionStage
+
+# In a seed of a view, the prefix of the arrays with its rows. Workers ignore these.
+_SEEDED_ROWS = "continued_rows"
+
+
+class ContinuedRows:
+    """Collects the output of a `Settler`. Blocking.
+
+    The published rows of a view are either among the ``saved_views`` of a snapshot, or they are given to `add`.
+
+    Attributes:
+        letters: the dead letters, by the topic of their stage. Workers may not have got so far.
+    """
+
+    def __init__(self, settings: Settings, saved_views: Mapping[str, SavedView]) -> None:
+        worker = settings.worker
+        self._settings = settings
+        self._workspace = open_workspace(worker.view_cache_dir, worker.view_memory_mb, worker.view_disk_mb)
+        self._saved_views = saved_views
+        # Their rows wait in the disk cache.
+        self._entries: dict[str, list[Segment]] = {}
+        self._changes = defaultdict[str, list[tuple[ViewChanges, Segment]]](list)
+        self.letters = defaultdict[str, list[DeadLetter]](list)
+
+    def clear(self, view_name: str) -> None:
+        """Begin to collect the published rows of a view."""
+        self._entries[view_name] = []
+
+    def add(self, view_name: str, entries: pa.Table) -> None:
+        """Keep some published rows; see `saved.entries`."""
+        if len(entries):
+            self._entries[view_name].append(Segment(self._workspace, serialize_rows(entries)))
+
+    def add_output(self, stage: PartitionStage, output: StageOutput) -> None:
+        """Keep what a stage has computed."""
+        self.letters[stage.plan.topic] += [*output.dead, *output.failures]
+        for changes in (one for one in output.changes if isinstance(one, ViewChanges)):
+            if changes.view.name in self._saved_views or changes.view.name in self._entries:
+                segment = Segment(self._workspace, serialize_rows(changes.rows))
+                self._changes[changes.view.name].append((replace(changes, rows=None), segment))
+
+    def state(self, view: PlannedView) -> State:
+        """Return the rows of a settled view for its seed, unless a snapshot has them."""
+        if view.name not in self._entries:
+            return {}
+        with open_merge(self._settings) as merge:
+            for entries in chain(self._read_entries(view), self._read_changes(view)):
+                merge.add(entries)
+            self.clear(view.name)
+            self._changes[view.name].clear()
+            for entries in cut_portions(merge.read_rows()):
+                self.add(view.name, entries)
+        numbered = enumerate(self._entries[view.name])
+        return with_prefix(_SEEDED_ROWS, {str(number): segment.state() for number, segment in numbered})
+
+    def restore(self, view_name: str, arrays: Arrays) -> None:
+        """Take over the rows in a seed of a view, if it has any."""
+        segments = (Segment.of_state(self._workspace, part) for part in part_of(_SEEDED_ROWS, arrays).values())
+        self._entries.setdefault(view_name, []).extend(segments)
+
+    def read(self, view: PlannedView, stages: Iterable[PartitionStage], generation: int) -> Iterator[TopicColumns]:
+        """Yield the rows of a view as records with the first version of a generation. Call `state` first."""
+        if view.name in self._entries or view.name in self._saved_views:
+            for entries in self._read_newest(view):
+                yield cells_to_records(view, entries.select(list(view.layout.cql_types)), generation, 0)
+            return
+        operators = (one for stage in stages for one in stage.operators_of(ViewOperator) if one.name == view.name)
+        for changes in (changes for operator in operators for changes in operator.read_published()):
+            records, _ = changes_to_records(replace(changes, generation=generation))
+            yield replace(records, columns={**records.columns, "source_offset": longs(np.zeros(len(records.keys)))})
+
+    def _read_newest(self, view: PlannedView) -> Iterator[pa.Table]:
+        if view.name in self._entries:
+            yield from self._read_entries(view)
+            return
+        with open_saved_rows(self._settings, self._saved_views[view.name], self._read_changes(view)) as parts:
+            yield from parts
+
+    def _read_entries(self, view: PlannedView) -> Iterator[pa.Table]:
+        return (segment.open().cast(describe_entries(view.layout)) for segment in self._entries[view.name])
+
+    def _read_changes(self, view: PlannedView) -> Iterator[pa.Table]:
+        return (convert_changes(replace(one, rows=segment.open())) for one, segment in self._changes[view.name])

@@ -1,0 +1,338 @@
+"""Plan what happens to the copy of an external topic whose declaration has changed."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from fluvial.base.formats.avro.decode_kernel import FRAME
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.header_ids import schema_id_of
+from fluvial.base.formats.division import Division
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.erased import read_erased
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.compare import describe_changes
+from fluvial.deployment.changes.deployed import Deployed
+from fluvial.deployment.changes.reach import Cut, ReachFinder, now_ms
+from fluvial.deployment.changes.stored_rows import StoredRows
+from fluvial.operations.apply.planning.copy_surveys import (
+    SECOND_MS,
+    CopyReader,
+    CopySurvey,
+    SourceSurvey,
+    read_records,
+    stretches_of,
+    survey_source,
+)
+from fluvial.pipelines.plan.lineage import event_topics_of
+from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, dry_run_keys, topic_privacy_rules
+from fluvial.producers.event_topics import event_fields
+from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
+from fluvial.producers.external.history import CopyDeclaration
+from fluvial.producers.external.positions import Position
+from fluvial.producers.external.progress import offsets_between
+from fluvial.producers.external.sampling import read_cleanup_policy
+from fluvial.producers.external.start_time import find_start_offsets
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.topics import Topic
+from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.plan.copy_names import letter_topic
+from fluvial.stream_apps.plan.graph import Catalog
+
+if TYPE_CHECKING:
+    from fluvial.producers.external.conversion import Converter
+
+# With other values of these options, records can have events that had none.
+_SELECTING_OPTIONS = ("topic", "format", "where", "explode", "values", "texts", "ignore", "start")
+INTERRUPTED = "its last new copy was interrupted"
+_KEEP_HINT = "--keep-copies applies the change only to records that are not copied yet"
+
+
+@dataclass(frozen=True, slots=True)
+class NewCopy:
+    """A copy that replaces the present one.
+
+    Attributes:
+        source: the offsets of the source that it has, at the time of the plan.
+        cut: what is known of the events that it lacks; None if there are none.
+        former_earliest_ms: see `CopyHistory`.
+    """
+
+    source: Log
+    cut: Cut | None
+    former_earliest_ms: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class CopyChange:
+    """What happens to the copy ``topic``. Without a ``new_copy``, it keeps its events. The texts are as in `Change`."""
+
+    topic: Topic
+    effects: tuple[str, ...]
+    losses: tuple[str, ...]
+    new_copy: NewCopy | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PlanSources:
+    """What a plan reads."""
+
+    settings: Settings
+    catalog: Catalog
+    registry: Registry
+    deployed: Deployed
+    rows: StoredRows
+
+
+class CopyPlanner:
+    """Plans the change of one copy. Blocking; it raises a `FluvialError` if a server does not answer."""
+
+    def __init__(self, sources: PlanSources, topic: Topic, position: Position) -> None:
+        """``position`` must have been read after the logs, so that it covers all their events."""
+        assert topic.source is not None
+        self._sources = sources
+        self._settings = sources.settings
+        self._topic = topic
+        self._external = topic.source
+        self._position = position
+        self._declared = CopyDeclaration.of(topic, sources.catalog.schema_of(topic.name))
+        log = sources.deployed.log(topic.name)
+        self._has_copy = bool(log.end_offsets) and log.topic_id == position.topic_id
+        self._copy = log if self._has_copy else Log()
+        self._history = position.history
+        if self._history.is_assumed:
+            self._history = self._history.including(self._guess_first_declaration())
+
+    def find_reasons(self) -> list[str]:
+        """Return why the copy does not follow from the declaration; nothing if it does."""
+        described = self._declared.describe()
+        differing = self._history.differing_from(self._declared)
+        reasons = [reason for former in differing for reason in describe_changes(former.describe(), described)]
+        reasons += [INTERRUPTED] if self._history.is_being_replaced else []
+        return list(dict.fromkeys(reasons))
+
+    @cached_property
+    def changes_only_defaults(self) -> bool:
+        """Whether a SQL table only gets other defaults, which must not reach the events that are copied already."""
+        differing = self._history.differing_from(self._declared)
+        if not differing or not self._has_copy or self._history.is_being_replaced:
+            return False
+        if not all(former.differs_only_in_defaults(self._declared) for former in differing):
+            return False
+        schema = self._sources.catalog.schema_of(self._topic.name)
+        comparison = self._sources.registry.compare_with_latest(f"{self._topic.name}-value", schema)
+        return comparison is not None and comparison[1]  # events that are older than a column may need its default
+
+    def plan_kept_copy(self) -> CopyChange:
+        """Return the change that leaves the present events as they are.
+
+        Raises:
+            ChangeError: that is not possible.
+        """
+        problem = "its replacement has begun" if self._history.is_being_replaced else ""
+        if any(former.key != self._declared.key for former in self._history.declarations):
+            problem = "its events are partitioned by another record key"
+        if problem:
+            raise ChangeError(f"cannot keep the copy {self._topic.name}: {problem}", hint="leave out --keep-copies")
+        self._new_converter(self._declared)  # fails if the declaration cannot work
+        effect = f"keep its events, and copy further records of {self._external.topic} by the new declaration"
+        loss = "the change for all events that are copied already: in them and in their rows, a new field is null or its default"
+        return CopyChange(self._topic, (effect,), () if self.changes_only_defaults else (loss,))
+
+    def plan_new_copy(self) -> CopyChange:
+        """Return the change that replaces the copy. It reads the copy and its source.
+
+        Raises:
+            ChangeError: the source or the pseudonym keys are missing, or erased events would come back.
+        """
+        source = self._read_source_log()
+        stretches = stretches_of(source)
+        if self._is_same(source):
+            stretches = {
+                p: (first, min(end, self._position.offsets.get(p, 0))) for p, (first, end) in stretches.items()
+            }
+        new = self._new_converter(self._declared, self._privacy_rules())
+        former = [self._new_converter(declaration) for declaration in self._history.declarations]
+        in_source = asyncio.run(survey_source(self._settings.kafka, stretches, former, new))
+        in_copy = self._survey_copy()
+        is_whole = self._has_all_records(source)
+        missing = in_copy.counts - in_source.counts
+        if is_whole and in_copy.counts.total() <= in_source.counts.total():
+            missing.clear()  # the same events at other times, as after an unrecorded change of the time zone
+        limits = [(max(missing) + 1) * SECOND_MS - 1 + in_source.shift_ms] if missing else []
+        limits += self._limits_of_unseen_events(source, in_source) if not is_whole else ()
+        if limits:
+            until_ms = max(limits)
+            new_copy = NewCopy(source, Cut(until_ms, until_ms, until_ms + DAY_MS), None)
+        else:
+            times = [min(counts) * SECOND_MS for counts in (in_copy.counts, in_source.counts) if counts]
+            times += [] if self._history.former_earliest_ms is None else [self._history.former_earliest_ms]
+            new_copy = NewCopy(source, None, min(times, default=None))
+        records = sum(source.end_offsets) - sum(source.first_offsets)
+        effect = f"delete the topic and its dead letters, and copy {records:,} records of {self._external.topic} again"
+        return CopyChange(self._topic, (effect,), tuple(self._losses(new_copy, missing.total(), in_source)), new_copy)
+
+    # --- the copy
+
+    def _guess_first_declaration(self) -> CopyDeclaration:
+        """Return the earliest known declaration, with what the position and the oldest event show of the first one."""
+        known = (*self._history.declarations, self._declared)[0]
+        registry = self._sources.registry
+        # Copiers that recorded no history lacked this option.
+        options = {name: value for name, value in known.options.items() if name != "logical_types"}
+        if not self._history.declarations:
+            options["topic"] = self._position.source
+        # By id, because a registry may return a schema in another form.
+        schema_id = asyncio.run(self._read_oldest_schema_id())
+        if schema_id is None or schema_id == registry.registered_id(
+            f"{self._topic.name}-value", self._sources.catalog.schema_of(self._topic.name)
+        ):
+            return replace(known, options=options)
+        schema = registry.by_id(schema_id)
+        kinds = {field.name: field.kind for field in event_fields(schema)}
+        times = [known.event_time] if known.event_time in kinds else [name for name in kinds if kinds[name] == "time"]
+        if not times:
+            return replace(known, options=options)
+        return CopyDeclaration(options, known.key if known.key in kinds else None, times[0], schema)
+
+    async def _read_oldest_schema_id(self) -> int | UUID | None:
+        async with aclosing(read_records(self._settings.kafka, self._topic.name, stretches_of(self._copy))) as batches:
+            async for records in batches:
+                for value in filter(None, records.value.tolist()):
+                    if (schema_id := schema_id_of(value[:FRAME])) is not None:
+                        return schema_id
+        return None
+
+    def _survey_copy(self) -> CopySurvey:
+        kafka = self._settings.kafka
+        name = self._topic.name
+        letters = letter_topic(name)
+        reader = CopyReader(
+            self._settings,
+            name,
+            [Decoder(dict(former.schema), self._sources.registry) for former in self._history.declarations],
+            [former.event_time for former in self._history.declarations],
+            read_erased(kafka, [name, letters]),
+            ErasedIdFilter(read_erased_ids(kafka, self._topic)),
+        )
+        survey = asyncio.run(reader.survey(self._copy, read_logs(self._settings, [letters]).get(letters, Log())))
+        if survey.erased_without_id:
+            raise ChangeError(
+                f"a new copy of {name} would bring back {survey.erased_without_id:,} erased records, whose ids are not recorded",
+                hint=f"repeat `fluvial erase` for these ids with the deployed declarations; or {_KEEP_HINT}",
+            )
+        return survey
+
+    def _find_cut_of_copy(self) -> Cut | None:
+        """Return what is known of the events that retention has deleted from the copy."""
+        sources = self._sources
+        former = self._history.declarations[-1]
+        plans = sources.catalog.with_division(Division()).plans()  # no stage reads the own topic of a routed table
+        plan = replace(plans[self._topic.name], event_time=former.event_time)
+        decoder = Decoder(dict(former.schema), sources.registry)
+        finder = ReachFinder(self._settings, plan, decoder, sources.deployed, sources.catalog.changing_topics)
+        return asyncio.run(finder.find_reach("", partial(sources.rows.newest_deleted, plan.pipelines))).cut
+
+    # --- the source
+
+    def _read_source_log(self) -> Log:
+        """Return the part of the source that a new copy has."""
+        name = self._external.topic
+        log = read_logs(self._settings, [name]).get(name)
+        if log is None:
+            raise ChangeError(
+                f"topic {name}, the source of {self._topic.name}, does not exist",
+                hint=f"correct the name; or {_KEEP_HINT}",
+            )
+        admin = KafkaAdmin.connect(self._settings.kafka)
+        if start_offsets := find_start_offsets(admin, self._external, dict(enumerate(log.end_offsets))):
+            return replace(log, first_offsets=tuple(start_offsets.values()))
+        if self._external.start != "latest" or not self._is_same(log):
+            return log
+        firsts = (min(max(first, self._history.first_offset(p)), end) for p, (first, end) in stretches_of(log).items())
+        return replace(log, first_offsets=tuple(firsts))
+
+    def _is_same(self, source: Log) -> bool:
+        return (self._position.source, self._position.source_id) == (self._external.topic, source.topic_id)
+
+    def _shortened_partitions(self, source: Log) -> list[int]:
+        """Return the partitions of the source that have lost records since the copy began."""
+        began = self._history.first_offset if self._is_same(source) else lambda _: 0
+        return [partition for partition, first in enumerate(source.first_offsets) if first > began(partition)]
+
+    def _has_all_records(self, source: Log) -> bool:
+        """Return whether the source is known to have every record that was ever copied."""
+        return (
+            self._is_same(source)
+            and not self._history.has_other_source
+            and not self._shortened_partitions(source)
+            and read_cleanup_policy(self._settings.kafka, self._external.topic) == "delete"
+        )
+
+    def _limits_of_unseen_events(self, source: Log, in_source: SourceSurvey) -> Iterator[int]:
+        """Yield times until which the source may lack events that the copy does not have either."""
+        if any(self._copy.first_offsets) and (cut := self._find_cut_of_copy()) is not None:
+            yield cut.deleted_until + in_source.shift_ms
+        selects_others = any(
+            former.options.get(name) != self._declared.options.get(name)
+            for former in self._history.declarations
+            for name in _SELECTING_OPTIONS
+        )
+        if selects_others or not self._has_copy:
+            latest_ms = max(in_source.first_times.values(), default=now_ms())
+            for partition in self._shortened_partitions(source):
+                yield min(in_source.first_times.get(partition, latest_ms), now_ms()) - 1
+
+    def _new_converter(self, declaration: CopyDeclaration, privacy: PrivacyRules = NO_PRIVACY_RULES) -> "Converter":
+        from fluvial.producers.external.conversion import Converter, record_format  # loads all formats
+
+        topic = declaration.as_topic(self._topic.name)
+        assert topic.source is not None
+        return Converter(
+            topic, declaration.schema, record_format(topic.source.format, self._sources.registry), 0, privacy
+        )
+
+    def _privacy_rules(self) -> PrivacyRules:
+        gateway = self._settings.gateway
+        privacy = topic_privacy_rules(
+            gateway, self._topic.name, self._declared.schema, gateway.pseudonyms, dry_run_keys
+        )
+        if privacy.pseudonyms and not gateway.pseudonym_keys.exists():
+            raise ChangeError(
+                f"{gateway.pseudonym_keys} does not exist, so a new copy of {self._topic.name} would have other pseudonyms",
+                hint="set gateway.pseudonym_keys to the file of the copiers",
+            )
+        return privacy
+
+    def _losses(self, new_copy: NewCopy, missing: int, in_source: SourceSurvey) -> Iterator[str]:
+        source = self._external.topic
+        if new_copy.cut is not None:
+            what = (
+                f"{missing:,} events that {source} no longer has"
+                if missing
+                else f"events that {source} may no longer have"
+            )
+            yield f"{what}, until {iso_from_ms(new_copy.cut.deleted_until)}. {_KEEP_HINT}"
+        if self._is_same(new_copy.source):
+            firsts = dict(enumerate(new_copy.source.first_offsets))
+            if unread := offsets_between(self._position.offsets, firsts):
+                yield f"{unread:,} offsets of {source} that were deleted before they were copied"
+        if self._external.start == "latest" and (self._history.is_assumed or not self._is_same(new_copy.source)):
+            yield f'the effect of start="latest": it is unknown where that was in {source}, so all its records are copied'
+        if in_source.misfits:
+            yield f"the events of {in_source.misfits:,} records that become dead letters, such as: {in_source.misfit_reason}"
+        if self._settings.worker.archive:
+            yield f"the use of its archive in {self._settings.worker.archive}, which has the former events: move that away"
+        catalog = self._sources.catalog
+        selected = {one.name for one in catalog.select_results(self._settings.worker.pipelines)}
+        readers = {p.name for p in catalog.pipelines if self._topic.name in event_topics_of(p, catalog.pipelines)}
+        readers |= {view.name for view in catalog.views if self._topic.name in view.topics.values()}
+        if others := sorted(readers - selected):
+            yield f"the log of {', '.join(others)}, whose workers stop until `fluvial apply` has run for their group"

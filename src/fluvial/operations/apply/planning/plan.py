@@ -1,0 +1,424 @@
+"""The plan of `fluvial plan` and `fluvial apply`: what happens to each pipeline, and why."""
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from fluvial.base.cassandra import connected
+from fluvial.base.cassandra.future_timestamps import require_writable_generation
+from fluvial.base.formats.division import is_task_topic
+from fluvial.base.transport.deployment import Horizon, Rebuild, Status, read_deployment
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.changes.compare import removed_pipelines, rule_notes
+from fluvial.deployment.changes.reach import Cut, horizon_of, now_ms
+from fluvial.deployment.changes.rebuilds import widest
+from fluvial.deployment.changes.stored_rows import StoredRows, TableSummary
+from fluvial.deployment.changes.views.plan_versions import list_fault_notes
+from fluvial.deployment.changes.views.removals import (
+    count_stored_rows,
+    find_abandoned_topics,
+    find_irreplaceable_states,
+    list_frozen_losses,
+    list_undeclared_tables,
+    refuse_to_discard_rows,
+)
+from fluvial.deployment.changes.views.table_changes import TableRecipe
+from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
+from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_losses
+from fluvial.operations.apply.planning.prepared_steps import plan_prepared_steps
+from fluvial.operations.apply.planning.reasons import Findings
+from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts
+from fluvial.operations.apply.resize.planning import ResizePlanner
+from fluvial.operations.apply.views.plan import Damage, find_altered_tables, forget_repaired_losses, plan_retentions
+from fluvial.operations.apply.views.view_history import ViewHistories
+from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.pipelines.rebuild.steps import Step
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import SHUFFLE_SUFFIX
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, decode_positions
+from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+
+if TYPE_CHECKING:
+    from fluvial.operations.apply.planning.running_views import RunningViews
+    from fluvial.operations.apply.views.tables import TablePlanner
+
+
+def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | None = None) -> ChangePlan:
+    """Compare the declarations with what is deployed. Blocking; changes nothing.
+
+    Raises:
+        ChangeError: workers use a higher generation than the settings.
+        PipelineError: the options name an unknown pipeline.
+        FluvialError: a server or the archive does not answer.
+    """
+    options = options or PlanOptions()
+    require_writable_generation(settings.cassandra, settings.worker.generation, "worker.generation")
+    if not catalog.select_tables(settings.worker.pipelines):
+        return _plan_rebuilds(settings, catalog, options)
+    resize = ResizePlanner(settings, catalog, options)
+    return resize.plan_first_step() or resize.extend(_plan_rebuilds(settings, catalog, options))
+
+
+def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -> ChangePlan:
+    catalog = catalog.with_division(read_deployment(settings).division)
+    with Registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
+        rows = StoredRows(session, settings.cassandra.keyspace)
+        plan = _plan_with_readers(
+            lambda readers: _ChangePlanner(Findings(settings, catalog, options, registry, rows)).plan(readers),
+            {view.name for view in catalog.views if any(part.name in options.rebuild for part in view.parts[:-1])},
+        )
+        resolutions = RemovedAlerts(settings, catalog, plan.deployment, rows).plan()
+    new_rows = [change for change in plan.changes if change.name in catalog.results]
+    if highest := max(new_rows, key=lambda change: change.generation, default=None):
+        require_writable_generation(settings.cassandra, highest.generation, highest.name)
+    return replace(plan, changes=(*plan.changes, *resolutions))
+
+
+def _plan_with_readers(make_plan: Callable[[Collection[str]], ChangePlan], readers: set[str]) -> ChangePlan:
+    """Return a plan that also rebuilds some readers, as far as that loses nothing and changes nothing else."""
+    plan = make_plan(())
+    actions = {(change.name, change.action) for change in plan.changes}
+    readers = {name for name in readers if name in plan.unchanged or (name, "finish") in actions}
+    while readers:
+        extended = make_plan(readers)
+        changes = {change.name: change for change in extended.changes}
+        harmless_readers = {
+            name
+            for name in readers & changes.keys()
+            if not (changes[name].losses or changes[name].needs or extended.deployment.rebuilds[name].frozen_rows)
+            # The view that it reads would have to continue too, instead of being computed again.
+            if name not in extended.continuations
+            or not plan.continuations.keys().isdisjoint(_name_parts(extended, name))
+        }
+        if harmless_readers == readers:
+            other_actions = {(change.name, change.action) for change in extended.changes if change.name not in readers}
+            return extended if other_actions <= actions else plan
+        readers = harmless_readers
+    return plan
+
+
+def _name_parts(plan: ChangePlan, continued_view: str) -> list[str]:
+    return [part.name for part in plan.continuations[continued_view].view.parts]
+
+
+class _ChangePlanner:
+    """Collects the reasons for rebuilds, and then plans each affected step."""
+
+    def __init__(self, findings: Findings) -> None:
+        self._findings = findings
+        self._describer = ChangeDescriber(findings)
+        self._settings = findings.settings
+        self._catalog = findings.catalog
+        self._options = findings.options
+        self._rows = findings.rows
+        self._deployed = findings.deployed
+        self._deployment = findings.deployment
+        self._rebuilds = findings.rebuilds
+        self._views = findings.views
+
+    def plan(self, readers: Collection[str]) -> ChangePlan:
+        """Return the plan. It also rebuilds those of some ``readers`` that the workers run."""
+        findings = self._findings
+        changes = [
+            *plan_retentions(findings.sources),
+            *findings.plan_copies(),
+            *find_altered_tables(findings.sources, self._options),
+        ]
+        findings.find_lost_stores()
+        findings.find_changed_declarations()
+        findings.add_readers(readers)
+        damage = Damage(findings.emptied, findings.widened, findings.lost_generations, findings.new_copies)
+        tables = findings.compare_stored_tables(damage)
+        self._keep_unchanged_states(tables, damage)
+        if (catalog := self._choose_versions(tables)) is not self._catalog:
+            new_findings = Findings(self._settings, catalog, self._options, findings.sources.registry, self._rows)
+            return _ChangePlanner(new_findings).plan(readers)
+        changes += filter(None, (table.plan_retention() for table in tables.values()))
+        retentions = {name: table.step.table.retention_ms for name, table in tables.items()}
+        reasons = findings.extend_reasons()
+        rebuilds = dict(self._deployment.rebuilds)
+        pauses = (
+            reasons
+            or any(table.reasons for table in tables.values())
+            or any(map(findings.uses_archive, findings.added))
+        )
+        continuations = {name: planner.continuation for name, planner in self._views.items() if planner.continuation}
+        status: Status = "paused" if pauses or continuations else "log"
+        for step in findings.steps.values():
+            if step.name in reasons or step.name in findings.added:
+                rebuild = self._plan_rebuild(step, status)
+                rebuilds[step.name] = replace(
+                    rebuild, status=status, is_held=self._options.waits and findings.keeps_table(step)
+                )
+                changes.append(self._describer.describe(step, rebuild, reasons.get(step.name, [])))
+            elif step.name in rebuilds and rebuilds[step.name].is_unfinished:
+                changes.append(self._describer.describe_unfinished(step.name, rebuilds[step.name]))
+        irreplaceable, discarded = self._divide_undeclared_states([table.step.name for table in tables.values()])
+        replaced_topics = {state.topic for name in (*reasons, *discarded) for state in self._deployed.stored(name)}
+        for table in tables.values():
+            table.loses_view_state = table.step.table.task_topic in replaced_topics
+            name = table.step.name
+            if planned := table.plan():
+                rebuilds[name], change = planned
+                changes.append(change)
+            elif name in rebuilds and rebuilds[name].is_unfinished:
+                changes.append(self._describer.describe_unfinished(name, rebuilds[name]))
+            if not table.reasons:
+                add_losses(changes, table.step.table.name, table.list_edit_losses())
+        running = self._plan_sharing(tables)
+        continued_topics = running.topics if running else set()
+        for name, planner in self._views.items():
+            if name in reasons or name in findings.added_views:
+                own_tables = [tables[one] for one in planner.view.tables]
+                shared_names = running.continued[name] if running else ()
+                rebuild, change = planner.plan(reasons.get(name, []), damage, own_tables, self._histories, shared_names)
+                rebuilds[name] = replace(rebuild, status=status)
+                effects = (
+                    *change.effects,
+                    *(running.effects[name] if running else ()),
+                    *self._describer.describe_left_readers(name),
+                )
+                changes.append(replace(change, effects=effects))
+            elif name in rebuilds and rebuilds[name].is_unfinished:
+                changes.append(self._describer.describe_unfinished(name, rebuilds[name]))
+            elif name in findings.lost_tables:
+                changes.append(findings.lost_tables[name].describe_refill())
+        removed = removed_pipelines(self._catalog, self._deployed, self._list_committed_views())
+        dropped = self._tables_to_drop(removed)
+        for name in dict.fromkeys([*removed, *dropped, *discarded]):
+            before = self._deployment.rebuilds.get(name, Rebuild("", 0))
+            rebuilds[name] = replace(before.as_removed(), raised_by=before.raised_by + (name not in irreplaceable))
+            removal = self._describer.describe_removal(name, [*dropped, *discarded])
+            changes.append(replace(removal, losses=(*removal.losses, *list_frozen_losses(name, self._deployed))))
+        rebuilds |= forget_repaired_losses(rebuilds, tables.values())
+        required_columns = dict(self._deployment.required_columns)
+        required_columns |= {name: table.list_required_columns() for name, table in tables.items()}
+        changes += self._describer.describe_required_columns(required_columns, changes)
+        changes += plan_prepared_steps(self._settings, self._catalog, {change.name for change in changes})
+        changed = {change.name for change in changes}
+        abandoned_topics = find_abandoned_topics(self._catalog, self._deployed, changed)
+        if not self._options.drop_removed:
+            abandoned_topics.difference_update(*find_irreplaceable_states(self._settings, self._deployed, ()).values())
+        left_out_tables = {
+            name.removeprefix(TABLE_PREFIX): count_stored_rows(name, self._deployed)
+            for name in list_undeclared_tables(self._catalog, self._deployed)
+            if name not in discarded
+        }
+        unchanged_views = [view for view in self._catalog.newest.views if view.name not in changed]
+        view_notes = list_fault_notes(unchanged_views, self._deployed)
+        recipes = [self._plan_recipe(table, continued_topics) for table in tables.values()]
+        return ChangePlan(
+            tuple(changes),
+            replace(
+                self._deployment,
+                rebuilds=rebuilds,
+                recorded_generation=self._settings.worker.generation,
+                retentions={**self._deployment.retentions, **retentions},
+                required_columns={table: names for table, names in required_columns.items() if names},
+            ),
+            tuple(name for name in (*findings.tables, *self._views) if name not in changed),
+            (*rule_notes(findings.plans, self._catalog.alerts, self._deployed), *view_notes),
+            (*findings.lost_topics, *sorted(abandoned_topics)),
+            tuple(dropped),
+            tuple(findings.copies),
+            tuple(filter(None, recipes)),
+            {name: lacks for name, table in tables.items() if (lacks := table.describe_lacks())},
+            (
+                *(topic for name in dropped for topic in self._list_view_topics(name)),
+                *self._list_task_topics(discarded),
+            ),
+            left_out_tables,
+            tuple(name for name, table in tables.items() if table.needs_validation),
+            tuple(sorted(continued_topics)),
+            saved_views=tuple(view.name for view in findings.saved_views.views),
+            refills=tuple(
+                replace(table.refill, writes_rows=False, is_exact=False) if name in continuations else table.refill
+                for name, table in findings.lost_tables.items()
+            ),
+            restored_rows={name: one for name, one in self._options.restored_rows.items() if name not in continuations},
+            histories=self._histories,
+            continuations=continuations,
+            replayed_views=self._options.snapshot_views,
+        )
+
+    @cached_property
+    def _histories(self) -> ViewHistories:
+        return {name: planner.describe_history() for name, planner in self._views.items()}
+
+    def _plan_recipe(self, table: "TablePlanner", continued_topics: Collection[str]) -> TableRecipe | None:
+        """The views that continue a snapshot need the table's seeds, but get their own."""
+        views = self._findings.list_beginning_views(table)
+        computed_views = tuple(view for view in views if self._views[view.name].continuation is None)
+        if len(computed_views) == len(views):
+            return table.plan_recipe(views, continued_topics)
+        recipe = table.plan_recipe(views, [table.step.table.task_topic])
+        return recipe and replace(recipe, views=computed_views, keeps_ids=True)
+
+    def _plan_sharing(self, tables: "dict[str, TablePlanner]") -> "RunningViews | None":
+        """Return how each new view gets the views that it reads, if it can continue any."""
+        views = [planner.view for name, planner in self._views.items() if self._findings.is_beginning(name)]
+        if all(len(view.parts) == 1 for view in views) or any(one.continuation for one in self._views.values()):
+            return None
+        from fluvial.operations.apply.planning.running_views import RunningViews  # loads DuckDB
+
+        intact_topics = {
+            table.step.table.task_topic
+            for table in tables.values()
+            if table.is_intact_for(self._findings.list_beginning_views(table))
+        }
+        # A seed in the shuffle topic depends on the numbers of partitions of all its senders.
+        if not self._findings.lost_topics:
+            intact_topics.add(self._catalog.shuffle_topic)
+        running = RunningViews(self._findings.checkpoints, self._catalog, self._histories)
+        running.choose(views, intact_topics.difference(self._findings.lost_topics))
+        return running
+
+    def _keep_unchanged_states(self, tables: "dict[str, TablePlanner]", damage: Damage) -> None:
+        """Let the unchanged views continue their checkpoints if they would lose anything otherwise. A restore has a snapshot."""
+        if self._options.restored or self._options.snapshot_views is not None:
+            return
+        inputs = {
+            name: [tables[one] for one in planner.view.tables]
+            for name, planner in self._views.items()
+            if self._findings.is_beginning(name)
+        }
+        if not (endangered := [name for name in inputs if self._views[name].needs_present_state(inputs[name])]):
+            return
+        from fluvial.operations.apply.views.unchanged_views import PresentStates, add_sharing_views  # loads DuckDB
+
+        states = PresentStates(self._deployed, self._findings.checkpoints, self._findings.lost_topics)
+        related = add_sharing_views(endangered, {name: self._views[name].view for name in inputs})
+        outcomes = {name: self._views[name].plan_present_state(states, damage, inputs[name]) for name in related}
+        candidates = {name: outcome.view for name, outcome in outcomes.items() if not isinstance(outcome, str)}
+        for name in {*endangered, *add_sharing_views(candidates.keys() & endangered, candidates)}:
+            self._views[name].keep_present_state(outcomes[name])
+
+    def _choose_versions(self, tables: "dict[str, TablePlanner]") -> Catalog:
+        """Return the catalog with the plans that new and rebuilt views get."""
+        versions = {view.name: view for view in self._catalog.views}
+        digests: dict[str, set[str]] = {}
+        for name, planner in sorted(self._views.items(), key=lambda item: len(item[1].view.upstream)):
+            if self._findings.is_beginning(name):
+                scanned = {digest for part in planner.view.parts for digest in digests.get(part.name, ())}
+                own_tables = [tables[one] for one in planner.view.tables]
+                planner.choose_continuation(own_tables)
+                versions[name] = planner.choose_version(own_tables, scanned, self._histories)
+                digests[name] = {versions[name].digest}
+            else:
+                digests[name] = {state.fingerprint for state in self._deployed.current(name, name)}
+        return self._catalog.with_versions({name: view.digest for name, view in versions.items()})
+
+    def _plan_rebuild(self, step: Step, status: Status) -> Rebuild:
+        pipeline = step.declared
+        event_topic = self._findings.event_topic(step)
+        if isinstance(pipeline, PlannedPipeline) and event_topic in self._findings.emptied:
+            self._findings.summary(pipeline)
+        generation = self._next_generation(step, status)
+        rebuild = self._rebuilds.plan(step, generation - self._settings.worker.generation)
+        copies = [
+            self._findings.new_copies[t] for t in self._rebuilds.event_topics(step) if t in self._findings.new_copies
+        ]
+        if any(copy.cut for copy in copies) and not self._options.incomplete:
+            # The new copy begins at offset 0, so later rebuilds would take it for complete.
+            rebuild = replace(rebuild, lost_log=rebuild.horizon)
+        if isinstance(pipeline, PlannedRekey):
+            return replace(rebuild, horizon=None) if self._options.incomplete else rebuild
+        limit = rebuild.horizon
+        if (summary := self._findings.summaries.get(step.name)) is not None:
+            rebuild = replace(rebuild, keeps_below=generation)
+            if event_topic in self._findings.emptied:
+                rebuild = replace(rebuild, lost_log=self._horizon_of_lost_log(pipeline, event_topic, summary))
+                limit = widest(limit, rebuild.lost_log)
+        if limit is not None and self._has_other_windows(pipeline):
+            boundary = self._rows.common_boundary(pipeline, limit.complete_from)
+            limit = replace(limit, complete_from=boundary or limit.complete_from)
+        self._rebuilds.limits[step.name] = limit
+        rebuild = replace(
+            rebuild, combines_partitions=pipeline.source in self._findings.widened and pipeline.window.is_repairable
+        )
+        if limit is None:
+            return rebuild
+        if self._options.incomplete or step.name in self._findings.added:
+            deletes_from = pipeline.window.first_start(limit.complete_from - 1)
+            return replace(rebuild, horizon=None, lost_log=None, deletes_from=deletes_from)
+        return replace(rebuild, horizon=limit, deletes_from=limit.complete_from)
+
+    def _next_generation(self, step: Step, status: Status) -> int:
+        """Return a generation above all that the rows, the marks and the state of a step can have."""
+        name = step.name
+        current = self._deployment.generation(step.name)
+        used = [replay.generation for replay in self._rows.replays(name)]
+        used += [summary.generation] if (summary := self._findings.summaries.get(name)) else []
+        used += [self._findings.lost_generations.get(name, -1)]
+        if self._deployed.is_generation_raised:
+            used += [self._rows.marked_generation(name)]
+            return max(current, max(used) + 1)
+        used += [self._settings.worker.generation + state.raised_by for state in self._deployed.stored(name)]
+        # Services may already run a new pipeline. A pause creates its topics again, which outdates its marks and offsets.
+        can_keep_generation = name in self._findings.added and status != "paused"
+        return max(current if can_keep_generation else current + 1, max(used) + 1)
+
+    def _horizon_of_lost_log(self, pipeline: PlannedPipeline, topic: str, summary: TableSummary) -> Horizon:
+        """Return the horizon that protects the rows of a lost log, unless their events were published again."""
+        deleted_until = min(summary.last_end, now_ms(), self._rebuilds.restart_ms(topic)) - 1
+        horizon = horizon_of(pipeline, Cut(deleted_until, deleted_until, deleted_until))
+        open_from = max(summary.first_open_start, deleted_until - pipeline.idle_timeout_ms)
+        return replace(horizon, skipped_before=min(horizon.skipped_before, open_from))
+
+    def _has_other_windows(self, pipeline: PlannedPipeline) -> bool:
+        """Return whether the table keeps rows whose windows may overlap the new ones."""
+        window = pipeline.window
+        stored = self._deployed.description(pipeline.name).get("window")
+        return (
+            window.is_tiled
+            and stored != window.describe()
+            and not self._findings.tables[pipeline.name].replaced_because
+        )
+
+    def _divide_undeclared_states(self, selected_tables: Sequence[str]) -> tuple[dict[str, set[str]], list[str]]:
+        """Return the views and tables whose irreplaceable state stays, with their topics, and those that the user drops."""
+        declared = {*self._catalog.results, *(TABLE_PREFIX + name for name in self._catalog.tables)}
+        irreplaceable = find_irreplaceable_states(self._settings, self._deployed, declared)
+        undeclared = {*irreplaceable, *list_undeclared_tables(self._catalog, self._deployed)}
+        discarded = sorted(undeclared) if self._options.drop_removed else []
+        refuse_to_discard_rows(self._settings, self._deployed, {*self._findings.names, *selected_tables, *discarded})
+        return ({} if discarded else irreplaceable), discarded
+
+    def _list_committed_views(self) -> set[str]:
+        """Until the first checkpoint of a partition, only its commits show which views have published rows and alerts."""
+        tables = self._catalog.select_tables(self._settings.worker.pipelines)
+        topics = [
+            table.task_topic
+            for table in tables
+            if any(self._deployed.log(table.task_topic).end_offsets)
+            and not self._deployed.checkpoints_of(table.task_topic)
+        ]
+        if not topics:
+            return set()
+        positions = GroupProgress(self._settings.kafka).positions(self._settings.worker.group, topics)
+        names = {name for position in positions for name in decode_positions(position.metadata)}
+        return {name for name in names if name != MORE_VIEWS and not name.startswith(FORMER_PREFIX)}
+
+    def _tables_to_drop(self, removed: Sequence[str]) -> list[str]:
+        earlier = [name for name, rebuild in self._deployment.rebuilds.items() if rebuild.status == "removed"]
+        names = sorted({*removed, *earlier} - {one.name for one in self._catalog.select_results()})
+        names = [name for name in names if not name.startswith(TABLE_PREFIX)]
+        return [name for name in names if self._rows.has_table(name)] if self._options.drop_removed else []
+
+    def _list_task_topics(self, steps: Sequence[str]) -> list[str]:
+        """Return those that only some dropped tables have used. No erasure would reach their records any more."""
+        if not self._catalog.division.is_routed:
+            return []
+        states = (state for name in steps if name.startswith(TABLE_PREFIX) for state in self._deployed.stored(name))
+        topics = {state.topic for state in states} - self._catalog.routed_tables.keys()
+        return sorted(topic for topic in topics if is_task_topic(topic))
+
+    def _list_view_topics(self, name: str) -> list[str]:
+        """Its dead letters stay until they expire, like the notes of which ones were handled."""
+        result_topic = self._settings.kafka.topic(f"fluvial.{name}")
+        own_shuffle = self._catalog.division.name_shuffle_topic(result_topic + SHUFFLE_SUFFIX)
+        return [result_topic, own_shuffle] if self._rows.is_view(name) else []

@@ -1,0 +1,295 @@
+"""Plans `fluvial storage restore`, and does all that precedes its `fluvial apply`.
+
+Each run begins with what it finds, so one that was interrupted is finished by the next.
+"""
+
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import cached_property
+
+from fluvial.base.cassandra import cassandra_errors, connected
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.admin import KafkaAdmin, existing_topics
+from fluvial.base.transport.erased import read_deletions
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.provision.deployment import provision
+from fluvial.deployment.provision.divisions import adopt_division
+from fluvial.deployment.provision.table_subjects import read_table_schemas
+from fluvial.deployment.provision.tables import TableDefinitions
+from fluvial.deployment.snapshots.erasures import spread_erasure_number
+from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table
+from fluvial.deployment.snapshots.records import read_declaration_files, read_pending_restore, record_pending_restore
+from fluvial.deployment.stores.losses import describe_losses, find_losses
+from fluvial.deployment.stores.marks import has_marks_table
+from fluvial.errors import PipelineError, SchemaError, SettingsError, StorageError
+from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.planning.early_tasks import choose_replacement, replace_early_tasks, stop_early_tasks
+from fluvial.operations.apply.planning.kept_partitions import count_origin_partitions, with_kept_partitions
+from fluvial.operations.apply.planning.snapshot_views import SnapshotViews
+from fluvial.operations.backups.backup import open_backup
+from fluvial.operations.backups.restore import Survey
+from fluvial.operations.backups.undo import Undo, export_declarations, list_other_declarations
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.stream_apps.views.saved.folder import SavedView
+
+log = logging.getLogger(__name__)
+
+
+def load_catalog_of(settings: Settings, snapshot: Snapshot) -> Catalog:
+    """Return the present declarations, which must include those of a snapshot. Blocking.
+
+    Raises:
+        StorageError: they don't. Those of the snapshot are in a new folder then.
+    """
+    try:
+        catalog = load_catalog(settings)
+    except (SettingsError, PipelineError, SchemaError) as error:
+        problem = error.message
+    else:
+        # After an upgrade, the same texts may have other digests.
+        texts = sorted(snapshot.declarations.values())
+        has_same_texts = bool(texts) and texts == sorted(read_declaration_files(settings).values())
+        differences = list(list_other_declarations(snapshot, catalog))
+        if differences and has_same_texts:
+            log.warning(
+                "workers had another version of %s than the snapshot's files, as after an edit without `fluvial apply`; "
+                "check the plan",
+                ", ".join(differences),
+            )
+        if has_same_texts or not differences:
+            return catalog
+        problem = f"the snapshot has another declaration of {', '.join(differences)}"
+    raise StorageError(
+        f"nothing was restored: {problem}", hint=f"{export_declarations(snapshot)}; then repeat this command"
+    )
+
+
+def add_pending_restore(settings: Settings, catalog: Catalog, options: PlanOptions) -> PlanOptions:
+    """Return the options with the work that a restore has left to `fluvial apply`, as that of 0.4 always did. Blocking."""
+    if not (backup := read_pending_restore(settings)):
+        return options
+    try:
+        restore = Restore(settings, catalog, open_backup(backup), None)
+    except StorageError as error:
+        error.hint = f"the restore from {backup} is unfinished; run `fluvial storage restore` again"
+        raise
+    extended = restore.extend_options(options) if restore.replaces_only_lost_tables else None
+    return replace(extended, rebuild=(*options.rebuild, *extended.rebuild)) if extended else options
+
+
+class Restore:
+    """One run, which returns to a snapshot, or else to the newest data. Blocking; methods raise `FluvialError`.
+
+    Attributes:
+        tables: those that are rebuilt from other rows than their present ones.
+        new_division: that of these rows, if `replace_tasks` must precede the restore.
+    """
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, backup: FileStorage | None, snapshot: Snapshot | None
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._snapshot = snapshot
+        self._restored_views: list[str] = []
+        self._restored_rows: dict[str, SavedView] = {}
+        self._survey = survey = Survey(settings, catalog, backup)
+        if snapshot is not None and snapshot.summary.erasure_number < survey.erasure_number:
+            raise StorageError(
+                f"snapshot {snapshot.summary.id} is older than an erasure, and could bring the id back",
+                hint="choose a later one of `fluvial storage snapshots`",
+            )
+        with Registry(settings.registry) as registry:
+            subjects = {name: f"{table.topic}-value" for name, table in catalog.tables.items()}
+            self._schemas = {name: next(read_table_schemas(registry, one), {}) for name, one in subjects.items()}
+        self._damaged_steps = survey.list_damaged_steps()
+        self.tables = survey.choose_tables() if snapshot is None else self._choose_undone_tables(snapshot)
+        restored = [partition for table in self.tables.values() for partition in table.partitions]
+        self.new_division = choose_replacement(settings, catalog, survey, restored) if backup else None
+        self._empty_servers = list(self._find_empty_servers())
+        self._losses = [] if self._empty_servers else describe_losses(find_losses(settings, catalog))
+        self._losses += [f"the newest checkpoints of {topic}" for topic in survey.list_set_back_topics()]
+        self._missing_results = [] if self._empty_servers else list(self._find_missing_results())
+
+    @property
+    def needs_setup(self) -> bool:
+        """Whether a server or the storage is empty. A wrong setting looks the same, so the user must confirm that."""
+        return bool(self._empty_servers) or self._survey.replaces_storage
+
+    @property
+    def replaces_only_lost_tables(self) -> bool:
+        """Whether workers could continue none of the `tables`."""
+        present_names = {partition.name for partition in self._survey.present}
+        return all(name not in present_names or TABLE_PREFIX + name in self._damaged_steps for name in self.tables)
+
+    def describe(self) -> Iterator[str]:
+        """Yield what is lost, and what happens about it."""
+        survey = self._survey
+        for name in survey.list_undeclared_tables():
+            yield f"Table {name} is not declared, and is not restored."
+        for name in survey.list_unrestored_drops() if self._snapshot is None else ():
+            yield f"Table {name} was dropped, and only returns from a snapshot or backup that no erasure has followed."
+        yield from self._empty_servers
+        yield from self._missing_results
+        if self.new_division is not None:
+            yield "The deployment will get the tasks of the backup. Its present state and snapshots are discarded first."
+            yield "Kafka has all their records. Views stand still until this command or `fluvial apply` has finished."
+        if survey.is_storage_lost:
+            yield f"{survey.storage} is lost, and will be set up again. Make sure that storage.url is right and mounted."
+        elif survey.replaces_storage:
+            advice = "If the files were moved, correct storage.url instead."
+            yield f"{survey.storage} is outdated, and will become the current storage. {advice}"
+        for name in survey.unerased_views:
+            yield f"The saved rows of {name} are older than an erasure. Those of the backup or Cassandra replace them."
+        if survey.replacements:
+            yield f"Lost files that are copied from the backup: {len(survey.replacements):,}."
+        yield from (f"Lost: {loss}." for loss in self._losses)
+        for name, table in self.tables.items():
+            rows = sum(partition.component.get("rows", 0) for partition in table.partitions)
+            yield f"Table {name} gets {rows:,} rows from {table.origin}, and the later records that Kafka has."
+        if self.tables and self._snapshot is None and survey.is_backup_before_erasure:
+            erased_at = iso_from_ms(survey.erasure_number // 1_000 * 1_000)
+            yield f"The backup is older than the erasure of {erased_at}, which is applied again from Kafka."
+        if self.tables and (self._snapshot is None or self.needs_setup):
+            yield "Afterwards, repeat any undo that is newer than these rows, and any erasure that Kafka has lost."
+
+    def replace_tasks(self, wait_for_services: Callable[[], None]) -> None:
+        """Give the deployment the `new_division`; see `early_tasks`. Another run must follow."""
+        assert self.new_division is not None
+        settings = self._with_former_partitions()
+        deployment = stop_early_tasks(settings, self._catalog, self._survey.deployment)
+        wait_for_services()
+        replace_early_tasks(settings, self._catalog, deployment, self.new_division)
+
+    def prepare(self) -> list[str]:
+        """Create what is missing on the servers and in the storage. Return the folders whose lists are written again."""
+        settings = self._settings
+        group = settings.worker.group
+        if self._survey.replaces_storage and KafkaAdmin.connect(settings.kafka).describe_group(group).members:
+            raise StorageError(f"workers of the group {group} are running", hint="stop them, and repeat the restore")
+        divisions = [snapshot.deployment.division for _, snapshot in self._survey.snapshots]
+        catalog = self._catalog.with_division(
+            adopt_division(settings, self._catalog, self._list_partitions(), divisions)
+        )
+        if self._empty_servers:
+            kafka = self._with_former_partitions().kafka
+            provision(kafka, settings.registry, settings.cassandra, group, catalog)
+        repaired_folders = self._survey.repair_storage()
+        if self._snapshot is None or self.needs_setup:
+            self._restored_views = self._survey.restore_saved_rows(self.tables)
+        record_pending_restore(settings, "")
+        spread_erasure_number(settings, self._survey.erasure_number)
+        return repaired_folders
+
+    def extend_options(self, options: PlanOptions) -> PlanOptions | None:
+        """Return the options of the `fluvial apply` that must follow; None if nothing is left to do."""
+        survey = self._survey
+        restored_steps = {TABLE_PREFIX + name for name in self.tables}
+        restored_steps |= {view.name for view in self._catalog.views if view.tables.keys() & self.tables.keys()}
+        rebuilt_steps = tuple(name for name in self._damaged_steps if name not in restored_steps)
+        is_unfinished = any(rebuild.is_unfinished for rebuild in survey.deployment.rebuilds.values())
+        has_lost_state = self._empty_servers or self._losses or self._restored_views or survey.has_lost_checkpoints
+        if self._snapshot or self.tables or rebuilt_steps or is_unfinished or has_lost_state or self._missing_results:
+            if self._snapshot_views is not None:
+                self._snapshot_views.replay()
+            return replace(
+                options,
+                rebuild=rebuilt_steps,
+                restored=self.tables,
+                restored_rows=self._restored_rows,
+                snapshot_views=self._snapshot_views,
+                forgets_gaps=False,
+            )
+        return None
+
+    @cached_property
+    def _snapshot_views(self) -> SnapshotViews | None:
+        """The newest of the snapshots from which the most views can continue."""
+        survey = self._survey
+        snapshots = [self._snapshot] if self._snapshot else [snapshot for _, snapshot in survey.snapshots]
+        erasure_number = max([survey.erasure_number, *(one.summary.erasure_number for one in snapshots)])
+        tables = group_by_table(survey.present.values()) | {name: one.partitions for name, one in self.tables.items()}
+        best: SnapshotViews | None = None
+        for snapshot in sorted(snapshots, key=lambda one: one.summary.id, reverse=True):
+            if snapshot.summary.erasure_number < erasure_number:
+                continue
+            candidate = SnapshotViews(self._settings, self._catalog, snapshot)
+            candidate.exclude_other_tables(tables, survey.deployment)
+            if best is None or len(candidate.views) > len(best.views):  # the next check reads all files
+                candidate.exclude_damaged(survey.has_files)
+                best = max(best or candidate, candidate, key=lambda one: len(one.views))
+        return best
+
+    def _choose_undone_tables(self, snapshot: Snapshot) -> dict[str, RestoredTable]:
+        present = self._survey.present.values()
+        intact = [partition for partition in present if TABLE_PREFIX + partition.name not in self._damaged_steps]
+        undo = Undo(
+            snapshot, self._catalog, self._survey.deployment, self._schemas, read_deletions(self._settings.kafka)
+        )
+        self._restored_rows = self._survey.select_intact_rows(undo.choose_rows())
+        return undo.choose_tables(intact)
+
+    def _with_former_partitions(self) -> Settings:
+        of_views = self._snapshot_views.count_partitions() if self._snapshot_views else {}
+        return with_kept_partitions(self._settings, self._catalog, {**of_views, **self._count_partitions()})
+
+    def _count_partitions(self) -> Mapping[str, int]:
+        """Return how many partitions the topic of each stored table has had."""
+        tables = self._catalog.tables
+        return {tables[one.name].topic: count_origin_partitions(one.as_checkpoint()) for one in self._list_partitions()}
+
+    def _list_partitions(self) -> list[ListedTable]:
+        """Return those with which the declared tables go on."""
+        present = (partition for partition in self._survey.present.values() if partition.name not in self.tables)
+        restored = (partition for table in self.tables.values() for partition in table.partitions)
+        return [partition for partition in (*present, *restored) if partition.name in self._catalog.tables]
+
+    def _find_empty_servers(self) -> Iterator[str]:
+        settings = self._settings
+        table_topics = sorted(self._count_partitions())
+        topics = {*table_topics, settings.kafka.topic(checkpoint_topic(settings.worker.group))}
+        topics.update(map(self._survey.deployment.division.name_task_topic, table_topics))
+        if missing_topics := sorted(topics - existing_topics(settings.kafka)):
+            yield f"Kafka lacks {', '.join(missing_topics)}. All missing topics will be created."
+        with Registry(settings.registry) as registry:
+            unregistered_topics = [topic for topic in table_topics if not registry.has_subject(f"{topic}-value")]
+        for topic in unregistered_topics:
+            self._require_no_records(topic)
+        if unregistered_topics:
+            yield f"The registry lacks the schemas of {', '.join(unregistered_topics)}. They will be registered."
+        with cassandra_errors(), connected(settings.cassandra, "read") as session:
+            if not has_marks_table(session, settings.cassandra.keyspace):
+                yield f"Cassandra lacks the tables of {settings.cassandra.keyspace}. They will be created."
+
+    def _find_missing_results(self) -> Iterator[str]:
+        """Single tables and topics of views and pipelines, which `fluvial apply` creates and fills."""
+        settings = self._settings
+        catalog = read_deployed_catalog(settings, self._catalog, self._survey.deployment)
+        results = catalog.select_results(settings.worker.pipelines)
+        views = [view for view in catalog.views if view.name in {result.name for result in results}]
+        topics = {result.result_topic for result in results}
+        topics.update(topic for view in views for topic in view.topics.values())
+        if missing_topics := sorted(topics - existing_topics(settings.kafka)):
+            yield f"Kafka lacks {', '.join(missing_topics)}."
+        with cassandra_errors(), connected(settings.cassandra, "read") as session:
+            tables = TableDefinitions(session, settings.cassandra.keyspace)
+        if missing_tables := [result.name for result in results if tables.find(result.name) is None]:
+            yield f"Cassandra lacks the tables of {', '.join(missing_tables)}."
+
+    def _require_no_records(self, topic: str) -> None:
+        """A new registry gives the ids in old records to other schemas, so these would be misread."""
+        topic_log = self._survey.logs.get(topic)
+        if topic_log is not None and topic_log.first_offsets != topic_log.end_offsets:
+            raise StorageError(
+                f"the registry has lost the schemas with which the records of {topic} are written",
+                hint="restore the registry from its own backup. Without one, delete that topic and repeat this command: "
+                "the table keeps the rows that it has stored",
+            )

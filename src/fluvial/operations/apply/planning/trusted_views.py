@@ -1,0 +1,32 @@
+"""Spares the edit of a large application a sample of the rows of every view, which takes 30 ms for each.
+
+Nothing is lost if such a table does lack rows: the edit does not read it, and its sink reports that.
+"""
+
+from collections.abc import Sequence
+
+from fluvial.deployment.changes.deployed import Deployed
+from fluvial.deployment.stores.losses import MANY_TABLES
+from fluvial.stream_apps.plan.views.planned import PlannedView
+
+
+def list_trusted_views(views: Sequence[PlannedView], deployed: Deployed) -> set[str]:
+    """Return the views that no edit concerns, and whose events do not expire; none if no view is new or edited."""
+    if len(views) < MANY_TABLES:
+        return set()
+    edited_views = [view for view in views if not _is_deployed(view, deployed)]
+    if not edited_views:
+        return set()
+    concerned_names = {one.name for view in edited_views for one in (view.declared, *view.upstream)}
+    return {view.name for view in views if not _may_have_frozen_rows(view, deployed)} - concerned_names
+
+
+def _is_deployed(view: PlannedView, deployed: Deployed) -> bool:
+    return any(view.can_continue(state.fingerprint) for state in deployed.current(view.name, view.name))
+
+
+def _may_have_frozen_rows(view: PlannedView, deployed: Deployed) -> bool:
+    retentions = deployed.deployment.retentions
+    rebuild = deployed.deployment.rebuilds.get(view.name)
+    has_retention = any(table.retention_ms or retentions.get(name) for name, table in view.tables.items())
+    return has_retention or (rebuild is not None and rebuild.frozen_rows is not None)

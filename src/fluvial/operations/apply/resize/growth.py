@@ -1,0 +1,75 @@
+"""Finds the moment from which producers may have used the added partitions of a table that has no router.
+
+Workers check their topics between fetching and processing a batch, so they have processed nothing from then on.
+"""
+
+from collections.abc import Callable, Iterator
+
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.record_batches import TICK_HEADER
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.transport.ranges import OffsetRanges, read_range
+from fluvial.deployment.changes.deployed import Deployed
+from fluvial.deployment.ledger.partitioners import PARTITIONERS
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+
+# So many processed records of each partition show which partitioner the producers use.
+SAMPLED_RECORDS = 1_000
+
+
+def count_former_partitions(deployed: Deployed, topic: str) -> int:
+    """Return how many partitions a topic had when workers wrote its checkpoints."""
+    counts = (manifest.values.get("partitions") for manifest in deployed.checkpoints_of(topic).values())
+    return min(filter(None, counts), default=len(deployed.log(topic).end_offsets))
+
+
+def find_growth_time(settings: Settings, catalog: Catalog, deployed: Deployed) -> int | None:
+    """Return the broker time of the first record that the former partitions do not explain; None if there is none. Blocking."""
+    tables = catalog.select_tables(settings.worker.pipelines)
+    return min((time for table in tables for time in _list_times(settings, deployed, table.task_topic)), default=None)
+
+
+def _list_times(settings: Settings, deployed: Deployed, topic: str) -> Iterator[int]:
+    log = deployed.log(topic)
+    former_count = count_former_partitions(deployed, topic)
+    if former_count == len(log.end_offsets):
+        return
+    added = [(topic, partition) for partition in range(former_count, len(log.end_offsets))]
+    yield from (time for _, time in KafkaAdmin.connect(settings.kafka).first_since(dict.fromkeys(added, 0)).values())
+    # With a multiple of the former number, a key either stays or goes to a new partition.
+    if len(log.end_offsets) % former_count:
+        yield from _list_misplaced_times(settings, deployed, topic)
+
+
+def _list_misplaced_times(settings: Settings, deployed: Deployed, topic: str) -> Iterator[int]:
+    """Yield the time of the first record in each former partition whose key has belonged to another."""
+    log = deployed.log(topic)
+    count = count_former_partitions(deployed, topic)
+    offsets = dict(enumerate(log.first_offsets[:count]))
+    offsets |= {partition: manifest.next_offset for partition, manifest in deployed.checkpoints_of(topic).items()}
+    begins = {number: max(end - SAMPLED_RECORDS, log.first_offsets[number]) for number, end in offsets.items()}
+    # The records before a rebuild that has moved rows may be for yet another number.
+    moves = (one for rebuild in deployed.deployment.rebuilds.values() for one in rebuild.by_topic())
+    for move in (one for one in moves if one.topic == topic and one.combines_partitions):
+        begins |= {number: max(begins[number], end) for number, end in enumerate(move.end_offsets[:count])}
+    ranges = {number: (begins[number], end) for number, end in offsets.items()}
+    sample = list(_read_keys(settings, topic, ranges))
+    partitioners: list[Callable[[bytes, int], int]] = [_murmur2_partition, *PARTITIONERS.values()]
+    fitting = [choose for choose in partitioners if all(choose(key, count) == number for number, key, _ in sample)]
+    for partition, offset in offsets.items() if fitting else ():
+        for _, key, time_ms in _read_keys(settings, topic, {partition: (offset, log.end_offsets[partition])}):
+            if fitting[0](key, count) != partition:
+                yield time_ms
+                break
+
+
+def _read_keys(settings: Settings, topic: str, ranges: OffsetRanges) -> Iterator[tuple[int, bytes, int]]:
+    for partition, record in read_range(settings.kafka, topic, ranges):
+        if record.key is not None and TICK_HEADER not in dict(record.headers):
+            yield partition, record.key, record.timestamp
+
+
+def _murmur2_partition(key: bytes, partitions: int) -> int:
+    return int(partition_for(spans_from_strings([key]), partitions)[0])

@@ -1,0 +1,126 @@
+"""Decides whether `fluvial apply` resizes, and says what that does."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from fluvial.base.formats.division import choose_default_tasks
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.deployment.changes.compare import lost_checkpoints
+from fluvial.deployment.changes.deployed import Deployed, read_deployed
+from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
+from fluvial.operations.apply.resize.decision import read_committed_division
+from fluvial.operations.apply.resize.growth import count_former_partitions, find_growth_time
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.stream_apps.worker.rebuilds import select_sql_components
+from fluvial.stream_apps.worker.seals import SEAL
+
+# The name of the change, in a plan.
+SUBJECT = "tables and views"
+
+
+class ResizePlanner:
+    """Compares the deployed tasks with the setting and the topics. Blocking; raises a `FluvialError` if Kafka fails."""
+
+    def __init__(self, settings: Settings, catalog: Catalog, options: PlanOptions) -> None:
+        self._settings = settings
+        self._options = options
+        self._catalog = read_deployed_catalog(settings, catalog)
+        self._topics = list(self._catalog.plans_with((), settings.worker.pipelines))
+        self._deployed = read_deployed(settings, self._topics)
+
+    def plan_first_step(self) -> ChangePlan | None:
+        """Return the plan for views that stand still. Nothing else can be planned until it is applied."""
+        deployed = self._deployed
+        deployment = deployed.deployment
+        # The checkpoints also show the seals of a record that is lost.
+        seal = max([deployment.seal, *(one.values.get(SEAL, 0) for one in deployed.manifests.values())])
+        if seal > deployment.lifted_seal:
+            effect = "let the workers continue with the former tasks"
+            if division := read_committed_division(self._settings, seal):
+                effect = f"let the workers continue with the moved state, in {_count(division.tasks)}"
+            change = Change(SUBJECT, "resize", 0, ("a resize was interrupted, or is still running",), (effect,))
+            return ChangePlan((change,), replace(deployment, seal=seal), is_first_step=True)
+        losses = list(filter(None, (lost_checkpoints(topic, deployed) for topic in self._topics)))
+        has_only_grown = losses and not any(has_lost_records for _, has_lost_records in losses)
+        if not has_only_grown or not self._can_move_after_growth():
+            return None
+        former_tasks = max(count_former_partitions(deployed, topic) for topic in self._topics)
+        tasks = self._settings.worker.parallelism or choose_default_tasks(max(self._list_counts()), former_tasks)
+        change = _describe_resize(tuple(reason for reason, _ in losses), tasks)
+        return ChangePlan((change,), deployment, tasks=tasks, is_first_step=True)
+
+    def extend(self, plan: ChangePlan) -> ChangePlan:
+        """Return a plan that ends with the resize that ``worker.parallelism`` asks for."""
+        tasks = self._settings.worker.parallelism
+        division = plan.deployment.division
+        counts = {division.tasks} if division.is_routed else self._list_counts()
+        if tasks is None or counts <= {tasks} or self._options.restored:
+            return plan
+        deployed_tasks = _count(max(counts)) if len(counts) == 1 else f"{min(counts)} to {_count(max(counts))}"
+        change = _describe_resize((f"worker.parallelism is {tasks}, but they have {deployed_tasks}",), tasks)
+        after_plan = replace(self._deployed, deployment=plan.deployment)
+        if names := list_absent_steps(self._settings, self._catalog, after_plan):
+            need = f"the declaration of {', '.join(names)}, whose state must move too; or --drop-removed"
+            change = replace(change, needs=(need,))
+        return replace(plan, changes=(*plan.changes, change), tasks=tasks)
+
+    def _list_counts(self) -> set[int]:
+        return {len(log.end_offsets) for log in self._deployed.logs.values()}
+
+    def _can_move_after_growth(self) -> bool:
+        """Return whether the state is whole, and has nothing from after the added partitions. If not, tables are rebuilt."""
+        deployed = self._deployed
+        deployment = deployed.deployment
+        options = self._options
+        is_rebuilding = any(rebuild.is_unfinished for rebuild in deployment.rebuilds.values())
+        asks_for_rebuild = options.rebuild or options.restored or options.incomplete or deployed.is_generation_raised
+        if is_rebuilding or asks_for_rebuild or deployment.division.is_routed or any(self._list_edited_steps()):
+            return False
+        manifests = {place: one for place, one in deployed.manifests.items() if place.topic in self._topics}
+        if list_absent_steps(self._settings, self._catalog, deployed):
+            return False
+        if any(one.next_offset < deployed.log(at.topic).first_offsets[at.partition] for at, one in manifests.items()):
+            return False
+        if (grown_at_ms := find_growth_time(self._settings, self._catalog, deployed)) is None:
+            return True
+        # Workers of 0.4 go on for some seconds.
+        table_topics = {table.topic for table in self._catalog.tables.values()}
+        offsets = {
+            (at.topic, at.partition): one.next_offset for at, one in manifests.items() if at.topic in table_topics
+        }
+        later_records = KafkaAdmin.connect(self._settings.kafka).first_since(dict.fromkeys(offsets, grown_at_ms + 1))
+        return all(offsets[place] <= offset for place, (offset, _) in later_records.items())
+
+    def _list_edited_steps(self) -> Iterator[str]:
+        names = self._settings.worker.pipelines
+        for table in map(TableStep, self._catalog.select_tables(names)):
+            if self._deployed.description(table.name) not in ({}, table.describe()):
+                yield table.name
+        for view in self._catalog.select_views(names):
+            states = self._deployed.current(view.name, view.name)
+            if not states or not all(view.can_continue(state.fingerprint) for state in states):
+                yield view.name
+
+
+def list_absent_steps(settings: Settings, catalog: Catalog, deployed: Deployed) -> list[str]:
+    """Return the tables and views that have a state, but that the settings do not select. A resize would lose it."""
+    plans = catalog.plans_with((), settings.worker.pipelines)
+    selected_names = {name for plan in plans.values() for name in plan.erasing_steps}
+    stored_names = {name for one in deployed.manifests.values() for name in select_sql_components(one.values)}
+    absent_names = (stored_names - selected_names) & deployed.states_by_owner.keys()
+    return sorted(name.removeprefix(TABLE_PREFIX) for name in absent_names)
+
+
+def _describe_resize(reasons: tuple[str, ...], tasks: int) -> Change:
+    effects = (
+        f"copy their state into {_count(tasks)}, which takes as much storage again until the former files are removed",
+        "pause the views for the last changes. Their rows stay, and producers go on",
+    )
+    return Change(SUBJECT, "resize", 0, reasons, effects)
+
+
+def _count(tasks: int) -> str:
+    return "1 task" if tasks == 1 else f"{tasks} tasks"

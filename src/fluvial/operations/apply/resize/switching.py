@@ -1,0 +1,94 @@
+"""Finishes a committed resize from its seeds. It needs no declarations, and can be repeated."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from fluvial.base.formats.division import Division
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild, RebuildInput
+from fluvial.base.transport.publisher import Publisher
+from fluvial.deployment.changes import ChangeError
+from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, unpack_output
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, contested_error
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+from fluvial.stream_apps.worker.output import publish_output
+from fluvial.stream_apps.worker.publishing import wait_for_deliveries
+from fluvial.stream_apps.worker.rebuilds import seed_name
+
+# In the seed of the last output: the topics of the other seeds.
+TOPICS = "topics"
+States = Mapping[StateId, Mapping[str, Any]]
+
+
+def locate_seed(settings: Settings, topic: str, partition: int, seal: int) -> StateId:
+    """Return where a resize stores the first state of a task."""
+    return StateId(seed_name(topic, seal), partition, settings.worker.generation)
+
+
+async def write_states(store: CheckpointStore, publisher: Publisher, states: States) -> None:
+    """Store states at offset 0, all at once: each takes several round trips to Kafka."""
+    await asyncio.gather(*(store.send(publisher, place, 0, state) for place, state in states.items()))
+    for place in await store.confirm(publisher, states):
+        raise contested_error(place)
+
+
+async def install_seeds(
+    settings: Settings, deployment: DeploymentRecord, division: Division, publisher: Publisher
+) -> DeploymentRecord:
+    """Publish the last output, and make the seeds checkpoints. Return the record with which workers continue them."""
+    store = open_checkpoints_for_writing(settings)
+    [last_output] = _load_all(store, [locate_seed(settings, LAST_OUTPUT, 0, deployment.seal)])
+    tasks = [(topic, task) for topic in last_output[TOPICS] for task in range(division.tasks)]
+    seeds = _load_all(store, [locate_seed(settings, *task, deployment.seal) for task in tasks])
+    await wait_for_deliveries(await publish_output(list(unpack_output(last_output)), publisher))
+    checkpoints = {StateId(*task, settings.worker.generation): seed for task, seed in zip(tasks, seeds, strict=True)}
+    await write_states(store, publisher, checkpoints)
+    rebuilds = _describe_rebuilds(deployment, checkpoints)
+    for name in rebuilds:
+        if name.startswith(TABLE_PREFIX):
+            store.drop_listed_table(name.removeprefix(TABLE_PREFIX), first_partition=division.tasks)
+    return replace(
+        deployment,
+        rebuilds={**deployment.rebuilds, **rebuilds},
+        division=division,
+        lifted_seal=deployment.seal,
+    )
+
+
+def _load_all(store: CheckpointStore, places: list[StateId]) -> list[dict[str, Any]]:
+    seeds = store.load(places)
+    for place in (place for place in places if place not in seeds):
+        raise LostSeedError(f"the moved state of {place} is lost", hint="run `fluvial apply` again")
+    return [seeds[place] for place in places]
+
+
+class LostSeedError(ChangeError):
+    """A committed resize cannot be finished."""
+
+
+def _describe_rebuilds(deployment: DeploymentRecord, checkpoints: States) -> dict[str, Rebuild]:
+    """Return entries by which workers know that the new logs lack the earlier records."""
+    inputs = defaultdict[str, list[RebuildInput]](list)
+    rebuilds = {}
+    for place, state in checkpoints.items():
+        offsets = (0,) * state["partitions"]
+        for name, component in state["components"].items() if place.partition == 0 else ():
+            inputs[name].append(RebuildInput(place.topic, offsets, offsets, deployment.seal))
+            former = deployment.rebuilds.get(name, Rebuild("", 0))
+            is_table = name.startswith(TABLE_PREFIX)
+            rebuilds[name] = replace(
+                former,
+                digest=component["fingerprint"],
+                raised_by=component["generation"] - place.generation,
+                status="done",
+                archive="",
+                tables=tuple(inputs[name]),
+                combines_partitions=is_table,
+                moved_seed=deployment.seal if is_table and not former.has_rewritten_rows else 0,
+            )
+    return rebuilds

@@ -1,0 +1,217 @@
+"""Decides how a first step can begin with the frozen state of another one, which an edit of its aggregates has replaced."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from fluvial.stream_apps.checkpoints.frozen_states import rank_completeness
+from fluvial.stream_apps.plan.views.expiry.contents import (
+    FIELD,
+    StepContents,
+    Value,
+    assume_required,
+    describe_contents,
+    explain_inputs,
+    list_stored_columns,
+    stores_events,
+)
+from fluvial.stream_apps.plan.views.expiry.cutoffs import NodeCutoffs
+from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep
+from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
+from fluvial.stream_apps.plan.views.expiry.lacking_columns import Lack, LackingColumns, Lacks, combine_lacks
+from fluvial.stream_apps.plan.views.nodes import Leaders, RunningWindow, Total, columns_in, is_time
+from fluvial.stream_apps.plan.views.own_counts import shares_counts
+from fluvial.stream_apps.plan.views.rules.running_values import find_row_number, list_carried_columns
+
+_STORED = "__stored"
+# The numbers of the stored values with one meaning, by what they lack.
+_Offers = Mapping[Lack | None, int]
+
+
+@dataclass(frozen=True, slots=True)
+class StoredState:
+    """What a checkpoint says of a frozen state.
+
+    Attributes:
+        lacking_before: for each of its values, the time before which it lacks the events; 0 if it has all.
+        complete_from: see `FrozenState`.
+    """
+
+    contents: StepContents
+    lacking_before: Sequence[int]
+    horizon_ms: int
+    complete_from: int | None
+
+    def find_lack(self, number: int) -> Lack | None:
+        """Return what a value lacks. That ends once the buckets of these events have been dropped."""
+        before_ms = self.lacking_before[number] if self.lacking_before else 0
+        is_over = bool(self.contents.groups) and (self.complete_from or 0) >= 1000 * before_ms
+        return Lack(before_ms, is_new=False) if before_ms and not is_over else None
+
+
+@dataclass(frozen=True, slots=True)
+class Adaptation:
+    """How the rows of a stored state become those of a step.
+
+    Attributes:
+        expressions: over `name_stored`. Of events, these are the step's inputs; of totals, its stored columns. Others are empty.
+        lacks: of the step's stored columns.
+        complete_from: see `FrozenState`.
+        own_groups: the columns of the step's groups that only single aggregates need; see `own_counts`.
+    """
+
+    source: StepContents
+    expressions: Mapping[str, str]
+    lacks: Lacks
+    complete_from: int | None
+    own_groups: frozenset[str] = frozenset()
+
+
+def name_stored(number: int) -> str:
+    """Return the column with a value of the stored state."""
+    return f"{_STORED}{number}"
+
+
+def plan_adaptation(step: FirstStep, stored: StoredState, former_names: Mapping[str, str]) -> Adaptation | None:
+    """Return None unless a state has the same events as a step, in groups that it can tell apart."""
+    source = stored.contents
+    target = describe_contents(step, former_names)
+    if target is None or target.selection != source.selection or not _has_same_fields(source, target):
+        return None
+    if (source.has_events or stored.complete_from is not None) and _list_times(source) != _list_times(target):
+        return None
+    if source.has_events:
+        return _adapt_events(step, stored, explain_inputs(step, former_names))
+    adaptation = None if target.has_events else _adapt_totals(step, stored, target)
+    if adaptation is not None and isinstance(step.node, RunningWindow):
+        return _continue_running(step.node, replace(adaptation, complete_from=_find_complete_from(step, stored)))
+    return adaptation
+
+
+def can_lack(step: FirstStep, adaptation: Adaptation) -> bool:
+    """Return whether the columns that a step lacks leave the other columns of its view right."""
+    lacking = LackingColumns(step.part, {step.node: adaptation.lacks})
+    reaches_wrong_rows = bool(lacking.keys or lacking.groups - adaptation.own_groups)
+    return not shares_counts(step.part) and not reaches_wrong_rows
+
+
+def _has_same_fields(source: StepContents, target: StepContents) -> bool:
+    """A step counts all rows instead of the values of a required column. The expired events may have had nulls."""
+    common = source.field_types.keys() & target.field_types.keys()
+    has_same_types = all(source.field_types[name] == target.field_types[name] for name in common)
+    return has_same_types and common.intersection(target.required_fields) <= set(source.required_fields)
+
+
+def _list_times(contents: StepContents) -> list[str]:
+    types = {value.meaning: value.sql_type for value in contents.values}
+    return [group for group in contents.groups if is_time(types[group])]
+
+
+def _adapt_events(step: FirstStep, stored: StoredState, inputs: Mapping[str, str]) -> Adaptation:
+    expressions = {}
+    lacks = {}
+    for column, meaning in inputs.items():
+        expression = _express(meaning, stored.contents.values)
+        if expression is None:
+            lacks[column] = Lack(stored.horizon_ms, is_new=True)
+            continue
+        expressions[column] = expression
+        numbers = map(int, re.findall(rf"{_STORED}(\d+)", expression))
+        if lack := combine_lacks(filter(None, map(stored.find_lack, numbers))):
+            lacks[column] = lack
+    node = step.node
+    if isinstance(node, Total) and not stores_events(step):
+        lacks = dict(_follow_partials(node, list_stored_columns(step), lacks))
+    return Adaptation(stored.contents, expressions, lacks, _find_complete_from(step, stored))
+
+
+def _continue_running(node: RunningWindow, adaptation: Adaptation) -> Adaptation | None:
+    """The stored rows are not published again. So they only need their place, and the values that later rows continue."""
+    [access] = node.accesses
+    if not adaptation.lacks.keys().isdisjoint((*access.scope, access.position, find_row_number(node))):
+        return None
+    lacks = {}
+    for column in node.select:
+        if lack := combine_lacks(filter(None, map(adaptation.lacks.get, list_carried_columns(node, column)))):
+            lacks[column] = lack
+    return replace(adaptation, lacks=lacks)
+
+
+def _find_complete_from(step: FirstStep, stored: StoredState) -> int | None:
+    """A state may keep the results of old buckets for other views, but not their events."""
+    node = step.node
+    cutoffs = Frontiers(step.plan, {step.scan.table: stored.horizon_ms}, 0).cutoffs.get(node, NodeCutoffs(()))
+    dropped_before = None if cutoffs.output is None or isinstance(node, Leaders) else cutoffs.output.time
+    return max(stored.complete_from, dropped_before, key=rank_completeness)
+
+
+def _express(meaning: str, values: Sequence[Value]) -> str | None:
+    """Return an expression over stored values; None if it reads a field that they lack."""
+    numbers = {value.meaning: number for number, value in enumerate(values) if FIELD in value.meaning}
+    if meaning in numbers:
+        return name_stored(numbers[meaning])
+    for known in sorted(numbers, key=len, reverse=True):
+        boundary = r"(?<!\w)" if known[0] != "(" else ""
+        meaning = re.sub(boundary + re.escape(known), name_stored(numbers[known]), meaning)
+    return None if FIELD in meaning or "\n" in meaning else meaning
+
+
+def _follow_partials(node: Total, columns: Sequence[str], inputs: Lacks) -> Iterator[tuple[str, Lack]]:
+    for column in columns:
+        partials = (
+            node.partials[one] for one in columns_in(column, node.select.get(column, "")) if one in node.partials
+        )
+        texts = [node.row_values.get(column, column), *(f"{one.argument} {one.condition}" for one in partials)]
+        if lack := combine_lacks(inputs[one] for one in columns_in(*texts) if one in inputs):
+            yield column, lack
+
+
+def _adapt_totals(step: FirstStep, stored: StoredState, target: StepContents) -> Adaptation | None:
+    own_groups = {group for group in target.groups if any(value.needs_group(group) for value in target.values)}
+    if not set(target.groups) - own_groups <= set(stored.contents.groups):
+        return None
+    values = dict(zip(list_stored_columns(step), target.values, strict=True))
+    offers = {column: _find_offers(value, stored, target) for column, value in values.items()}
+    units = defaultdict[str, list[str]](list)
+    for column, value in values.items():
+        units[value.unit or column].append(column)
+    own_columns = frozenset(column for column, value in values.items() if value.meaning in own_groups)
+    expressions: dict[str, str] = {}
+    lacks: dict[str, Lack] = {}
+    for columns in units.values():
+        needed_groups = [group for group in own_columns if values[columns[0]].needs_group(values[group].meaning)]
+        lack = _choose_lack([offers[column] for column in columns], [offers[group] for group in needed_groups], stored)
+        if lack is None or not lack.is_new:
+            expressions |= {column: name_stored(offers[column][lack]) for column in columns}
+        if lack is not None:
+            lacks |= dict.fromkeys(columns, lack)
+    return Adaptation(stored.contents, expressions, lacks, stored.complete_from, own_columns)
+
+
+def _find_offers(wanted: Value, stored: StoredState, target: StepContents) -> _Offers:
+    source = stored.contents
+    if source.has_other_groups(target) and not wanted.merge and wanted.meaning not in target.groups:
+        return {}
+    # A count of rows also counts the values of a required column, which may allow null by now.
+    meaning = assume_required(wanted.meaning, source.required_fields)
+    return {
+        stored.find_lack(number): number
+        for number, value in enumerate(source.values)
+        if value.sql_type == wanted.sql_type and assume_required(value.meaning, source.required_fields) == meaning
+    }
+
+
+def _choose_lack(of_values: Sequence[_Offers], of_groups: Sequence[_Offers], stored: StoredState) -> Lack | None:
+    """Return the least that the values of a unit can lack together. They must have no event whose own groups are unknown."""
+    all_expired = Lack(stored.horizon_ms, is_new=True)
+    if not all(of_groups):
+        return all_expired
+    grouped_from_ms = max((min(map(_find_start_ms, offers)) for offers in of_groups), default=0)
+    common_lacks = set.intersection(*map(set, of_values))
+    usable_lacks = [lack for lack in common_lacks if _find_start_ms(lack) >= grouped_from_ms]
+    return min(usable_lacks, key=_find_start_ms, default=all_expired)
+
+
+def _find_start_ms(lack: Lack | None) -> int:
+    return lack.before_ms if lack else 0

@@ -1,0 +1,178 @@
+"""Carries the frozen rows of a view over to renamed columns, new types and other time buckets. Only its table has them."""
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Self
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.records import Mask
+from fluvial.base.formats.quoting import quote_name
+from fluvial.base.results.layout import PARTITION, PLACE, ROW_ID, ViewLayout, carrier_type
+from fluvial.base.results.rows import find_expired, restore_rows, run_query, store_rows
+from fluvial.base.transport.deployment import DeploymentRecord, FrozenRows
+from fluvial.base.transport.publisher import Publisher
+from fluvial.deployment.changes.reach import now_ms
+from fluvial.deployment.changes.stored_rows import StoredRows
+from fluvial.deployment.changes.views.edits.casts import cast_values
+from fluvial.deployment.provision.alterations import TableChange
+from fluvial.operations.apply.views.edits.derived_columns import derive_columns
+from fluvial.operations.apply.views.old_rows import publish_frozen_rows
+from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.declare.sql.renames import resolve_renames
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
+from fluvial.stream_apps.views.storage.changes import with_columns
+
+
+@dataclass(frozen=True)
+class ViewEdit:
+    """A view, and the ``former`` layout that its table still has."""
+
+    view: PlannedView
+    former: ViewLayout
+
+    @classmethod
+    def find(cls, view: PlannedView, stored: StoredRows) -> Self | None:
+        """Return None if there is no table of a view, or if an interrupted `fluvial apply` has begun to drop its columns."""
+        former = stored.layout_of(view.name)
+        if former is None or not stored.has_columns(view.name, former.cql_types):
+            return None
+        return cls(view, former)
+
+    @cached_property
+    def new_names(self) -> dict[str, str]:
+        """The names of the columns that this edit renames, by their former names."""
+        former_columns = dict(self.former.columns)
+        new_names = resolve_renames(self.view.declared.renames, [column.name for column in self.view.columns])
+        return {old: new for old, new in new_names.items() if old in former_columns and new not in former_columns}
+
+    @cached_property
+    def renamed(self) -> ViewLayout:
+        """The former layout with the new names."""
+        former = self.former
+
+        def rename(name: str) -> str:
+            return self.new_names.get(name, name)
+
+        return replace(
+            former,
+            columns=tuple((rename(name), sql_type) for name, sql_type in former.columns),
+            key=tuple(map(rename, former.key)),
+            time=former.time and rename(former.time),
+            order=tuple((rename(name), direction) for name, direction in former.order),
+        )
+
+    @property
+    def dropped_types(self) -> dict[str, str]:
+        """Those of the columns that the view no longer has."""
+        return {name: kind for name, kind in self.renamed.columns if name not in dict(self.view.layout.columns)}
+
+    @property
+    def added_types(self) -> dict[str, str]:
+        """Those of its new columns."""
+        return {name: kind for name, kind in self.view.layout.columns if name not in dict(self.renamed.columns)}
+
+    @cached_property
+    def derived_columns(self) -> dict[str, str]:
+        """The new columns that follow from the other ones of a row, with their expressions."""
+        return derive_columns(self.view, self.added_types)
+
+    @property
+    def null_columns(self) -> list[str]:
+        """The new columns in which frozen rows have null."""
+        return [name for name in self.added_types if not (self.converts_rows and name in self.derived_columns)]
+
+    @property
+    def retyped_names(self) -> list[str]:
+        """The columns that get another SQL type."""
+        former_types = dict(self.renamed.columns)
+        return [name for name, kind in self.view.layout.columns if former_types.get(name, kind) != kind]
+
+    @property
+    def converts_rows(self) -> bool:
+        """Whether frozen rows need other cells, and can have them. Of their primary key, only the time bucket may change."""
+        old = self.renamed
+        new = self.view.layout
+        has_same_columns = (old.key, old.time, old.order) == (new.key, new.time, new.order)
+        has_other_bucket = has_same_columns and old.bucket != new.bucket
+        needs_cells = self.new_names or self.retyped_names or has_other_bucket or self.derived_columns
+        has_same_cells = all(old.cql_types.get(name, kind) == kind for name, kind in new.cql_types.items())
+        return bool(needs_cells) and (self._has_same_key or has_other_bucket) and has_same_cells
+
+    @property
+    def _has_same_key(self) -> bool:
+        old = self.renamed
+        new = self.view.layout
+        return (old.partition_key, old.clustering_order) == (new.partition_key, new.clustering_order)
+
+    def adjust_change(self, table: TableChange) -> TableChange:
+        """Return the change of the table as frozen rows experience it. Converted ones even outlive its replacement."""
+        if not self.converts_rows:
+            return table
+        added = {name: self.view.layout.cql_types[name] for name in self.added_types}
+        return TableChange(added=added, dropped=tuple(self.dropped_types))
+
+    def read_values(self, cells: pa.Table) -> pa.Table:
+        """Return the exact values of former rows, with the new names."""
+        return restore_rows(self.former, cells).rename_columns([name for name, _ in self.renamed.columns])
+
+    def find_frozen(self, values: pa.Table, frozen: FrozenRows | None) -> Mask | None:
+        """Return which of these rows the rebuild does not compute; None if they lack the time that decides that."""
+        if frozen is None:
+            return np.zeros(len(values), np.bool_)
+        has_time = dict(self.renamed.columns).get(frozen.column, "").startswith(("TIMESTAMP", "DATE"))
+        return find_frozen(values, frozen) if has_time else None
+
+    def cast_column(self, values: pa.Table, name: str) -> tuple[pa.ChunkedArray, Mask]:
+        """Return the values with their new type, and which of them that alters."""
+        return cast_values(values[name], dict(self.renamed.columns)[name], dict(self.view.layout.columns)[name])
+
+    def convert_values(self, cells: pa.Table) -> pa.Table:
+        """Return the values of former rows with the new names, types and columns."""
+        values = self.read_values(cells)
+        columns = {name: self.cast_column(values, name)[0] for name in self.retyped_names}
+        values = with_columns(values, columns)
+        kept = [(name, kind) for name, kind in self.view.layout.columns if name not in self.added_types]
+        inputs = ", ".join(f"c{number}::{kind} AS {quote_name(name)}" for number, (name, kind) in enumerate(kept))
+        for name, sql_type in self.added_types.items():
+            expression = "NULL" if name in self.null_columns else self.derived_columns[name]
+            query = f"FROM (FROM input SELECT {inputs}) SELECT {expression}::{carrier_type(sql_type)}"
+            [columns[name]] = run_query(query, [values[name] for name, _ in kept])
+        return with_columns(values, columns)
+
+    def convert_cells(self, cells: pa.Table) -> pa.Table:
+        """Return former rows as rows of the new table. It needs `converts_rows`."""
+        layout = self.view.layout
+        places = {PLACE: cells[PLACE]} if layout.placed_columns else {}
+        new_cells = store_rows(
+            layout, with_columns(self.convert_values(cells), places), cells[ROW_ID].to_numpy(), partition=0
+        )
+        if not self._has_same_key:
+            return with_columns(new_cells, {PARTITION: cells[PARTITION]})
+        # With the former primary key, including the partition, each row replaces its former version.
+        former_key = cells.select([*self.former.partition_key, *self.former.clustering]).columns
+        return with_columns(new_cells, dict(zip((*layout.partition_key, *layout.clustering), former_key, strict=True)))
+
+
+async def publish_converted_rows(
+    kafka: KafkaSettings, view: PlannedView, deployment: DeploymentRecord, stored: StoredRows, encoder: Encoder
+) -> None:
+    """Publish frozen rows with the new columns, as the first rows of the rebuild. This must precede altering the table.
+
+    Raises:
+        QueryError, PublishError: a server does not answer.
+    """
+    edit = ViewEdit.find(view, stored)
+    if edit is None or not edit.converts_rows:
+        return
+    async with Publisher(kafka) as publisher:
+        for former_cells in stored.scan_view(view.name, edit.former.cql_types):
+            is_frozen = edit.find_frozen(edit.read_values(former_cells), deployment.rebuilds[view.name].frozen_rows)
+            if is_frozen is None or not is_frozen.any():
+                continue
+            cells = edit.convert_cells(former_cells.filter(is_frozen))
+            cells = cells.filter(~find_expired(view.layout, cells, now_ms()))
+            await publish_frozen_rows(publisher, encoder, view, cells, deployment.generation(view.name))

@@ -1,0 +1,259 @@
+"""Finds the frozen states with which a new or rebuilt view begins. For plan and apply alike.
+
+A first step can take the state of any view that has all it needs. A state that lacks some of its columns must be the view's own.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cache, cached_property, partial
+
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.views.edits.declarations import ABSENT_SUFFIX
+from fluvial.deployment.changes.views.table_inputs import TableInputs
+from fluvial.errors import LostFileError
+from fluvial.operations.apply.views.adaptations import Adaptation, StoredState, can_lack, plan_adaptation
+from fluvial.stream_apps.checkpoints.frozen_states import (
+    FROZEN_AT,
+    FROZEN_CONTENTS,
+    FROZEN_LACKS,
+    FROZEN_STEPS,
+    LATE_STEPS,
+    Component,
+    rank_completeness,
+    select_frozen_state,
+)
+from fluvial.stream_apps.checkpoints.snapshots import list_segments
+from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms, remove_suffixes
+from fluvial.stream_apps.plan.views.expiry.completeness import FrozenTimes
+from fluvial.stream_apps.plan.views.expiry.contents import StepContents
+from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep, list_first_steps
+from fluvial.stream_apps.plan.views.expiry.lacking_columns import Lacks, merge_lacks
+from fluvial.stream_apps.plan.views.nodes import Node
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.worker.shared_state import SOURCE_HISTORY
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenSource:
+    """A view whose checkpoint has a frozen state, or a table whose list has one.
+
+    Attributes:
+        adaptation: None if the state is of an equal step, and lacks no column.
+    """
+
+    partition: int
+    name: str
+    horizon_ms: int
+    next_offset: int
+    complete_from: int | None
+    began_late: bool
+    stored_digest: str
+    stored: StoredState | None = None
+    adaptation: Adaptation | None = None
+
+    @property
+    def lacks(self) -> Lacks:
+        """What the stored columns of the new step lack."""
+        return self.adaptation.lacks if self.adaptation else {}
+
+
+class ExpiredEvents:
+    """What is left of those of one table. Blocking. ``horizons`` is by partition, and by default that of the checkpoints.
+
+    Attributes:
+        horizon_ms: the latest one. Whoever moves the table and its frozen states further updates it.
+    """
+
+    def __init__(self, inputs: TableInputs, horizons: Mapping[int, int] | None = None) -> None:
+        self._inputs = inputs
+        self._former = inputs.former
+        self._recipe = inputs.recipe
+        self._load_components = cache(inputs.former.load_components)
+        if horizons is None:
+            horizons = {one.number: one.history.horizon_ms for one in inputs.former.partitions}
+        self._horizons = {number: horizon_ms for number, horizon_ms in horizons.items() if horizon_ms}
+        self._chosen: dict[Node, dict[int, FrozenSource]] = {}
+        self.table_name = inputs.recipe.step.table.name
+        self.horizon_ms = max(self._horizons.values(), default=0)
+
+    def list_continued_steps(self, view: PlannedView) -> list[FirstStep]:
+        """Return the first steps of a view that begin with a frozen state."""
+        if not self._horizons and not self._recipe.step.table.retention_ms:
+            return []
+        return [
+            step
+            for part in view.parts
+            for step in list_first_steps(part)
+            if step.scan.table == self.table_name and (step.can_move or not self._recipe.redistributes)
+            if len(self._choose_sources(step)) == len(self._horizons)
+        ]
+
+    def _find_digest(self, step: FirstStep) -> str:
+        """Return the digest under which the state of a step is stored. It is another one if a column is renamed."""
+        former_digest = step.compute_former_digest({new: old for old, new in self._former.edit.new_names.items()})
+        return former_digest if self._find_sources(former_digest) else step.digest
+
+    def find_frozen_times(self, view: PlannedView) -> FrozenTimes:
+        """Return from when the frozen states of a view are complete in all partitions."""
+        times = {}
+        for step in self.list_continued_steps(view):
+            sources = self._choose_sources(step).values()
+            is_younger = any(one.began_late and one.name not in (view.name, step.part.name) for one in sources)
+            if is_younger and not self._has_begun_late(view, step):
+                continue  # the state of a younger view must not silently replace its totals
+            times[step.digest] = max((one.complete_from for one in sources), key=rank_completeness, default=None)
+        return times
+
+    def find_lacks(self, view: PlannedView) -> dict[FirstStep, Lacks]:
+        """Return the stored columns of the continued steps that lack expired events, in any partition."""
+        lacks = {}
+        for step in self.list_continued_steps(view):
+            if of_step := merge_lacks(source.lacks for source in self._choose_sources(step).values()):
+                lacks[step] = of_step
+        return lacks
+
+    def has_own_state(self, step: FirstStep) -> bool:
+        """Return whether the view of a step has had that step so far."""
+        sources = self._choose_sources(step).values()
+        return bool(sources) and all(map(partial(self._is_own, step), sources))
+
+    def _is_own(self, step: FirstStep, source: FrozenSource) -> bool:
+        return source.name in (step.part.name, self._recipe.step.name)
+
+    def _has_begun_late(self, view: PlannedView, step: FirstStep) -> bool:
+        components = (component for _, name, component in self._former.list_components() if name == view.name)
+        late_digests = {digest for component in components for digest in component.get(LATE_STEPS, ())}
+        return not late_digests.isdisjoint(list_stored_forms(self._find_digest(step)))
+
+    def load_source(self, step: FirstStep, number: int) -> tuple[FrozenSource, Component]:
+        """Return what has the state of a continued step, in a partition with a horizon.
+
+        Raises:
+            ChangeError: it cannot be read.
+        """
+        source = self._choose_sources(step)[number]
+        if (component := self._load_intact(source)) is None:
+            raise ChangeError(
+                f"cannot read what {source.name} keeps of the expired events of {self.table_name}",
+                hint="repeat the command. If a file is lost, run `fluvial storage restore BACKUP`; "
+                "without a backup, `fluvial plan --incomplete` shows what is left",
+            )
+        return source, component
+
+    def _choose_sources(self, step: FirstStep) -> dict[int, FrozenSource]:
+        """Return the most complete state for a step, by partition. That of an equal step wins a tie."""
+        if step.node not in self._chosen:
+            equal = self._find_sources(self._find_digest(step)).values()
+            equal_and_valid = (one for one in equal if not self._list_dropped_fields(one))
+            adapted = filter(None, (self._adapt(step, source) for source in self._candidates))
+            sources = [one for one in equal_and_valid if not (one.stored and any(one.stored.lacking_before))]
+            sources += adapted
+            chosen = self._chosen[step.node] = {}
+            for source in sorted(sources, key=partial(self._rank_for, step)):
+                if source.partition not in chosen and self._can_load(source):
+                    chosen[source.partition] = source
+        return self._chosen[step.node]
+
+    def _list_dropped_fields(self, source: FrozenSource) -> set[str]:
+        """Return the fields of a state whose names now belong to new columns. It may be restored from before the drop."""
+        return source.stored.contents.field_types.keys() & self._former.edit.cleared_names if source.stored else set()
+
+    def _rank_for(self, step: FirstStep, source: FrozenSource) -> tuple[float, ...]:
+        is_adapted = source.adaptation is not None
+        completeness = rank_completeness(source.complete_from)
+        return source.began_late, completeness, len(source.lacks), is_adapted, not self._is_own(step, source)
+
+    def _adapt(self, step: FirstStep, source: FrozenSource) -> FrozenSource | None:
+        if source.stored is None:
+            return None
+        # The state has the new names if an interrupted run has made it.
+        renames = self._former.edit.new_names.items()
+        former_names = {new: old for old, new in renames if old in source.stored.contents.field_types}
+        former_names |= {name: name + ABSENT_SUFFIX for name in self._list_dropped_fields(source)}
+        adaptation = plan_adaptation(step, source.stored, former_names)
+        if adaptation is None or (adaptation.lacks and not (self._is_own(step, source) and can_lack(step, adaptation))):
+            return None
+        return replace(source, adaptation=adaptation, complete_from=adaptation.complete_from)
+
+    def _can_load(self, source: FrozenSource) -> bool:
+        return not self._recipe.accepts_losses or self._load_intact(source) is not None
+
+    @cached_property
+    def _candidates(self) -> list[FrozenSource]:
+        """All states, the preferred ones first."""
+        return sorted(self._list_candidates(), key=self._rank) if self._horizons and self._keeps_groups() else []
+
+    def _find_sources(self, digest: str) -> dict[int, FrozenSource]:
+        """Return the states of an equal step, by partition."""
+        return self._sources.get(remove_suffixes(digest), {}) | self._sources.get(digest, {})
+
+    @cached_property
+    def _sources(self) -> dict[str, dict[int, FrozenSource]]:
+        """By the digest of a step, and by partition."""
+        sources: dict[str, dict[int, FrozenSource]] = {}
+        for source in self._candidates:
+            own = sources.setdefault(source.stored_digest, {})
+            if source.partition not in own and self._can_load(source):
+                own[source.partition] = source
+        return sources
+
+    def _keeps_groups(self) -> bool:
+        """Return whether the same events count, and no partial results of several partitions would have to be merged."""
+        former = self._former
+        step = self._recipe.step
+        has_same_rules = not self._recipe.converts or former.edit.keeps_events
+        has_same_key = former.record_key in ("", step.describe()["record key"])
+        return has_same_rules and has_same_key and not self.describe_missing_partitions()
+
+    def describe_missing_partitions(self) -> str:
+        """Return what a topic needs that was created again with fewer partitions; otherwise an empty text."""
+        count = self._former.partition_count
+        if not self._horizons or not 0 < len(self._former.log.end_offsets) < count:
+            return ""
+        if self._recipe.step.table.division.is_routed:
+            return f"at least the former {count} tasks. First run `fluvial apply` with worker.parallelism={count}"
+        return f"the former {count} partitions of topic {self._recipe.step.table.topic}. Add them with Kafka's tools"
+
+    def _list_candidates(self) -> Iterator[FrozenSource]:
+        table = self._recipe.step.name
+        of_table = ((one.number, table, one.component) for one in self._former.partitions)
+        of_views = (one for one in self._former.list_components() if one[1] != table)
+        for number, name, component in (*of_table, *of_views):
+            if FROZEN_AT in component and self._can_reach_horizon(component, number):
+                for digest, complete_from in component[FROZEN_STEPS].items():
+                    began_late = digest in component.get(LATE_STEPS, ())
+                    horizon_ms = component[FROZEN_AT]
+                    stored = None
+                    if text := component.get(FROZEN_CONTENTS, {}).get(digest):
+                        lacking_before = component[FROZEN_LACKS].get(digest, ())
+                        stored = StoredState(StepContents.from_json(text), lacking_before, horizon_ms, complete_from)
+                    offset = component["next_offset"]
+                    yield FrozenSource(number, name, horizon_ms, offset, complete_from, began_late, digest, stored)
+
+    def _can_reach_horizon(self, component: Component, number: int) -> bool:
+        """A view that is behind has a fork of the table. With the log, that gives the events which have expired since."""
+        missed_ms: int = self._horizons.get(number, 0) - component[FROZEN_AT]
+        can_read_on = self._inputs.has_former_log and not self._recipe.converts
+        if missed_ms > 0 and SOURCE_HISTORY in component and can_read_on:
+            return bool(self._inputs.available_offsets[number] <= component["next_offset"])
+        return missed_ms == 0
+
+    def _rank(self, source: FrozenSource) -> tuple[float, ...]:
+        """A list precedes views, because these may have lost files then. The newest state has applied the most erasures."""
+        is_of_view = source.name != self._recipe.step.name
+        return source.began_late, is_of_view, rank_completeness(source.complete_from), -source.next_offset
+
+    def _load_intact(self, source: FrozenSource) -> Component | None:
+        """Return None if its checkpoint or one of the state's files is lost."""
+        if source.name == self._recipe.step.name:
+            component = self._former.partitions[source.partition].component
+        else:
+            component = self._load_components(source.name).get(source.partition, {})
+        if component.get(FROZEN_AT) != source.horizon_ms:
+            return None
+        try:
+            for segment in list_segments(select_frozen_state(component["arrays"], source.stored_digest)):
+                segment.read()
+        except LostFileError:
+            return None
+        return component

@@ -1,0 +1,102 @@
+"""Keeps frozen states in step with a table while `fluvial apply` reads its log, or moves its rows."""
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.views.former_tables import FormerPartition
+from fluvial.deployment.changes.views.rewriting import ChoosePartitions
+from fluvial.deployment.changes.views.table_inputs import TableInputs
+from fluvial.operations.apply.views.adapted_states import adapt_state
+from fluvial.operations.apply.views.expired_events import ExpiredEvents
+from fluvial.operations.apply.views.frozen_moves import FrozenMove, open_frozen_state
+from fluvial.stream_apps.checkpoints.frozen_states import select_frozen_state
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of, part_of
+from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.views.dataflow.frozen import FrozenState
+from fluvial.stream_apps.views.deployment.table_reader import TablePartition
+from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate
+from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, open_table
+from fluvial.stream_apps.views.tables.events import EventTable
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.worker.operators.protocol import Arrays
+from fluvial.stream_apps.worker.shared_state import SOURCE
+
+log = logging.getLogger(__name__)
+
+# Applies the records before an offset to a partition.
+ReadLog = Callable[[TablePartition, int, ObserveUpdate], object]
+
+
+class FrozenSeeds:
+    """The frozen states with which the views of a recipe begin. Blocking; all methods may raise a `ChangeError`."""
+
+    def __init__(self, inputs: TableInputs, expired: ExpiredEvents, read_log: ReadLog) -> None:
+        self._recipe = inputs.recipe
+        self._workspace = inputs.former.workspace
+        self._memory_mb = inputs.settings.worker.view_memory_mb
+        self._expired = expired
+        self._read_log = read_log
+        views = inputs.recipe.views
+        steps = {(step.part.name, step.digest): step for view in views for step in expired.list_continued_steps(view)}
+        # For each step, by partition.
+        self._states = [[self._load(step, former) for former in inputs.former.partitions] for step in steps.values()]
+
+    def _load(self, step: FirstStep, former: FormerPartition) -> FrozenState:
+        table = open_table(self._recipe.step.table, self._workspace, former.number)
+        state = open_frozen_state(step, self._workspace, table)
+        if not former.history.horizon_ms:
+            return state
+        source, component = self._expired.load_source(step, former.number)
+        arrays = select_frozen_state(component["arrays"], source.stored_digest)
+        if source.adaptation is None:
+            state.restore(arrays)
+        else:
+            adapt_state(state, source.adaptation, arrays, self._workspace)
+        if source.horizon_ms < former.history.horizon_ms:
+            table.restore(part_of(SOURCE, component["arrays"]))
+            fork = TablePartition(table, component["next_offset"])
+            self._read_log(fork, former.next_offset, partial(self._apply_update, [state], fork.next_offset))
+        return state
+
+    def observe(self, former: FormerPartition) -> ObserveUpdate:
+        """Return what must get the further updates of a partition."""
+        return partial(self._apply_update, [states[former.number] for states in self._states], former.next_offset)
+
+    def _apply_update(self, states: Iterable[FrozenState], first_offset: int, update: TableUpdate, offset: int) -> None:
+        for state in states if offset >= first_offset else ():
+            if update.erased is not None and update.records.erasure is not None:
+                state.erase(update.records.erasure, update.open_erased())
+            if update.before_expiry is not None:
+                state.add_events(update.before_expiry.scan_before(update.records.horizon_ms), self._memory_mb)
+
+    def move(self, tables: Sequence[StoredTable], choose: ChoosePartitions) -> None:
+        """Follow the rows into new partitions. These have the latest of the former horizons, so further events expire."""
+        expiring = [table for table in tables if isinstance(table, EventTable) and table.history.horizon_ms]
+        self._states = [self._move_step(states, tables, choose) for states in self._states] if expiring else []
+        for table in expiring:
+            for states in self._states:
+                states[table.partition].add_events(table.scan_before(table.history.horizon_ms), self._memory_mb)
+            table.expire(table.history.horizon_ms)
+
+    def _move_step(
+        self, states: Sequence[FrozenState], tables: Sequence[StoredTable], choose: ChoosePartitions
+    ) -> list[FrozenState]:
+        step = states[0].step
+        move = FrozenMove(step, self._workspace, tables, choose)
+        for partition, state in enumerate(states):
+            move.add(state, partition)
+        if move.split_scopes:
+            problem = f"{move.split_scopes:,} groups of view {step.part.name} have expired events in several partitions"
+            if not self._recipe.accepts_losses:
+                raise ChangeError(problem, hint="with `fluvial apply --incomplete`, each keeps those of one partition")
+            log.warning("%s; each keeps those of one partition", problem)
+        return move.states
+
+    def select_partition(self, view: PlannedView, number: int) -> dict[str, Arrays]:
+        """Return the states of a view in a partition, by the digests of their steps."""
+        names = {part.name for part in view.parts}
+        own = (states[number] for states in self._states if states[number].step.part.name in names)
+        return {state.step.digest: arrays_of(state.state()) for state in own}

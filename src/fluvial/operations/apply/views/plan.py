@@ -1,0 +1,536 @@
+"""What `fluvial apply` does to views and their tables.
+
+A pipeline keeps the windows whose events are gone. Any row of a view may depend on any record, so a view is replaced as a whole.
+It begins with the stored tables. If these lack something, that
+needs the user's consent, also for a new view, and the rebuild records it.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from fluvial.base.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE, TAKES_TIME_OF_RECEIPT
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, Rebuild
+from fluvial.deployment.changes.compare import describe_changes, has_state, view_changes
+from fluvial.deployment.changes.reach import now_ms
+from fluvial.deployment.changes.rebuilds import RebuildPlanner
+from fluvial.deployment.changes.views.plan_versions import choose_sharing_version
+from fluvial.deployment.changes.views.removals import list_components
+from fluvial.deployment.monitoring.incomplete import find_incomplete_views, read_copier_gaps
+from fluvial.deployment.provision.alterations import TableChange
+from fluvial.deployment.provision.retention import find_short_retentions
+from fluvial.deployment.provision.table_subjects import is_latest, list_later_versions
+from fluvial.deployment.provision.topics import required_retentions
+from fluvial.operations.apply.planning.changes import Change, PlanOptions, table_effects
+from fluvial.operations.apply.planning.copies import NewCopy, PlanSources
+from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
+from fluvial.stream_apps.plan.digests import SELECT_OF
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
+from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
+
+if TYPE_CHECKING:
+    from fluvial.operations.apply.views.continuation import Continuation
+    from fluvial.operations.apply.views.edits.view_losses import ViewLosses
+    from fluvial.operations.apply.views.expired_input import ExpiredInput
+    from fluvial.operations.apply.views.lost_table import LostTable
+    from fluvial.operations.apply.views.tables import TablePlanner
+    from fluvial.operations.apply.views.unchanged_views import PresentStates
+
+_LOST_RECORDS = f"the stored table (`fluvial storage restore`), or `fluvial apply --incomplete`. {REPAIR_HINT}"
+ALL_RECORDS = (
+    "an archive of the deleted records (--archive). "
+    f"`fluvial apply --incomplete` computes it without them. {REPAIR_HINT}"
+)
+_KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the rows of each key together"
+_FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
+_FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
+_NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
+_READABLE_RECORDS = (
+    "columns with which its existing records can be read: new ones must allow null, and Avro must be able to read "
+    "a changed type from the former one, such as BIGINT from INTEGER, but not the reverse. "
+    "A renamed column needs the option renamed_from. For other changes, publish the records again into a new table"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Damage:
+    """The topics with lost records or more partitions, the generations of lost rows, and the new copies."""
+
+    emptied: Collection[str]
+    widened: Collection[str]
+    generations: Mapping[str, int]
+    new_copies: Mapping[str, NewCopy]
+
+
+class ViewPlanner:
+    """Compares one view with what is deployed. Blocking; raises a `FluvialError` if a server does not answer."""
+
+    def __init__(
+        self,
+        view: PlannedView,
+        sources: PlanSources,
+        rebuilds: RebuildPlanner,
+        options: PlanOptions,
+        lost_table: "LostTable | None" = None,
+    ) -> None:
+        from fluvial.operations.apply.views.edits.view_columns import ViewEdit  # loads DuckDB
+
+        self.view = view
+        self._sources = sources
+        self._deployed = sources.deployed
+        self._rebuilds = rebuilds
+        self._options = options
+        self._last = sources.deployed.deployment.rebuilds.get(view.name, Rebuild("", 0, "done"))
+        self._generation = sources.deployed.deployment.generation(view.name)
+        spec = sources.catalog.results[view.name].spec
+        self._table = sources.rows.compare_table(spec, self._generation)
+        self._edit = ViewEdit.find(view, sources.rows)
+        self._lost_table = lost_table
+        #: Set by `choose_continuation`, or else why it has none.
+        self.continuation: Continuation | None = None
+        self._obstacle = ""
+        self._must_finish_first = False
+        self._is_half_restored = bool(self._last.snapshot) and self._last.status in ("paused", "archive")
+        if lost_table is not None and lost_table.refill.writes_rows:  # that comes first, and makes the table fit
+            self._table = TableChange()
+            self._edit = ViewEdit(view, view.layout)
+        self._change_of_frozen_rows = self._edit.adjust_change(self._table) if self._edit else self._table
+        self._has_restored_rows = view.name in options.restored_rows
+        if self._has_restored_rows:  # they fit the declaration, whatever has become of the table
+            self._change_of_frozen_rows = TableChange()
+            self._edit = None
+        self._has_state = has_state(view, sources.deployed)
+        # Of rows that no checkpoint accounts for.
+        self._generation_of_rows = None if self._has_state else sources.rows.highest_generation(view.name)
+        if lost_table is not None and not self._has_state:
+            self._generation_of_rows = max(self._generation_of_rows or 0, lost_table.refill.generation)
+        self._is_new = not self._has_state and self._generation_of_rows is None and not self._has_restored_rows
+
+    @property
+    def is_added(self) -> bool:
+        """Whether it is new, and there is anything to do for it."""
+        has_input = any(any(self._deployed.log(table.topic).end_offsets) for table in self.view.tables.values())
+        has_input |= any(TABLE_PREFIX + name in self._deployed.deployment.rebuilds for name in self.view.tables)
+        return self._is_new and (self._table.is_missing or has_input)
+
+    def find_reasons(self) -> list[str]:
+        """Return why it must be rebuilt, apart from what has happened to its topics."""
+        name = self.view.name
+        reasons = view_changes(self.view, self._deployed)
+        # The table of a held view is altered when that has caught up.
+        if self._table.alters and not reasons and not self._deployed.deployment.is_held(name):
+            reasons.append("its table differs")
+        # Whoever repeats an interrupted command wants it finished.
+        is_continuing = self._last.snapshot == PRESENT_STATE and self._last.status == "log"
+        if name in self._options.rebuild and (self._options.incomplete or not is_continuing):
+            reasons.append("--rebuild names it")
+        if self._last.archive and self._last.status in ("paused", "archive"):  # version 0.3 has begun it
+            reasons.append("its last rebuild was interrupted")
+        if self._last.is_awaiting_present_rows:
+            reasons.append("its last rebuild was interrupted")
+        elif self._is_half_restored:
+            reasons.append("its restore was interrupted")
+        if self._has_state:
+            is_being_replaced = self._last.is_held and self._may_have_unwritten_frozen_rows()
+            if self._table.is_missing and not is_being_replaced:
+                reasons.append("its table is missing")
+            if self._deployed.is_generation_raised:
+                reasons.append(f"worker.generation is raised to {self._sources.settings.worker.generation}")
+        elif name in self._deployed.deployment.rebuilds:
+            reasons.append("it is declared again")
+        elif not self._is_new:
+            reasons.append("its table has rows, but the workers have no state of it")
+        if self._lost_table is not None and (reasons or not self._lost_table.refill.is_exact):
+            reasons.append(self._lost_table.reason)
+        return reasons
+
+    def choose_continuation(self, tables: "Sequence[TablePlanner]") -> None:
+        """Decide whether a restore takes its state from a snapshot."""
+        from fluvial.operations.apply.views.continuation import plan_continuation  # loads DuckDB
+
+        if self._options.snapshot_views is None:
+            if self._options.restored:
+                self._obstacle = "no snapshot has its state"
+            return
+        outcome = plan_continuation(self._options.snapshot_views, self.view.name, tables, self._sources)
+        if isinstance(outcome, str):
+            self._obstacle = outcome
+        else:
+            self.continuation = outcome
+
+    def needs_present_state(self, tables: "Sequence[TablePlanner]") -> bool:
+        """Return whether computing it again would lose anything, which the user has not asked for."""
+        from fluvial.operations.apply.views.continuation import would_lose_results  # loads DuckDB
+
+        if self._is_new or self._accepts_losses:
+            return False
+        if self._last.is_awaiting_present_rows:
+            return True
+        expired = [table.find_expired_events() for table in tables]
+        return any(one.horizon_ms for one in expired) and would_lose_results(self.choose_version(tables, ()), expired)
+
+    def plan_present_state(
+        self, states: "PresentStates", damage: Damage, tables: "Sequence[TablePlanner]"
+    ) -> "Continuation | str":
+        """Return how it would continue its checkpoints, or why it cannot. That text is empty if it is new or changed."""
+        version = states.find_deployed_version(self.view) if self._has_state and not self._accepts_losses else None
+        if version is None:
+            return ""
+        is_refilled = self._lost_table is not None and self._lost_table.refill.is_exact
+        if self._table.alters or self._table.is_missing or (version.name in damage.generations and not is_refilled):
+            return "some of its rows or records are lost"
+        return states.plan_continuation(version, tables)
+
+    def keep_present_state(self, outcome: "Continuation | str") -> None:
+        """Follow the result of `plan_present_state`."""
+        from fluvial.operations.apply.views.unchanged_views import UNFINISHED  # loads DuckDB
+
+        if isinstance(outcome, str):
+            self._obstacle = outcome
+            self._must_finish_first = outcome == UNFINISHED
+        else:
+            self.continuation = outcome
+
+    @property
+    def _accepts_losses(self) -> bool:
+        return self._options.incomplete and self.view.name in self._options.rebuild
+
+    def describe_history(self) -> ViewHistory:
+        """Return what its table is worth to the change."""
+        if self._is_new:
+            return ViewHistory()
+        last = self._last
+        table = self._change_of_frozen_rows
+        has_lost_rows = self._lost_table is not None and not self._lost_table.refill.is_exact
+        has_lost_rows |= any(loss.kind == "frozen" for loss in last.losses)
+        has_lost_rows |= self._has_stopped()  # its readers may have gone on
+        is_replaced = self._has_restored_rows or self._is_half_restored or self._may_have_unwritten_frozen_rows()
+        described = self._deployed.description(self.view.name)
+        scanned_names = [part.removeprefix(SELECT_OF) for part in described if part.startswith(SELECT_OF)]
+        return ViewHistory(
+            table,
+            is_readable=self._edit is not None and not (has_lost_rows or is_replaced),
+            frozen_rows=last.frozen_rows,
+            scanned_names=frozenset(() if last.frozen_rows else scanned_names),
+            null_columns=tuple(self._edit.null_columns if self._edit and table.added else table.added),
+            dropped_before_ms=self._find_dropped_time(),
+        )
+
+    def _find_dropped_time(self) -> int:
+        """Return `Rebuild.dropped_before_ms`."""
+        retention_ms = self._edit.former.retention_ms if self._edit else 0
+        return max(self._last.dropped_before_ms, retention_ms and now_ms() - retention_ms)
+
+    def choose_version(
+        self, tables: "Sequence[TablePlanner]", digests: Collection[str], histories: Mapping[str, ViewHistory] = {}
+    ) -> PlannedView:
+        """Return the plan that loses the least of the expired events, unless the user accepts the loss; see `choose_plan`.
+
+        If no events expire, it is the newest among those that share the most of the plans with some ``digests``.
+        """
+        from fluvial.operations.apply.views.plan_choice import choose_plan  # loads DuckDB
+
+        if self.continuation is not None:
+            return self.continuation.view
+        expired = [table.find_expired_events() for table in tables]
+        has_retention = any(table.retention_ms for table in self.view.tables.values())
+        if not has_retention and not any(table.horizon_ms for table in expired):
+            return choose_sharing_version(self.view, digests)
+        if self._accepts_losses or self.view.variant or not any(table.horizon_ms for table in expired):
+            return self.view
+        return choose_plan(
+            self.view, None if self._is_new else self._change_of_frozen_rows, expired, histories, digests
+        )
+
+    def plan(
+        self,
+        reasons: Sequence[str],
+        damage: Damage,
+        tables: "Sequence[TablePlanner]",
+        histories: ViewHistories,
+        shared_names: Collection[str],
+    ) -> tuple[Rebuild, Change]:
+        """Return its rebuild, and the description of that. It shares the running views with some names."""
+        from fluvial.operations.apply.views.edits.view_losses import ViewLosses  # loads DuckDB
+        from fluvial.operations.apply.views.expired_input import ExpiredInput
+
+        name = self.view.name
+        generation = self._choose_generation(damage)
+        raised_by = generation - self._sources.settings.worker.generation
+        rebuild = self._rebuilds.plan_view(self.view, raised_by, [table.plan_input() for table in tables])
+        rebuild = replace(rebuild, dropped_before_ms=self._find_dropped_time())
+        if self.continuation is not None:
+            return self._plan_continued(self.continuation, rebuild, reasons, list(self._find_gaps(damage, tables)))
+        inputs = " and ".join(f"table {table}" for table in self.view.tables) or "its constants"
+        effects = self._lost_table.list_effects() if self._lost_table else []
+        cause = f", because {self._obstacle}" if self._obstacle else ""
+        effects += [*table_effects(self._table), f"compute all rows, from {inputs}{cause}"]
+        if self._edit is not None and self._edit.converts_rows:
+            effects += [f"keep the values of {old} as {new}" for old, new in self._edit.new_names.items()]
+        input_losses = list(self._find_gaps(damage, tables))
+        ended_losses = {("split", table.step.table.topic) for table in tables if table.redistributes}
+        earlier_losses = [
+            loss
+            for loss in self._find_earlier_losses()
+            if loss not in input_losses and (loss.kind, loss.topic) not in ended_losses
+        ]
+        frozen_losses = [loss for loss in self._last.losses if loss.kind == "frozen" and not self._is_new]
+        losses = []
+        # Only the user knows whether the records were published again.
+        is_declared_complete = name in self._options.rebuild and not self._options.incomplete
+        repaired_losses = list_repaired_losses(tables)
+        for loss in earlier_losses:
+            if is_declared_complete or (loss.kind, loss.topic) in repaired_losses:
+                losses.append(f"the warning that it lacks {loss.description}")
+            else:
+                input_losses.append(loss)
+        if is_declared_complete:
+            losses += [f"the warning that it lacks {loss.description}" for loss in frozen_losses]
+            frozen_losses = []
+        needs = dict.fromkeys(_NEEDS[loss.kind] for loss in input_losses)
+        losses += [loss.description for loss in input_losses if loss.kind == "split"]
+        gaps = [loss.description for loss in input_losses if loss.kind != "split"]
+        if self._is_new:
+            effects += [f"lack {gap}" for gap in gaps]
+        else:
+            losses += [f"what follows from {gap}" for gap in gaps]
+        expired = ExpiredInput(self.view, [table.find_expired_events() for table in tables], histories, shared_names)
+        counts = None
+        if self._edit is not None:
+            counts = ViewLosses(self._edit, expired.frozen_rows, expired.counted_ranges, self._sources.rows)
+        if self._has_restored_rows:
+            effects += expired.list_restored_rows()
+        else:
+            effects += expired.list_effects(None if self._is_new else self._change_of_frozen_rows, counts)
+        if self.view not in self._sources.catalog.newest.views and not self.view.variant:
+            effects.append(self._explain_earlier_plan(tables))
+        row_losses = {} if self._is_new else self._list_row_losses(expired, counts)
+        if self._lost_table is not None and not self._has_restored_rows:
+            row_losses |= self._lost_table.list_losses(expired.frozen_rows)
+            frozen_losses += self._lost_table.list_lasting_losses(expired.frozen_rows)
+        losses += row_losses
+        if expired.frozen_rows and self._has_stopped() and not self._has_restored_rows:
+            losses.append("any changes of its frozen rows that it has missed while it did not run")
+        losses += self._list_lost_kept_events(tables)
+        needs |= dict.fromkeys(filter(None, row_losses.values()))
+        if self._must_finish_first:
+            needs = {_FINISHED_REBUILD: None}
+        elif self._is_half_restored and self._options.snapshot_views is None:
+            needs[_FINISHED_REBUILD if self._last.is_awaiting_present_rows else _FINISHED_RESTORE] = None
+        keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
+        if keeps_table:
+            effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
+            if not self._options.waits:
+                losses.append("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
+        elif self._table.replaced_because and not self._is_new:
+            losses.append("its rows for a while: the new table is incomplete until all its rows are written")
+        change = Change(
+            name,
+            "add" if self._is_new else "rebuild",
+            generation,
+            () if self._is_new else tuple(reasons),
+            tuple(effects),
+            losses=tuple(losses),
+            needs=() if self._options.incomplete else tuple(needs),
+        )
+        if keeps_table and not input_losses:
+            input_losses = self._find_former_losses()
+        input_losses += dict.fromkeys(frozen_losses)
+        is_held = self._options.waits and not (self._is_new or self._table.is_missing)
+        return replace(rebuild, is_held=is_held, losses=tuple(input_losses), frozen_rows=expired.frozen_rows), change
+
+    def _list_lost_kept_events(self, tables: "Sequence[TablePlanner]") -> list[str]:
+        """Return what goes with ``on_expiry = 'keep'``, even if no row changes."""
+        has_kept_events = self._deployed.description(self.view.name).get("on_expiry") == "keep"
+        if not has_kept_events or self.view.declared.on_expiry == "keep":
+            return []
+        expired = [table.find_expired_events() for table in tables]
+        return [f"the expired events of {one.table_name} that it has kept" for one in expired if one.horizon_ms]
+
+    def _plan_continued(
+        self, continuation: "Continuation", rebuild: Rebuild, reasons: Sequence[str], gaps: Sequence[AcceptedLoss]
+    ) -> tuple[Rebuild, Change]:
+        """Like `plan`. It lacks what it has lacked in the snapshot, and what its tables have missed since."""
+        known_losses = [loss for loss in continuation.rebuild.losses if loss.kind != "former"]
+        new_losses = [loss for loss in dict.fromkeys([*gaps, *self._find_earlier_losses()]) if loss not in known_losses]
+        change = Change(
+            self.view.name,
+            "rebuild",
+            self._sources.settings.worker.generation + rebuild.raised_by,
+            tuple(reasons),
+            (*table_effects(self._table), *self._describe_continuation(continuation)),
+            losses=(*(f"what follows from {loss.description}" for loss in new_losses), *continuation.gaps.values()),
+            needs=() if self._options.incomplete else tuple(dict.fromkeys(_NEEDS[loss.kind] for loss in new_losses)),
+        )
+        rebuild = replace(
+            rebuild,
+            is_held=self._options.waits and not (self._is_new or self._table.is_missing),
+            losses=(*known_losses, *new_losses),
+            frozen_rows=continuation.rebuild.frozen_rows,
+            has_restored_rows=continuation.rebuild.frozen_rows is not None,
+            snapshot=continuation.snapshot_id,
+        )
+        return rebuild, change
+
+    def _describe_continuation(self, continuation: "Continuation") -> Iterator[str]:
+        if continuation.snapshot_id != PRESENT_STATE:
+            yield f"continue its state of snapshot {continuation.snapshot_id}, and write all its rows again"
+            return
+        yield "continue its state, which has the results of expired events, and write all its rows again"
+        if self.view not in self._sources.catalog.newest.views:
+            yield f"keep its earlier plan; `fluvial plan --rebuild {self.view.name} --incomplete` shows what the newest costs"
+
+    def _explain_earlier_plan(self, tables: "Sequence[TablePlanner]") -> str:
+        if any(table.find_expired_events().horizon_ms for table in tables):
+            return (
+                "keep its earlier plan, because the newest would lose results of expired events; "
+                f"`fluvial apply --rebuild {self.view.name} --incomplete` accepts that"
+            )
+        names = ",".join(part.name for part in self.view.parts[:-1])
+        return f"get an earlier plan, like the views that it reads; with --rebuild {names}, all get the newest"
+
+    def _list_row_losses(self, expired: "ExpiredInput", counts: "ViewLosses | None") -> dict[str, str]:
+        """Return what the rows of its table lose, and what each loss needs; see `ExpiredInput.list_losses`."""
+        table = self._change_of_frozen_rows
+        if self._has_restored_rows:
+            return expired.list_losses(table)
+        losses = {}
+        if self._last.is_unfinished and self._last.has_restored_rows:
+            losses["any frozen rows that its unfinished restore has yet to write"] = _FINISHED_REBUILD
+        if self._may_have_unwritten_frozen_rows():
+            losses["any renamed values of frozen rows that its unfinished rebuild has yet to write"] = _FINISHED_REBUILD
+        if counts is None:
+            losses |= {f"the values of column {column}": "" for column in table.dropped}
+            return losses | expired.list_losses(table)
+        return losses | dict(counts.list_losses()) | expired.list_losses(table, counts)
+
+    def _may_have_unwritten_frozen_rows(self) -> bool:
+        """Return whether only its result topic may have them, with new names. Sinks would skip them after another rebuild."""
+        if not (self._last.is_unfinished and self._last.frozen_rows and self.view.declared.renames):
+            return False
+        return self._edit is None or not (self._last.is_held and self._edit.new_names)
+
+    def _has_stopped(self) -> bool:
+        """Return whether it is paused, left out or removed."""
+        components = list_components(self.view.name, self._deployed)
+        is_removed = self._last.status == "removed" and not self._is_new
+        return is_removed or any(PAUSED in component or component.get(IS_LEFT_OUT) for component in components)
+
+    def _choose_generation(self, damage: Damage) -> int:
+        """Return one above all of its rows and states. Workers may have begun a new view without a checkpoint."""
+        name = self.view.name
+        used = [damage.generations.get(name, 0), self._generation_of_rows or 0]
+        used += [self._lost_table.refill.generation] if self._lost_table else []
+        # A pipeline of this name may have left rows in the result topic.
+        used += [replay.generation for replay in self._sources.rows.replays(name)]
+        if not self._deployed.is_generation_raised:
+            used.append(self._generation)
+            used += [
+                self._sources.settings.worker.generation + state.raised_by for state in self._deployed.stored(name)
+            ]
+        return max(self._generation, max(used) + 1)
+
+    def _find_gaps(self, damage: Damage, tables: "Sequence[TablePlanner]") -> Iterator[AcceptedLoss]:
+        has_input = any(
+            table.has_rows or any(self._deployed.log(table.step.table.topic).end_offsets) for table in tables
+        )
+        for table in tables:
+            topic = table.step.table.topic
+            if (topic in damage.emptied and not table.has_state) or (
+                self._generation_of_rows is not None and not has_input
+            ):
+                yield AcceptedLoss(
+                    "lost", topic, f"the records that {topic} has lost, unless they were published again"
+                )
+            yield from table.find_losses(self.view)
+        yield from read_copier_gaps(self._sources.settings.kafka, [self.view])
+
+    def _find_earlier_losses(self) -> Iterator[AcceptedLoss]:
+        """Yield the losses of its tables that only the record of rebuilds still shows."""
+        rebuilds = list(self._deployed.deployment.rebuilds.values())
+        for name, topic in self.view.table_topics.items():
+            # A table that is new to this view has the losses that other views have accepted.
+            readers = [self._last] if any(table.topic == topic for table in self._last.tables) else rebuilds
+            kinds = ("lost", "split") if self.view.needs_keys_together(name) else ("lost",)
+            losses = dict.fromkeys(loss for reader in readers for loss in reader.losses)
+            yield from (loss for loss in losses if loss.topic == self.view.tables[name].topic and loss.kind in kinds)
+
+    def _find_former_losses(self) -> list[AcceptedLoss]:
+        """Return what its table lacks now, and so until the end of the rebuild."""
+        # The former declaration may have used another shuffle topic, or none.
+        has_shuffled = self.view.name in self._deployed.shuffle_starts
+        former = self.view if has_shuffled else self.view.original
+        incomplete_views = find_incomplete_views(self._sources.settings, [former], self._deployed.manifests)
+        return [AcceptedLoss("former", "", lack) for view in incomplete_views for lack in view.lacks]
+
+
+def list_repaired_losses(tables: "Collection[TablePlanner]") -> set[tuple[str, str]]:
+    """Return the kind and topic of the recorded losses that the user declares repaired."""
+    return {("lost", table.step.table.topic) for table in tables if table.forgets_gaps}
+
+
+def forget_repaired_losses(rebuilds: Mapping[str, Rebuild], tables: "Collection[TablePlanner]") -> dict[str, Rebuild]:
+    """Return the records of removed views without the repaired losses, which new views would inherit from them."""
+    repaired_losses = list_repaired_losses(tables)
+    records = {}
+    for name, rebuild in rebuilds.items():
+        if rebuild.status == "removed":
+            losses = tuple(loss for loss in rebuild.losses if (loss.kind, loss.topic) not in repaired_losses)
+            records[name] = replace(rebuild, losses=losses)
+    return records
+
+
+def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[Change]:
+    """Yield a change for each table whose schema is not the latest one. `CopyPlanner` compares the external ones."""
+    for table in sources.catalog.tables.values():
+        schema = sources.catalog.schema_of(table.topic)
+        subject = f"{table.topic}-value"
+        if table.source or SQL_TABLE not in schema or is_latest(sources.registry, subject, schema):
+            continue
+        if (comparison := sources.registry.compare_with_latest(subject, schema)) is None:
+            yield Change(table.name, "add", 0, effects=(f"create the topic {table.topic}",))
+            continue
+        registered, is_compatible = comparison
+        before = _describe_table(registered)
+        after = _describe_table(schema)
+        renames = {old: new for old, new in table.new_names.items() if f"column {old}" in before}
+        for old, new in renames.items():
+            before[f"column {new}"] = before.pop(f"column {old}")
+        reasons = [f"column {old} is renamed to {new}" for old, new in renames.items()]
+        if before != after:
+            reasons += describe_changes(before, after)
+        reasons = reasons or ["its options, constraints or defaults, or the order of its columns, have changed"]
+        needs = [] if is_compatible else [_READABLE_RECORDS]
+        effect = "register its new schema; gateways follow the workers, and other producers use it after a restart"
+        change = Change(table.name, "alter", 0, tuple(reasons), (effect,), needs=tuple(needs))
+        is_undone = table.name in options.restored and options.restored[table.name].rebuild is not None
+        if needs and is_undone and (versions := list_later_versions(sources.registry, subject, schema)):
+            withdrawal = f"soft-delete the later versions of subject {subject}: {', '.join(map(str, sorted(versions)))}"
+            loss = "the records of these versions that its columns cannot read; they become dead letters"
+            change = replace(change, effects=(withdrawal,), losses=(loss,), needs=())
+        yield change
+
+
+def plan_retentions(sources: PlanSources) -> Iterator[Change]:
+    """Yield a change for each topic from which Kafka would delete what views need."""
+    kafka = sources.settings.kafka
+    retentions = required_retentions(sources.catalog, kafka, sources.settings.worker.group)
+    for short in find_short_retentions(KafkaAdmin.connect(kafka), retentions):
+        yield Change(short.topic, "configure", 0, (f"{short.problem}, so {short.risk}",), (f"set {short.assignments}",))
+
+
+def _describe_table(schema: Mapping[str, Any]) -> dict[str, str]:
+    rules = schema.get(SQL_TABLE, {})
+    not_null = rules.get("not_null", ())
+    return {
+        "record key": f"({', '.join(rules.get('record_key', ()))})",
+        "unknown_fields": "'ignore'" if schema.get(IGNORES_UNKNOWN_FIELDS) else "'reject'",
+        "missing_time": "'received'" if schema.get(TAKES_TIME_OF_RECEIPT) else "'reject'",
+    } | {
+        f"column {field['name']}": field[SQL_TYPE] + (" NOT NULL" if field["name"] in not_null else "")
+        for field in schema["fields"]
+        if SQL_TYPE in field
+    }

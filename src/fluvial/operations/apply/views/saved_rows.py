@@ -1,0 +1,88 @@
+"""Begins the saved rows of a view with its table: after a rebuild, an upgrade or a gap. All functions block."""
+
+from collections.abc import Collection, Iterable
+from functools import partial
+
+from fluvial.base.cassandra import cassandra_errors, connected
+from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.query.views.versions import scan_versions
+from fluvial.base.results.layout import ViewLayout
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.deployment import APPLY_HINT
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.reach import now_ms
+from fluvial.deployment.stores.view_rows import find_lost_views
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints, open_storage
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.views.saved.entries import convert_scanned_rows
+from fluvial.stream_apps.views.saved.folder import SavedRows, ViewFolder, retry_if_replaced
+from fluvial.stream_apps.views.saved.history import RowHistory, read_declared_history
+from fluvial.stream_apps.views.saved.saving import replace_rows
+
+
+def save_tables(
+    settings: Settings, views: Iterable[PlannedView], rebuilt_names: Collection[str], report: ReportProgress
+) -> None:
+    """Save the tables of the views that are rebuilt, or have no saved rows that workers can continue.
+
+    Raises:
+        FluvialError: a server fails, or a table has lost rows since the plan was made.
+    """
+    storage = open_storage(settings, KafkaAdmin.connect(settings.kafka))
+    if storage is None or not storage.has_marker():  # the first worker sets it up
+        return
+    for view in views:
+        history = read_declared_history(settings, storage, view.layout)
+        assert history.folder is not None
+        history.folder.require_rows()
+        needs_table = bool(history.gap) or not history.saved.origin
+        if view.name not in rebuilt_names and not (needs_table and history.is_settled):
+            continue
+        is_comparable = history.saved.runs and not history.gap
+        if is_comparable and find_lost_views(settings, storage, [view]):
+            raise ChangeError(f"the table of {view.name} has lost rows since the plan was made", hint=APPLY_HINT)
+        open_checkpoints(settings).refuse_outdated_storage()  # it may have been moved during a rebuild
+        report(ProgressStep(view.name, "saving its rows in storage.url"))
+        retry_if_replaced(partial(_save_table, settings, storage, view.layout))
+        report(ProgressStep(view.name, "ready: its rows are saved"))
+
+
+def save_optional_table(settings: Settings, storage: FileStorage, layout: ViewLayout, report: ReportProgress) -> None:
+    """Save the table of a view for scans, unless its result topic has all that its files lack."""
+
+    def save() -> None:
+        history = read_declared_history(settings, storage, layout)
+        assert history.folder is not None
+        if history.gap and history.is_settled:
+            report(ProgressStep(layout.name, "saving its rows in storage.url"))
+            history.folder.is_optional = True
+            _replace_by_table(settings, history, layout)
+            report(ProgressStep(layout.name, "ready: its rows are saved"))
+
+    retry_if_replaced(save)
+
+
+def drop_saved_rows(settings: Settings, names: Iterable[str]) -> None:
+    """Delete those of dropped views."""
+    if (storage := open_storage(settings, KafkaAdmin.connect(settings.kafka))) is not None:
+        for name in names:
+            ViewFolder(storage, name).drop()
+
+
+def _save_table(settings: Settings, storage: FileStorage, layout: ViewLayout) -> None:
+    _replace_by_table(settings, read_declared_history(settings, storage, layout), layout)
+
+
+def _replace_by_table(settings: Settings, history: RowHistory, layout: ViewLayout) -> None:
+    assert history.folder is not None
+    storage = history.folder.storage
+    # The table has all records before these offsets. Later ones that it has too are merely read again.
+    positions = GroupProgress(settings.kafka).positions(settings.sink.group, [history.topic])
+    offsets = tuple(max(position.committed, position.begin) for position in positions)
+    saved = SavedRows(layout, history.generation, history.log.topic_id, offsets, now_ms(), origin=storage.root)
+    with cassandra_errors(), connected(settings.cassandra, "write") as session:
+        parts = scan_versions(session, settings.cassandra.keyspace, layout, layout.cql_types)
+        replace_rows(history.folder, saved, (convert_scanned_rows(layout, cells) for cells in parts))

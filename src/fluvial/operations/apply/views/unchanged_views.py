@@ -1,0 +1,105 @@
+"""Decides whether an unchanged view can continue its present state, instead of computing that again without expired events."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from fluvial.base.formats.avro.sql_types import SQL_TABLE
+from fluvial.base.transport.deployment import PRESENT_STATE, Rebuild
+from fluvial.deployment.changes.compare import find_state_failures, list_deployed_digests, lost_checkpoints
+from fluvial.deployment.changes.deployed import Deployed
+from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.operations.apply.views.continuation import Continuation
+from fluvial.operations.backups.checking import FileChecker, list_files
+from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+
+if TYPE_CHECKING:
+    from fluvial.operations.apply.views.tables import TablePlanner
+
+UNFINISHED = "an earlier rebuild is not finished"
+
+
+class PresentStates:
+    """The checkpoints of the workers. Blocking; raises a `FluvialError` if Kafka or the storage does not answer."""
+
+    def __init__(self, deployed: Deployed, checkpoints: FormerCheckpoints, lost_topics: Collection[str]) -> None:
+        self._deployed = deployed
+        self._rebuilds = deployed.deployment.rebuilds
+        self._checkpoints = checkpoints
+        self._lost_topics = lost_topics
+        self._checker = FileChecker()
+
+    def find_deployed_version(self, view: PlannedView) -> PlannedView | None:
+        """Return a view with the plan that its state has; None if it is changed. DuckDB's version does not count."""
+        digests = set(map(with_installed_duckdb, list_deployed_digests(view, self._deployed)))
+        version = view.as_deployed(digests)
+        return version if digests and all(map(version.matches, digests)) else None
+
+    def plan_continuation(self, view: PlannedView, tables: Sequence["TablePlanner"]) -> Continuation | str:
+        """Return how the deployed version of a view continues, or why it cannot. That text follows "because"."""
+        if obstacle := next(self._find_obstacles(view, tables), ""):
+            return obstacle
+        last = self._rebuilds.get(view.name, Rebuild("", 0))
+        edited = (table.inputs.former.edit.former for table in tables if table.inputs.recipe.converts)
+        former_tables = {table.name: table for table in edited}
+        return Continuation(view, PRESENT_STATE, last, {}, former_tables, is_resumed=last.is_awaiting_present_rows)
+
+    def _find_obstacles(self, view: PlannedView, tables: Sequence["TablePlanner"]) -> Iterator[str]:
+        if not view.has_shared_shuffle:
+            yield "it has a plan of release 0.3"
+        if self._deployed.is_generation_raised:
+            yield "worker.generation is raised"
+        for topic in view.topics.values():
+            if topic in self._lost_topics or lost_checkpoints(topic, self._deployed):
+                yield f"its state does not fit {topic} any more"
+        for table in tables:
+            yield from _find_table_obstacles(table)
+        yield from find_state_failures(view, self._deployed)
+        if view.name not in self._rebuilds or not self._rebuilds[view.name].is_awaiting_present_rows:
+            yield from self._find_missing_checkpoints(view)
+        yield from self._find_lost_files(view)
+
+    def _find_missing_checkpoints(self, view: PlannedView) -> Iterator[str]:
+        """One run begins either with the checkpoints, or with the seeds of an interrupted run."""
+        names = [view.name, *(TABLE_PREFIX + table for table in view.tables)]
+        rebuilds = [self._rebuilds[name] for name in names if name in self._rebuilds]
+        is_other_resumed = any(rebuild.is_awaiting_present_rows for rebuild in self._rebuilds.values())
+        if is_other_resumed or any(rebuild.status != "done" for rebuild in rebuilds):
+            yield UNFINISHED
+        seeded_topics = {table.topic for rebuild in rebuilds for table in rebuild.tables if table.seed}
+        stored = {(state.topic, state.partition) for state in self._deployed.current(view.name, view.name)}
+        for topic in view.topics.values():
+            checkpoints = self._deployed.checkpoints_of(topic)
+            for number, first_offset in enumerate(self._deployed.log(topic).first_offsets):
+                follows_from_log = not (number in checkpoints or first_offset or topic in seeded_topics)
+                if (topic, number) not in stored and not follows_from_log:
+                    yield f"the workers have no state of it in {topic}[{number}]"
+
+    def _find_lost_files(self, view: PlannedView) -> Iterator[str]:
+        for topic in view.topics.values():
+            for snapshot in self._checkpoints.load_component(topic, view.name).values():
+                yield from filter(None, map(self._checker.find_problem, list_files(snapshot["components"][view.name])))
+
+
+def _find_table_obstacles(table: "TablePlanner") -> Iterator[str]:
+    name = table.step.table.name
+    inputs = table.inputs
+    recipe = inputs.recipe
+    if recipe.log != "same" or recipe.has_lost_task_log or inputs.former.has_other_topic or inputs.skipped_records:
+        yield f"Kafka does not have the records after the checkpoints of table {name}"
+    if recipe.redistributes:
+        yield f"the rows of table {name} move to other partitions"
+    if recipe.converts and not (inputs.former.edit.is_known and SQL_TABLE in inputs.schema):
+        yield f"the former declaration of table {name} is not known"
+
+
+def add_sharing_views(names: Collection[str], candidates: Mapping[str, PlannedView]) -> set[str]:
+    """Return some of the candidates, and all that share work with them. They only go on sharing it if they continue together."""
+    chosen = set(names)
+    while True:
+        part_names = {part.name for name in chosen for part in candidates[name].parts}
+        sharing = {name for name, view in candidates.items() if any(part.name in part_names for part in view.parts)}
+        if sharing == chosen:
+            return chosen
+        chosen = sharing

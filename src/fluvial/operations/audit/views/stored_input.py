@@ -1,0 +1,82 @@
+"""Reads the rows of a stored table into a `ViewReference`, a file at a time."""
+
+from collections.abc import Iterator, Sequence
+
+import pyarrow as pa
+
+from fluvial.base.diagnostics.progress import ProgressMeter, ReportProgress
+from fluvial.errors import CheckpointError
+from fluvial.operations.audit.views.reference import ViewReference
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.opening import lease_files
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.views.deployment.table_reader import TablePartition, TableReader
+from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
+from fluvial.stream_apps.views.tables.stored import StoredTable
+
+
+class StoredInput:
+    """Replaces a `TableInput` whose records are gone. Blocking.
+
+    Its methods raise a `CheckpointError` if the table lacks something that the view reads, and another `FluvialError` if a
+    server or a file cannot be read.
+    """
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, view: PlannedView, name: str, report: ReportProgress
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._table = catalog.tables[name]
+        self._fields = view.fields_of(name)
+        self._report = report
+        self._total_offsets = 0
+        #: The rows that it has read lack the events before this time, unless it is 0.
+        self.horizon_ms = 0
+
+    def read_history(self, reference: ViewReference) -> None:
+        """Add the rows that the table has after all acknowledged records."""
+        self.read_news(reference)
+
+    def read_news(self, reference: ViewReference) -> int:
+        """Replace the rows if the log has grown, and return by how many offsets."""
+        table = self._table
+        with lease_files(self._settings), TableReader(self._settings, self._catalog, table.name) as reader:
+            partitions = reader.read().values()
+            tables = [partition.table for partition in partitions]
+            if descriptions := reader.find_lacks(tables).describe(self._fields):
+                raise CheckpointError(
+                    f"table {table.name} lacks {'; and '.join(descriptions)}",
+                    hint=f"set worker.archive to an archive that has all its records. {REPAIR_HINT}",
+                )
+            self.horizon_ms = max(one.history.horizon_ms for one in tables)
+            new_offsets = sum(map(_count_read_offsets, partitions)) - self._total_offsets
+            if new_offsets:
+                self._set_rows(reference, self._scan(tables))
+        self._total_offsets += new_offsets
+        return new_offsets
+
+    def _set_rows(self, reference: ViewReference, parts: Iterator[pa.Table]) -> None:
+        reference.replace_rows(self._table, parts)
+
+    def _scan(self, partitions: Sequence[StoredTable]) -> Iterator[pa.Table]:
+        total = sum(partition.store.count_rows() for partition in partitions)
+        meter = ProgressMeter(self._report, f"table {self._table.name}", "rows", total)
+        for partition in partitions:
+            for rows in partition.scan():
+                yield rows
+                meter.add(len(rows))
+        meter.finish()
+
+
+class SplitRowsInput(StoredInput):
+    """Complements a `TableInput` in which only the router has known the order of some records."""
+
+    def _set_rows(self, reference: ViewReference, parts: Iterator[pa.Table]) -> None:
+        reference.choose_split_rows(self._table, parts)
+
+
+def _count_read_offsets(partition: TablePartition) -> int:
+    """One pack that is routed in memory can have any number of records."""
+    return partition.next_offset + sum(partition.table.history.origin_offsets)

@@ -1,0 +1,185 @@
+"""Compares a snapshot with the declarations and the present tables, to return to it. No server is contacted."""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.erased import AnnouncedDeletion
+from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table
+from fluvial.errors import StorageError
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
+from fluvial.stream_apps.views.messages.expiry_marks import compute_horizon
+from fluvial.stream_apps.views.saved.folder import SavedView
+from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT
+from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+
+
+def list_other_declarations(snapshot: Snapshot, catalog: Catalog) -> Iterator[str]:
+    """Yield the tables and views of a snapshot that are now declared otherwise, or not at all."""
+    views = {view.name: view for view in catalog.views}
+    for name, digest in _list_digests(snapshot).items():
+        if not name.startswith(TABLE_PREFIX):
+            if name not in views or not views[name].can_continue(with_installed_duckdb(digest)):
+                yield f"view {name}"
+            continue
+        table_name = name.removeprefix(TABLE_PREFIX)
+        table = catalog.tables.get(table_name)
+        if (
+            table is None
+            or TableStep(table).digest != digest
+            or table.retention_ms != snapshot.summary.tables[table_name].retention_ms
+            or not _has_columns(catalog.schema_of(table.topic), snapshot.schemas.get(table_name, {}))
+        ):
+            yield f"table {table_name}"
+
+
+def _list_digests(snapshot: Snapshot) -> dict[str, str]:
+    deployment = snapshot.deployment
+    return {
+        name: component["fingerprint"]
+        for checkpoint in snapshot.checkpoints
+        for name, component in checkpoint.state["components"].items()
+        if not (component.get(IS_LEFT_OUT) or name.startswith(FORMER_PREFIX) or deployment.is_removed(name))
+        if component["generation"] >= deployment.generation(name)
+    }
+
+
+def _has_columns(schema: Mapping[str, Any], former_schema: Mapping[str, Any]) -> bool:
+    """Return whether the schema of a table has all columns of another, with their types. An unknown one passes."""
+    rules = TableRules.of(schema)
+    former = TableRules.of(former_schema)
+    if rules is None or former is None:
+        return True
+    has_same_types = all(rules.types.get(name) == sql_type for name, sql_type in former.types.items())
+    return has_same_types and set(rules.not_null) & former.types.keys() <= set(former.not_null)
+
+
+def export_declarations(snapshot: Snapshot) -> str:
+    """Write the declarations of a snapshot into a folder of their own, and return what the user must do with them."""
+    if not snapshot.declarations:
+        return "take the declarations of that time from version control, because the snapshot has none"
+    folder = Path(f"snapshot-{snapshot.summary.id}")
+    names = [Path(name).name for name in snapshot.declarations]
+    if len(set(names)) < len(names):
+        names = [f"{number}-{name}" for number, name in enumerate(names, 1)]
+    try:
+        folder.mkdir(exist_ok=True)
+        for name, text in zip(names, snapshot.declarations.values(), strict=True):
+            if not (folder / name).exists():
+                (folder / name).write_bytes(text.encode(errors="surrogateescape"))
+    except OSError as error:
+        raise StorageError(
+            f"cannot write the snapshot's declarations to {folder}: {error.strerror}",
+            hint="repeat the command in a writable directory",
+        ) from None
+    copies = [f"{folder / name} to {path}" for name, path in zip(names, snapshot.declarations, strict=True)]
+    return f"copy {' and '.join(copies)}"
+
+
+class Undo:
+    """Chooses the tables that return to a snapshot. The others have all that it has, so they and their views go on.
+
+    ``schemas`` are the latest registered ones, by table.
+    """
+
+    def __init__(
+        self,
+        snapshot: Snapshot,
+        catalog: Catalog,
+        deployment: DeploymentRecord,
+        schemas: Mapping[str, Mapping[str, Any]],
+        deletions: Sequence[AnnouncedDeletion],
+    ) -> None:
+        self._deletions = [one for one in deletions if one.time_ms >= snapshot.summary.taken_ms]
+        self._snapshot = snapshot
+        self._catalog = catalog
+        self._deployment = deployment
+        self._schemas = schemas
+        self._former_steps = {name for one in snapshot.checkpoints for name in one.state["components"]}
+
+    def choose_tables(self, intact_partitions: Sequence[ListedTable]) -> dict[str, RestoredTable]:
+        """Return the tables to restore, given the present ones."""
+        snapshot = self._snapshot
+        present = group_by_table(intact_partitions)
+        return {
+            name: self._describe_table(name, partitions)
+            for name, partitions in group_by_table(snapshot.tables.values()).items()
+            if name in self._catalog.tables
+            if self._is_edited(name) or self._has_lost_anything(partitions, present.get(name, []))
+        }
+
+    def choose_rows(self) -> dict[str, SavedView]:
+        """Return the saved rows of the views whose frozen rows may have been altered or deleted since."""
+        snapshot = self._snapshot
+        expiring_tables = {one.name for one in snapshot.tables.values() if one.component["history"].get("horizon_ms")}
+        return {
+            view.name: saved
+            for view in self._catalog.views
+            if expiring_tables & view.tables.keys() and self._may_have_other_rows(view)
+            if (saved := snapshot.saved_views.get(view.name)) and saved.rows.layout == view.layout
+            if view.name not in snapshot.summary.unsaved_views
+        }
+
+    def _may_have_other_rows(self, view: PlannedView) -> bool:
+        return self._is_rebuilt(view.name) or any(deletion.table in view.tables for deletion in self._deletions)
+
+    def _describe_table(self, name: str, partitions: Sequence[ListedTable]) -> RestoredTable:
+        snapshot = self._snapshot
+        deletions = [deletion for deletion in self._deletions if deletion.table == name]
+        rebuild = snapshot.deployment.rebuilds.get(TABLE_PREFIX + name, Rebuild("", 0, "done"))
+        statements = (*rebuild.undone_deletions, *(deletion.statement for deletion in deletions))
+        return RestoredTable(
+            f"snapshot {snapshot.summary.id}",
+            partitions,
+            snapshot.schemas.get(name),
+            replace(rebuild, undone_deletions=statements),
+            undone_deletions=deletions,
+        )
+
+    def _is_rebuilt(self, step: str) -> bool:
+        former = self._snapshot.deployment
+        return self._deployment.generation(step) != former.generation(step) or self._deployment.is_removed(step)
+
+    def _is_edited(self, name: str) -> bool:
+        former_ms = self._snapshot.summary.tables[name].retention_ms
+        return (
+            self._is_rebuilt(TABLE_PREFIX + name)
+            or any(deletion.table == name for deletion in self._deletions)
+            or is_shorter(self._deployment.retentions.get(name, former_ms), former_ms)
+            or not _has_columns(self._schemas.get(name, {}), self._snapshot.schemas.get(name, {}))
+        )
+
+    def _has_lost_anything(self, saved: Sequence[ListedTable], present: Sequence[ListedTable]) -> bool:
+        by_number = {one.partition: one for one in present}
+        return not all(one.partition in by_number and self._continues(by_number[one.partition], one) for one in saved)
+
+    def _continues(self, present: ListedTable, saved: ListedTable) -> bool:
+        """Return whether only records and the usual expiry have changed a partition. An edit may have come and gone."""
+        history = TableHistory.from_json(present.component["history"])
+        former = TableHistory.from_json(saved.component["history"])
+        if present.topic_id != saved.topic_id or present.progress < saved.progress:
+            return False
+        columns = set(former.periods[-1].columns if former.periods else ())
+        if not all(columns.issubset(period.columns) for period in history.periods[len(former.periods) :]):
+            return False
+        retention_ms = self._snapshot.summary.tables[saved.name].retention_ms
+        usual_horizon_ms = compute_horizon(int(1_000 * time.time()), retention_ms) if retention_ms else 0
+        if history.horizon_ms > max(former.horizon_ms, usual_horizon_ms):
+            return False
+        views = [view for view in self._catalog.views if saved.name in view.tables and view.name in self._former_steps]
+        # A changed view needs the frozen states and rows of the snapshot, which only fit its horizon.
+        return not history.horizon_ms or not any(map(self._may_have_other_rows, views))
+
+
+def is_shorter(retention_ms: int, other_ms: int) -> bool:
+    """Compare two retentions, of which 0 is unlimited."""
+    return bool(retention_ms) and (not other_ms or retention_ms < other_ms)

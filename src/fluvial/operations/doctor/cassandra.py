@@ -1,0 +1,133 @@
+"""Examine the nodes, the keyspace and its tables."""
+
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+from fluvial.base.cassandra import connected
+from fluvial.base.cassandra.future_timestamps import require_writable_generation
+from fluvial.base.query import describe_table, describe_tables, known_keys
+from fluvial.base.query.tables import KNOWN_PARTITIONS, TOMBSTONES_HINT
+from fluvial.deployment.monitoring.servers import table_sizes
+from fluvial.deployment.provision.tables import TableDefinitions, ensure_keyspace, verify_table
+from fluvial.operations.doctor.advice import Advice, check_skew, convert_findings
+from fluvial.producers.convert.privacy import PSEUDONYM, pseudonym_keys
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+
+
+def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
+    """Return findings about the nodes, the keyspace and its tables. Blocking."""
+    require_writable_generation(settings.cassandra, settings.worker.generation, "worker.generation")
+    with connected(settings.cassandra, "read") as session:
+        hosts = list(session.cluster.metadata.all_hosts())
+        down = sorted(str(h.address) for h in hosts if not h.is_up)
+        releases = sorted({str(h.release_version) for h in hosts})
+        if down:
+            yield Advice(
+                "error", "cassandra", f"down: {', '.join(down)}", "rows have fewer replicas than configured",
+                "start them; if they were down for more than three hours, run `nodetool repair`",
+            )  # fmt: skip
+        if len(releases) > 1:
+            yield Advice(
+                "warning", "cassandra", f"nodes of releases {' and '.join(releases)}",
+                "schemas must not change in a mixed cluster", "finish the upgrade",
+            )  # fmt: skip
+        yield Advice(
+            "ok", "cassandra", f"{len(hosts) - len(down)} of {len(hosts)} nodes up, release {', '.join(releases)}"
+        )
+        before = time.time()
+        now_ms = session.execute("SELECT toUnixTimestamp(now()) AS now FROM system.local").one().now
+        after = time.time()
+        server_time = now_ms.timestamp() if hasattr(now_ms, "timestamp") else float(now_ms) / 1000
+        yield check_skew(
+            "cassandra", server_time - after if server_time > after else min(0.0, server_time - before + 0.001)
+        )
+        keyspace = settings.cassandra.keyspace
+        query = "SELECT replication FROM system_schema.keyspaces WHERE keyspace_name = %s"
+        row = session.execute(query, (keyspace,)).one()
+        if row is None:
+            return  # the list of problems has its tables
+        replication = int(dict(row.replication).get(settings.cassandra.local_datacenter, 0) or 0)
+        yield from check_consistency(
+            settings.cassandra.write_consistency, settings.cassandra.read_consistency, max(replication, 1)
+        )
+        nodes = sum(h.datacenter == settings.cassandra.local_datacenter for h in hosts)
+        if replication > nodes:
+            yield Advice(
+                "error", "cassandra", f"keyspace {keyspace} needs {replication} replicas, there are {nodes} nodes",
+                "quorums cannot be reached", "add nodes, or lower the replication factor",
+            )  # fmt: skip
+        existing = table_sizes(session, keyspace)
+        present = [p for p in catalog.pipelines if p.table.name in existing]
+        specs = [catalog.results[p.name].spec for p in present]
+        specs += [catalog.results[view.name].spec for view in catalog.views if view.name in existing]
+        tables = TableDefinitions(session, keyspace)
+        comparisons = [ensure_keyspace(session, settings.cassandra)]
+        comparisons += [verify_table(tables, spec) for spec in specs]
+        yield from convert_findings("tables", comparisons)
+        yield from check_readability(session, settings, catalog)
+        hidden = {place.strip() for place in settings.gateway.pseudonyms.split(",")}
+        for p in present:
+            if p.table.partition_key and f"{p.source}:{p.table.partition_key[0]}" in hidden:
+                keys = known_keys(session, describe_table(session, keyspace, p.table.name), KNOWN_PARTITIONS)
+                yield from check_pseudonyms((key[0] for key in keys), settings.gateway.pseudonym_keys)
+
+
+def check_readability(session: Any, settings: Settings, catalog: Catalog) -> Iterator[Advice]:
+    """Return the declared tables of which Cassandra refuses to read a sample. Blocking."""
+    from fluvial.deployment.monitoring.readability import find_read_failure  # loads numba
+    from fluvial.sinks.scans import table_lifetimes
+
+    lifetimes = {**table_lifetimes(catalog.pipelines, settings.sink), **{view.name: None for view in catalog.views}}
+    for table in describe_tables(session, settings.cassandra.keyspace):
+        failure = find_read_failure(session, table, lifetimes[table.name]) if table.name in lifetimes else None
+        if failure and failure.is_recoverable:
+            consequence = "fluvial reads it in smaller ranges, which is slower; other CQL clients must do the same"
+            yield Advice("warning", "tables", f"a plain CQL scan of {table.name} fails", consequence, TOMBSTONES_HINT)
+        elif failure:
+            problem = f"table {table.name} cannot be read: {failure.error}"
+            yield Advice("error", "tables", problem, "queries, replays and rebuilds of it fail", TOMBSTONES_HINT)
+
+
+def replicas_for(level: str, replication: int) -> int:
+    """Return the number of replicas in one data centre that must respond at a consistency level."""
+    quorum = replication // 2 + 1
+    return {"ONE": 1, "LOCAL_ONE": 1, "TWO": 2, "ALL": replication}.get(level, quorum)
+
+
+def check_consistency(write: str, read: str, replication: int) -> Iterator[Advice]:
+    """Compare the consistency levels with the replication factor."""
+    w, r = replicas_for(write, replication), replicas_for(read, replication)
+    if max(w, r) > replication:
+        yield Advice(
+            "error", "cassandra", f"consistency {write if w > replication else read} needs {max(w, r)} replicas, "
+            f"the keyspace has {replication}", "all requests fail", "raise the replication factor, or lower the level",
+        )  # fmt: skip
+    elif w + r <= replication:
+        yield Advice(
+            "warning", "cassandra", f"writes at {write} and reads at {read} may use different replicas",
+            "reads may miss an acknowledged row for a while", "use LOCAL_QUORUM for both",
+        )  # fmt: skip
+    elif w == replication > 1:
+        yield Advice(
+            "warning", "cassandra", f"writes at {write} need all {replication} replicas",
+            "one unavailable node stops the sink", "use LOCAL_QUORUM",
+        )  # fmt: skip
+
+
+def check_pseudonyms(ids: Iterable[str], path: Path) -> Iterator[Advice]:
+    """Check that stored pseudonyms are of keys in this machine's file, if it has one.
+
+    Raises:
+        SettingsError: other users can read the file.
+    """
+    if not path.exists():
+        return
+    used = {found[1] for i in ids if (found := PSEUDONYM.fullmatch(i))}
+    if others := sorted(used - {key.name for key in pseudonym_keys(path)}):
+        yield Advice(
+            "warning", "pseudonyms", f"stored pseudonyms are of the key {', '.join(others)}, which is not in {path}",
+            "one author counts as several", "use the same file for all gateways, feeds and imports",
+        )  # fmt: skip

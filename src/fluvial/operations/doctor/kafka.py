@@ -1,0 +1,152 @@
+"""Examine the brokers, topics, permissions and consumer groups."""
+
+import time
+from collections.abc import Iterator, Mapping
+
+from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.formats.division import MAX_TASKS_PER_WORKER, Division
+from fluvial.base.formats.versions import MARK
+from fluvial.base.transport.admin import RIGHTS_HINT, KafkaAdmin, KafkaRequestError, partitions_of
+from fluvial.base.transport.deployment import APPLY_HINT
+from fluvial.base.transport.group_members import MISSING_GROUP, GroupDescription
+from fluvial.deployment.monitoring.servers import (
+    TIMEOUT_SECONDS,
+)
+from fluvial.deployment.provision.retention import find_short_retentions
+from fluvial.deployment.provision.topics import ensure_topics, required_retentions, topic_specs
+from fluvial.operations.doctor.advice import (
+    SKEW_ERROR_SECONDS,
+    SKEW_SECONDS,
+    Advice,
+    convert_findings,
+    list_names,
+)
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+
+
+def check_kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
+    """Return findings about the brokers, topics, permissions and groups. Blocking."""
+    admin = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS)
+    known = admin.metadata()
+    yield Advice("ok", "kafka", f"{count_of(len(known.brokers), 'broker')} at {settings.kafka.brokers}")
+    replicas = max(settings.kafka.replication_factor, settings.kafka.min_insync_replicas)
+    if replicas > len(known.brokers):
+        yield Advice(
+            "error", "kafka", f"{count_of(len(known.brokers), 'broker')} up, {replicas} replicas configured",
+            "topics cannot be created, or writes fail", "start the missing brokers (see `fluvial status --all`)",
+        )  # fmt: skip
+    yield from check_permissions(settings, catalog, admin)
+    catalog = read_deployed_catalog(settings, catalog)
+    specs = topic_specs(catalog, settings.kafka, settings.worker.group)
+    present = [s for s in specs if s.name in known.topics]
+    yield from convert_findings("topics", ensure_topics(admin.client, present, TIMEOUT_SECONDS))
+    for short in find_short_retentions(admin, required_retentions(catalog, settings.kafka, settings.worker.group)):
+        yield Advice("warning", "topics", f"topic {short.topic}: {short.problem}", short.risk, short.hint)
+    yield from check_groups(settings, admin)
+    if catalog.tables and len(present) == len(specs):
+        counts = {spec.name: len(known.topics[spec.name].partitions) for spec in specs}
+        yield from check_tasks(settings, catalog, counts, count_workers(settings, admin))
+    yield from _check_timestamps(
+        settings, admin, [t.name for t in catalog.topics if t.role == "events" and t.name in known.topics]
+    )
+
+
+def check_permissions(settings: Settings, catalog: Catalog, admin: KafkaAdmin) -> Iterator[Advice]:
+    """Return the services whose users lack ACLs, as they can after an upgrade or with a new view. Blocking."""
+    from fluvial.deployment.provision.service_acls import find_missing_permissions, request_acls  # loads numba
+
+    try:
+        acls = request_acls(admin)
+    except KafkaRequestError as e:
+        remedy = "run this command as a user with Describe on the cluster"
+        yield Advice("note", "rights", e.message, "it is unknown whether services have their permissions", remedy)
+        return
+    # `fluvial init` derives the permissions for all divisions from the first.
+    undivided = catalog.with_division(Division())
+    for principal, missing in find_missing_permissions(settings, undivided, acls).items():
+        what = f"{principal} lacks the {list_names('permission', missing)}"
+        remedy = "run `fluvial init --rights create`, or grant what `--rights show` lists"
+        yield Advice("warning", "rights", what, "its service can fail, now or after a resize", remedy)
+
+
+def count_workers(settings: Settings, admin: KafkaAdmin) -> int:
+    """Return the members of their group, or 0 if Kafka does not tell. Blocking."""
+    try:
+        return len(admin.describe_group(settings.worker.group).members)
+    except KafkaRequestError:  # `check_groups` reports it
+        return 0
+
+
+def check_tasks(settings: Settings, catalog: Catalog, partitions: Mapping[str, int], workers: int) -> Iterator[Advice]:
+    """Compare the deployed tasks with the settings and the running workers. ``partitions`` has the count of each topic."""
+    table = max(catalog.tables.values(), key=lambda table: partitions[table.task_topic])
+    tasks = partitions[table.task_topic]
+    parallelism = settings.worker.parallelism
+    deployed = f"table {table.name} has {count_of(tasks, 'task')}"
+    what = f"{deployed} for {count_of(workers, 'worker')}"
+    remedy = f"set worker.parallelism to {workers}, then run `fluvial apply`"
+    if parallelism not in (None, tasks):
+        yield Advice(
+            "note", "tasks", f"worker.parallelism is {parallelism}, but {deployed}", "it has no effect yet", APPLY_HINT
+        )
+    elif workers and tasks > workers * MAX_TASKS_PER_WORKER:
+        yield Advice("note", "tasks", what, "each task adds work to every refresh, which delays the views", remedy)
+    elif workers > tasks:
+        yield Advice("note", "tasks", what, "the other workers run no views", remedy)
+
+
+def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:
+    """Return findings about the consumer groups of workers and sinks. Blocking."""
+    for role, group in (("worker", settings.worker.group), ("sink", settings.sink.group)):
+        try:
+            description = admin.describe_group(group)
+        except KafkaRequestError as e:
+            if e.is_denied:
+                yield Advice(
+                    "error", "groups", f"Kafka's user lacks the permission Describe for group {group}",
+                    f"it is unknown whether a {role} is running", RIGHTS_HINT,
+                )  # fmt: skip
+                continue
+            description = MISSING_GROUP
+        yield from _check_releases(role, description)
+        state = description.state
+        members = len(description.members)
+        if state == "stable":
+            yield Advice("ok", "groups", f"{group}: {members} {role}{'s' if members > 1 else ''}, stable")
+        elif state not in ("missing", "empty"):
+            yield Advice(
+                "warning", "groups", f"{group} is {state.replace('_', ' ')}", "records wait during a rebalance",
+                "check again in a minute; if it continues, a member restarts repeatedly: see its log",
+            )  # fmt: skip
+
+
+def _check_releases(role: str, group: GroupDescription) -> Iterator[Advice]:
+    """Members do not name their release, but the newest format of marks that they read."""
+    hosts = {
+        group.members[member]
+        for member, mark_format in group.mark_formats.items()
+        if mark_format is not None and mark_format < MARK.newest
+    }
+    if hosts:
+        yield Advice(
+            "warning",
+            "versions",
+            f"{role}s of an earlier release run on {list_names('host', sorted(hosts))}",
+            "they cannot read all that this release writes",
+            "replace them as docs/upgrading.md describes",
+        )
+
+
+def _check_timestamps(settings: Settings, admin: KafkaAdmin, topics: list[str]) -> Iterator[Advice]:
+    """Check for records with timestamps in the future, which mean that the clock of a broker or producer is ahead."""
+    places = partitions_of(admin.find_partition_counts(topics))
+    newest = max(admin.newest_timestamps(places).values(), default=-1)
+    ahead = newest / 1000 - time.time()
+    if ahead > SKEW_SECONDS:
+        yield Advice(
+            "error" if ahead > SKEW_ERROR_SECONDS else "warning", "clocks",
+            f"the log has records with timestamps {ahead:.1f} s in the future",
+            "retention and lag are based on these timestamps", "run an NTP client on every broker and on this machine",
+        )  # fmt: skip

@@ -1,0 +1,118 @@
+"""Examine what the workers have stored: checkpoints, rows, files and backups."""
+
+import time
+from collections.abc import Iterator
+
+from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.deployment.monitoring.servers import (
+    TIMEOUT_SECONDS,
+)
+from fluvial.deployment.snapshots.records import read_last_backup
+from fluvial.errors import FluvialError
+from fluvial.operations.doctor.advice import Advice
+from fluvial.operations.doctor.kafka import count_workers
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+
+
+def check_saved_rows(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
+    """Return the views of whose frozen rows Cassandra has the only copy. Blocking."""
+    from fluvial.deployment.stores.saved_views import SavedViews  # loads numba
+
+    try:
+        gaps = SavedViews(settings, catalog.select_views(settings.worker.pipelines)).find_gaps()
+    except FluvialError as e:
+        yield Advice("warning", "stores", e.message, "it is unknown whether frozen rows are saved", e.hint)
+        return
+    remedy = "run `fluvial apply`" if settings.storage.url else "set it for all services, then run `fluvial apply`"
+    for gap in dict.fromkeys(gaps.values()):
+        names = ", ".join(name for name in gaps if gaps[name] == gap)
+        problem = f"the frozen rows of {names} are not saved: {gap}"
+        yield Advice("warning", "stores", problem, "they would be lost with Cassandra", remedy)
+
+
+def check_functions(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
+    """Return the views and pipelines whose checkpoints would not show every edit of their Python code. Blocking."""
+    from fluvial.deployment.monitoring.released_digests import find_untracked_definitions, read_current_manifests
+
+    partitions = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).find_partition_counts(list(catalog.plans()))
+    if names := find_untracked_definitions(catalog, partitions, read_current_manifests(settings)):
+        yield Advice(
+            "warning",
+            "functions",
+            f"the checkpoints of {', '.join(names)} do not cover the classes and objects that functions use",
+            "releases up to 0.4 missed edits of these, so rows may be those of former code",
+            "edit nothing until workers of this release have run. If you made such an edit before, "
+            "then raise the function's `version`, or rebuild the pipeline",
+        )
+
+
+def check_storage(settings: Settings) -> Iterator[Advice]:
+    """Return whether ``storage.url`` works, and has the files of the checkpoints in their sizes. Blocking."""
+    from fluvial.operations.backups.checking import FileChecker, find_needed_files  # loads numba
+    from fluvial.stream_apps.checkpoints.opening import open_checkpoints
+    from fluvial.stream_apps.checkpoints.storage import LOST_HINT
+
+    store = open_checkpoints(settings)
+    store.check_storage()
+    storage = store.storage
+    if storage is None:
+        why = "the brokers' disks grow with the tables, and there are neither snapshots for an undo nor backups"
+        yield Advice("note", "storage", "Kafka holds the files of tables and views", why, "set storage.url")
+        return
+    try:
+        storage.probe()
+    except FluvialError as e:
+        yield Advice("warning", "storage", e.message, "workers, `apply` and `erase` write there", e.hint)
+    files = {file.name: file for _, file in find_needed_files(settings, store)}
+    sizes = storage.list_sizes(storage.root)
+    suspects = [file for name, file in files.items() if storage.owns(name) and sizes.get(name) != file.stored_bytes]
+    if problem := next(filter(None, map(FileChecker().find_problem, suspects)), ""):
+        more = f" ({len(suspects) - 1} more; `fluvial storage verify` names them)" if len(suspects) > 1 else ""
+        yield Advice("error", "storage", problem + more, "what reads it fails", LOST_HINT)
+    elif problem := next(iter(FileChecker().find_damaged_lists(storage).values()), ""):
+        yield Advice("error", "storage", problem, "backups and other tools read the lists", LOST_HINT)
+    else:
+        yield Advice("ok", "storage", f"{sum(sizes.values()) / 1e6:,.1f} MB in {storage}")
+    workers = count_workers(settings, KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS))
+    yield from check_cache(settings, sum(file.stored_bytes for file in files.values()), workers)
+    yield _check_backup(settings)
+    if moving := sum(not storage.owns(name) for name in files):
+        what = f"{count_of(moving, 'file')} still in Kafka, or in the folder of a former checkpoint topic"
+        yield Advice("note", "storage", what, "their tables cannot be backed up", "let workers run: they move them")
+    for other in storage.list_other_deployments():
+        yield Advice(
+            "note",
+            "storage",
+            f"{other} is of another cluster, or of a former checkpoint topic",
+            "erasures don't reach it",
+            "in the latter case, delete it once `fluvial storage backup` has copied all tables",
+        )
+
+
+def check_cache(settings: Settings, stored_bytes: int, workers: int) -> Iterator[Advice]:
+    """Compare the size of the files of tables and views with the disk caches of the running workers."""
+    stored_mb = stored_bytes / 1e6
+    cache_mb = workers * settings.worker.view_disk_mb
+    if workers and stored_mb > cache_mb:
+        yield Advice(
+            "note",
+            "cache",
+            f"tables and views have {stored_mb:,.0f} MB, and the workers cache {cache_mb:,} MB",
+            "views are slower if they often need evicted files",
+            "if fluvial_cache_misses_total keeps growing, raise worker.view_disk_mb "
+            "(in the chart, services.worker.cache.gigabytes)",
+        )
+
+
+def _check_backup(settings: Settings) -> Advice:
+    backup = read_last_backup(settings)
+    remedy = "run `fluvial storage backup TARGET` regularly"
+    if backup is None:
+        return Advice("note", "backup", "none is known", "the storage may have the only copy of the tables", remedy)
+    hours = max(time.time() - backup.complete_through_ms / 1_000, 0) / 3_600
+    what = f"the last is {hours:,.1f} hours old: snapshot {backup.snapshot_id}"
+    if 0 <= settings.kafka.retention_hours < hours:
+        return Advice("warning", "backup", what, "Kafka deletes records that it lacks", remedy)
+    return Advice("ok", "backup", what)

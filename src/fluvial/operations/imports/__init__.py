@@ -1,0 +1,1 @@
+"""`fluvial import`: publishes the events of files and archives."""

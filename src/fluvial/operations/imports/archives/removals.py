@@ -1,0 +1,156 @@
+"""Finds the archived records that no longer count: deleted and erased ones, and dead letters that were sent again.
+
+Marks and redriven records follow the records that they concern, so `Removals.learn` must see all records first.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.base.formats.avro.sql_arrow import join_time
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.columnar.records import I64, Column, EventColumns, Mask, RecordColumns, is_null
+from fluvial.base.formats.record_batches import header_values
+from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets
+from fluvial.deployment.dead_letters.letters import FROM_HEADER
+from fluvial.operations.imports.archives.conversion import open_import_workspace
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.views.table_schemas import table_schema
+from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, describe_types, read_deletion_marks
+from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
+from fluvial.stream_apps.views.storage.changes import is_among_sorted
+from fluvial.stream_apps.views.storage.hashing import fingerprint_rows
+from fluvial.stream_apps.views.tables.decoding import events_to_arrow
+
+_ORIGIN = re.compile(rb"(?P<topic>.+)\[(?P<partition>\d+)\]@(?P<offset>\d{1,18})")
+
+
+class Removals:
+    """Those of one archived topic, for an import into ``table``.
+
+    Attributes:
+        statements: the ids of the ``DELETE`` statements whose marks it has seen.
+        unusable_statements: those of them whose events it cannot find.
+        unusable_erasures: the columns by which ids were erased, and that the table lacks.
+    """
+
+    def __init__(
+        self, table: SqlTable, erased: ErasedOffsets = NOTHING_ERASED, undone_statements: Collection[str] = ()
+    ) -> None:
+        self._table = table
+        self._types = describe_types(table)
+        self._erased = erased
+        self._undone_statements = undone_statements
+        # The next two are by partition, and then by the offset of the mark.
+        self._deletions: dict[int, dict[int, DeletionMark]] = defaultdict(dict)
+        self._erasures: dict[int, dict[int, ErasureMark]] = defaultdict(dict)
+        # For each record that has failed, the place of its last redrive.
+        self._last_redrives: dict[bytes, tuple[int, int]] = {}
+        self._failed_offsets: dict[int, set[int]] = defaultdict(set)
+        # For each partition and identity of a deleted event, the offset of its mark.
+        self._deleted_until: dict[tuple[int, bytes | None], int] = {}
+        self.statements: set[str] = set()
+        self.unusable_statements: set[str] = set()
+        self.unusable_erasures: set[str] = set()
+
+    def learn(self, records: RecordColumns) -> None:
+        """Note the marks and the redriven records among some records."""
+        for offset, deletion in read_deletion_marks(records).items():
+            self._learn_deletion(deletion, records.partition, offset)
+        for offset, erasure in read_erasure_marks(records, np.flatnonzero(records.value.length < 0)).items():
+            column = self._rename(erasure.column)
+            if column in self._types:
+                self._erasures[records.partition][offset] = replace(erasure, column=column)
+            else:
+                self.unusable_erasures.add(column)
+        self._learn_redrives(records)
+
+    def find_by_offset(self, records: RecordColumns) -> Mask:
+        """Return which records are erased, or were sent again. It does not matter whether they are valid."""
+        is_erased = np.isin(records.offset, self._erased.get((records.topic, records.partition), ()))
+        return is_erased | np.isin(records.offset, list(self._failed_offsets[records.partition]))
+
+    def find_by_marks(self, records: RecordColumns, columns: Mapping[str, Column]) -> Mask:
+        """Return which rows a later mark removes. The rows of a partition must come in their order."""
+        is_removed = np.zeros(len(records), np.bool_)
+        if not len(records):
+            return is_removed
+        for mark_offset, erasure in self._erasures[records.partition].items():
+            if mark_offset > records.offset[0]:
+                has_id = erasure.find_rows(self._to_arrow(columns, [erasure.column]), [erasure.column])
+                is_removed |= has_id & (records.offset < mark_offset)
+        return is_removed | self._find_deleted(records, columns)
+
+    def _learn_deletion(self, mark: DeletionMark, partition: int, offset: int) -> None:
+        if mark.statement in self._undone_statements:
+            return
+        self.statements.add(mark.statement)
+        hashed_columns = {self._rename(name): sql_type for name, sql_type in mark.hashed_columns.items()}
+        identity = tuple(map(self._rename, mark.identity))
+        has_columns = hashed_columns.items() <= self._types.items() and set(identity) <= self._types.keys()
+        # A table that has continued on a new log adds a number to its offsets, which only its checkpoints have.
+        has_plain_offsets = mark.end_offset <= offset
+        if has_columns and has_plain_offsets:
+            self._deletions[partition][offset] = replace(mark, hashed_columns=hashed_columns, identity=identity)
+        else:
+            self.unusable_statements.add(mark.statement)
+
+    def _learn_redrives(self, records: RecordColumns) -> None:
+        """A record that has failed may be valid by now. It would then count besides its redrive."""
+        origins = header_values(records, FROM_HEADER)
+        if origins is None:
+            return
+        for row in np.flatnonzero(origins.length >= 0).tolist():
+            origin = _ORIGIN.fullmatch(origins.bytes_at(row) or b"")
+            if origin is None or origin["topic"] != records.topic.encode():
+                continue
+            first_place = (int(origin["partition"]), int(origin["offset"]))
+            failed_partition, failed_offset = self._last_redrives.get(origin[0], first_place)
+            self._failed_offsets[failed_partition].add(failed_offset)
+            self._last_redrives[origin[0]] = (records.partition, int(records.offset[row]))
+
+    def _find_deleted(self, records: RecordColumns, columns: Mapping[str, Column]) -> Mask:
+        marks = {at: mark for at, mark in self._deletions[records.partition].items() if at > records.offset[0]}
+        mark_offsets = np.full(len(records), -1)
+        for mark_offset, mark in marks.items():
+            numbers = self._number_events(mark, records, columns)
+            mark_offsets[is_among_sorted(numbers, mark.events) & (records.offset < mark.end_offset)] = mark_offset
+        is_deleted: Mask = mark_offsets >= 0
+        # The table has dropped the repetitions of an event until its deletion. Without that event, one of them would count.
+        for identity in {mark.identity for mark in marks.values() if mark.identity}:
+            for row, key in self._list_identities(columns, identity):
+                place = (records.partition, key)
+                if mark_offsets[row] >= 0:
+                    self._deleted_until[place] = int(mark_offsets[row])
+                elif records.offset[row] < self._deleted_until.get(place, -1):
+                    is_deleted[row] = True
+        return is_deleted
+
+    def _number_events(self, mark: DeletionMark, records: RecordColumns, columns: Mapping[str, Column]) -> I64:
+        names = list(mark.hashed_columns)
+        return fingerprint_rows(self._to_arrow(columns, names), names) if names else records.offset
+
+    def _list_identities(
+        self, columns: Mapping[str, Column], identity: tuple[str, ...]
+    ) -> Iterable[tuple[int, bytes | None]]:
+        """Return the rows that have an identity, each with a text of it."""
+        rules = TableRules.of(table_schema(self._table))
+        assert rules is not None
+        values = {name: join_time(columns, name) if name == rules.time else columns[name] for name in identity}
+        keys = replace(rules, record_key=identity).record_keys(values)
+        rows = np.flatnonzero(~np.any([is_null(column) for column in values.values()], axis=0))
+        return zip(rows.tolist(), keys.take(rows).tolist(), strict=True)
+
+    def _to_arrow(self, columns: Mapping[str, Column], names: list[str]) -> pa.Table:
+        """Return some columns as the table stores them, which marks rely on."""
+        types = {column.name: column.type for column in self._table.columns}
+        count = len(columns[names[0]])
+        events = EventColumns(columns, np.ones(count, np.bool_), ())
+        return events_to_arrow(self._table, events, np.arange(count), open_import_workspace().schema_of(names, types))
+
+    def _rename(self, name: str) -> str:
+        return self._table.new_names.get(name, name)

@@ -1,0 +1,246 @@
+"""``fluvial import`` of an archive as a process: what the deployment knows about the archived topic, checks, and publishing."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+
+from fluvial.base.archive.reader import ArchiveError
+from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.formats.avro.sql_types import SQL_TABLE
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.erased import AnnouncedDeletion, read_deletions, read_erased
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.operations.imports.archives.finding import ArchivedTopic
+from fluvial.operations.imports.archives.ordering import TimedRecords
+from fluvial.operations.imports.archives.reading import ArchiveReader, ArchiveSurvey, Destination, TopicHistory
+from fluvial.operations.imports.horizon_check import HorizonCheck
+from fluvial.operations.imports.importing import build_horizon_check, build_worker_check
+from fluvial.producers.convert.privacy import fields_of_topic
+from fluvial.producers.event_topics import EventTopic
+from fluvial.producers.files.rejections import ReasonCounts, RejectedFile, RejectedLine
+from fluvial.producers.ticks import event_clock
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+
+_GUIDE = "docs/backfills.md"
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveSummary:
+    """The result of an import, or of a dry run. ``removed`` records were deleted, erased or sent again."""
+
+    events: int
+    removed: int
+    reasons: Counter[str]
+    seconds: float
+    notes: Sequence[str]
+
+
+class ArchiveImport:
+    """Imports an archived topic into a SQL table. Blocking.
+
+    Raises:
+        ArchiveError: the table cannot get the archived rows. Nothing has been published.
+        ProvisioningError, SchemaError: its topic or schema is missing.
+        PublishError: a record was not acknowledged.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        catalog: Catalog,
+        into: EventTopic,
+        archive: ArchivedTopic,
+        report: ReportProgress = no_report,
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._into = into
+        self._archive = archive
+        self._report = report
+        self._table = _find_table(catalog, into)
+        self._admin = KafkaAdmin.connect(settings.kafka)
+        self._shape = self._admin.topic_shapes([archive.topic]).get(archive.topic)
+        # Offsets in the deployment's records mean nothing for a topic of another cluster, or for an earlier one.
+        self._is_deployed = self._shape is not None and self._shape.id == archive.topic_id
+
+    def run(self, rejected: RejectedFile) -> ArchiveSummary:
+        """Publish the records, and note those that the table would refuse in a file."""
+        with closing(rejected):
+            return self._import(lambda batches: asyncio.run(self._publish(batches)), rejected.write)
+
+    def try_out(self) -> ArchiveSummary:
+        """Return the summary that an import would have."""
+        return self._import(lambda batches: sum(map(len, batches)), lambda _: None)
+
+    def _import(
+        self, publish: Callable[[Iterator[TimedRecords]], int], reject: Callable[[Sequence[RejectedLine]], None]
+    ) -> ArchiveSummary:
+        self._refuse_repetition()
+        self._refuse_new_private_fields()
+        started = time.monotonic()
+        history = self._read_history()
+        reasons = ReasonCounts()
+
+        def count_and_reject(lines: Sequence[RejectedLine]) -> None:
+            reasons.add(lines)
+            reject(lines)
+
+        with Registry(self._settings.registry) as registry:
+            destination = self._describe_destination(registry)
+            reader = ArchiveReader(self._archive, history, destination, registry)
+            survey = reader.survey(lambda: self._show_progress(reader))
+            self._require_readable(survey)
+            events = publish(self._with_progress(reader, reader.read(count_and_reject)))
+        notes = list(self._list_gap_notes(survey))
+        notes += self._list_removal_notes(reader, history)
+        notes += self._list_schema_notes(reader)
+        if isinstance(destination.check, HorizonCheck):
+            notes += destination.check.list_notes()
+        return ArchiveSummary(events, reader.removed, reasons.counts, time.monotonic() - started, notes)
+
+    async def _publish(self, batches: Iterator[TimedRecords]) -> int:
+        count = 0
+        # The order of a key's records decides which one stays.
+        async with Publisher(self._settings.kafka, gapless=True) as publisher:
+            while (batch := await asyncio.to_thread(next, batches, None)) is not None:
+                await publisher.publish(self._into.topic, batch.keys, batch.values)
+                count += len(batch)
+        return count
+
+    def _with_progress(self, reader: ArchiveReader, batches: Iterator[TimedRecords]) -> Iterator[TimedRecords]:
+        for batch in batches:
+            self._show_progress(reader)
+            yield batch
+
+    def _show_progress(self, reader: ArchiveReader) -> None:
+        total = 2 * self._archive.count_offsets()
+        activity = "verifying the archive" if 2 * reader.read_offsets <= total else "importing the archive"
+        self._report(ProgressStep(self._archive.topic, activity, reader.read_offsets, total))
+
+    def _describe_destination(self, registry: Registry) -> Destination:
+        settings = self._settings
+        topic = self._into.topic
+        clock_ms = event_clock(settings.kafka, self._admin.partition_counts({topic}))
+        worker_check = build_worker_check(settings, self._catalog, topic, clock_ms)
+        check = build_horizon_check(settings, self._catalog, topic, worker_check) or worker_check
+        max_ahead_ms = int(1000 * settings.worker.max_ahead_seconds)
+        return Destination(self._table, self._into.schema_id(registry), max_ahead_ms, check)
+
+    @property
+    def _archived_table_name(self) -> str:
+        return self._archive.topic.removeprefix(self._settings.kafka.topic_prefix)
+
+    def _read_history(self) -> TopicHistory:
+        if not self._is_deployed:
+            return TopicHistory()
+        erased = read_erased(self._settings.kafka, [self._archive.topic])
+        rebuild = read_deployment(self._settings).rebuilds.get(TABLE_PREFIX + self._archived_table_name)
+        if rebuild is None:
+            return TopicHistory(erased)
+        return TopicHistory(erased, rebuild.edits, rebuild.undone_deletions)
+
+    # --- refusals
+
+    def _refuse_repetition(self) -> None:
+        table = self._table
+        is_harmless = bool(table.identity) and not table.primary_key
+        if is_harmless or not self._is_deployed or self._archive.topic != table.topic:
+            return
+        consequence = "undo later changes" if table.primary_key else "count twice, because it has no identity"
+        raise ArchiveError(
+            f"{table.name} has already received the records in {self._archive}, and they would {consequence}",
+            hint=f"import that folder into a new table, and INSERT the rows that you need from there: {_GUIDE}",
+        )
+
+    def _refuse_new_private_fields(self) -> None:
+        """Archived values have their pseudonyms, so applying the rules again would give them others."""
+        gateway = self._settings.gateway
+        for name, setting in (("pseudonyms", gateway.pseudonyms), ("dropped_fields", gateway.dropped_fields)):
+            fields = set(fields_of_topic(setting, self._into.topic)) - set(
+                fields_of_topic(setting, self._archive.topic)
+            )
+            if fields:
+                raise ArchiveError(
+                    f"gateway.{name} has {min(fields)} for {self._into.topic}, but not for {self._archive.topic}",
+                    hint="archived values are imported unchanged. If they are safe, run this without that setting; "
+                    "otherwise import them into another table, and INSERT them from there",
+                )
+
+    def _require_readable(self, survey: ArchiveSurvey) -> None:
+        """The deployment's own topic may well have a range of dead letters. In another, they suggest the wrong registry."""
+        tolerated = survey.valid if not self._is_deployed or not survey.valid else survey.invalid
+        if survey.invalid <= tolerated:
+            return
+        raise ArchiveError(
+            f"{survey.invalid:,} of the {survey.valid + survey.invalid:,} records in {self._archive} do not fit "
+            f"{self._table.name}, such as {survey.first_problem}",
+            hint="compare the table's columns with the archived ones. "
+            f"The registry must also have the archived schemas under their former ids: {_GUIDE}",
+        )
+
+    # --- notes
+
+    def _list_gap_notes(self, survey: ArchiveSurvey) -> Iterator[str]:
+        missing = list(self._archive.list_missing_offsets())
+        if self._is_deployed and self._shape is not None:
+            places = partitions_of({self._archive.topic: self._shape.partitions})
+            absent_places = [place for place in places if place[1] not in self._archive.ranges]
+            first_records = self._admin.first_since(dict.fromkeys(absent_places, 0)) if absent_places else {}
+            # A partition that was still empty has no files either.
+            for (topic, partition), (_, first_ms) in sorted(first_records.items()):
+                if first_ms < survey.newest_ms:
+                    missing.append(f"{topic}[{partition}]")
+        if missing:
+            yield f"the archive lacks {', '.join(missing)}, so rows may be missing or outdated"
+
+    def _list_removal_notes(self, reader: ArchiveReader, history: TopicHistory) -> Iterator[str]:
+        removals = reader.removals
+        settled = {*history.undone_statements, *(removals.statements - removals.unusable_statements)}
+        unapplied = [deletion for deletion in self._read_deletions() if deletion.statement not in settled]
+        for deletion in unapplied:
+            yield (
+                f"the DELETE of {count_of(deletion.events, 'event')} at {iso_from_ms(deletion.time_ms)} does not "
+                "apply to this import; repeat it unless you want them back"
+            )
+        if others := removals.unusable_statements - {deletion.statement for deletion in unapplied}:
+            yield f"the events of {count_of(len(others), 'DELETE statement')} could not be identified; delete them again"
+        for column in sorted(removals.unusable_erasures):
+            yield f"ids were erased by {column}, which {self._table.name} lacks; their rows return if the archive has them"
+
+    def _read_deletions(self) -> list[AnnouncedDeletion]:
+        deletions = read_deletions(self._settings.kafka) if self._is_deployed else []
+        return [deletion for deletion in deletions if deletion.table == self._archived_table_name]
+
+    def _list_schema_notes(self, reader: ArchiveReader) -> Iterator[str]:
+        if dropped := sorted(reader.schemas.dropped_columns):
+            yield f"{self._table.name} has no column for {', '.join(dropped)}; for a renamed one, set renamed_from"
+        if not self._is_deployed:
+            yield (
+                f"the archived topic {self._archive.topic} is not in this cluster. Its schemas were taken from this "
+                "registry by their ids, and erasures after the archive's end are unknown"
+            )
+
+
+def _find_table(catalog: Catalog, into: EventTopic) -> SqlTable:
+    if SQL_TABLE not in into.schema:
+        raise ArchiveError(
+            f"{into.topic} is not declared by CREATE TABLE, so it cannot import an archive",
+            hint="pipelines read one with `fluvial replay PIPELINE --archive PLACE`",
+        )
+    table = next(table for table in catalog.tables.values() if table.topic == into.topic)
+    if table.source is not None:
+        raise ArchiveError(
+            f"{table.name} is a copy of the external topic {table.source.topic}, so it cannot import an archive",
+            hint="import it into a table without the option external",
+        )
+    return table

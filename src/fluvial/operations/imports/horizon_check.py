@@ -1,0 +1,107 @@
+"""Finds the events that a table would refuse as expired, before they are published."""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+
+import numpy as np
+
+from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.formats.columnar.records import I64, Column, Longs, Spans
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.partitioner import NO_KEY, partition_for
+from fluvial.errors import FluvialError
+from fluvial.producers.files.events import WorkerCheck
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.table_schemas import find_event_time
+
+_NEVER_MS = np.iinfo(np.int64).max
+
+
+def may_have_horizon(settings: Settings, table: SqlTable) -> bool:
+    """Return whether a table has a retention, or is known to have had one. Blocking."""
+    if find_event_time(table) is None:
+        return False
+    with suppress(FluvialError):  # producers need no access to the record
+        return bool(table.retention_ms) or table.name in read_deployment(settings).retentions
+    return False
+
+
+class HorizonCheck:
+    """A `WorkerCheck` that adds the expired events to the rejections of another. Blocking.
+
+    If a pipeline reads the table's topic too, it still gets them. They are then only counted in ``published_expired``.
+    """
+
+    def __init__(
+        self, catalog: Catalog, table: SqlTable, other_check: WorkerCheck | None, read_horizons: Callable[[], list[int]]
+    ) -> None:
+        """``read_horizons`` returns the present horizon of each partition, or raises a `FluvialError`."""
+        plan = catalog.plans()[table.topic]
+        self._has_pipelines = len(plan.steps) > len(plan.tables) + len(plan.views)
+        self._table = table
+        self._other_check = other_check
+        self._read_horizons = read_horizons
+        self._read_error: FluvialError | None = None
+        self._horizons = self._try_to_read_horizons()
+        self._oldest_accepted_ms = _NEVER_MS
+        self.published_expired = 0
+
+    def rejections(self, keys: Spans, values: Spans, columns: Mapping[str, Column]) -> Sequence[tuple[int, str]]:
+        """Return the rows that the worker would reject, with the reasons."""
+        rejections = list(self._other_check.rejections(keys, values, columns)) if self._other_check else []
+        times = columns[str(self._table.time)]
+        assert isinstance(times, Longs)
+        missed_horizons = self._find_missed_horizons(keys, times)
+        is_accepted = times.valid & (missed_horizons == 0)
+        self._oldest_accepted_ms = int(times.values[is_accepted].min(initial=self._oldest_accepted_ms))
+        expired_rows = np.flatnonzero(missed_horizons).tolist()
+        if self._has_pipelines:
+            self.published_expired += len(expired_rows)
+            return rejections
+        reasons = {horizon_ms: self._explain(horizon_ms) for horizon_ms in self._horizons.tolist()}
+        return rejections + [(row, reasons[missed_horizons[row]]) for row in expired_rows]
+
+    def list_notes(self) -> list[str]:
+        """Return what the table may refuse of the accepted events. Call it when they are published."""
+        name = self._table.name
+        notes = []
+        if self.published_expired:
+            events = count_of(self.published_expired, "expired event")
+            notes.append(f"table {name} and its views refuse {events}, which only pipelines get")
+        retention_ms = self._table.retention_ms
+        if not retention_ms or self._oldest_accepted_ms >= 1000 * time.time() - retention_ms:
+            return notes
+        horizons = self._try_to_read_horizons()
+        consequence = "Events behind it become dead letters of the type Expired; see `fluvial dead-letters list`"
+        if self._read_error is not None:
+            notes.append(
+                f"some events are older than the retention of table {name}, "
+                f"whose horizon cannot be read: {self._read_error.message}. {consequence}"
+            )
+        elif not np.array_equal(horizons, self._horizons) and self._oldest_accepted_ms < horizons.max():
+            notes.append(
+                f"the horizon of table {name} has moved to {iso_from_ms(int(horizons.max()))} meanwhile. {consequence}"
+            )
+        return notes
+
+    def _try_to_read_horizons(self) -> I64:
+        """Publishing must work without access to the checkpoints."""
+        try:
+            return np.array(self._read_horizons(), np.int64)
+        except FluvialError as error:
+            self._read_error = error
+            return np.zeros(1, np.int64)
+
+    def _find_missed_horizons(self, keys: Spans, times: Longs) -> I64:
+        """Return for each event the horizon that it is behind, or 0."""
+        partitions = partition_for(keys, len(self._horizons))
+        # A record without a key can get to any partition.
+        horizons = np.where(partitions == NO_KEY, self._horizons.max(), self._horizons[partitions])
+        return np.where(times.valid & (times.values < horizons), horizons, 0)
+
+    def _explain(self, horizon_ms: int) -> str:
+        return f"{self._table.time}: expired, because it is before the table's horizon of {iso_from_ms(horizon_ms)}"

@@ -1,0 +1,269 @@
+"""``fluvial import`` as a process: the topic's event, schema and pipelines, and the check for events that workers would reject.
+
+Late events are published like others. The workers then repair their windows.
+"""
+
+import asyncio
+import os
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.connection import bootstrap_servers
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.errors import FluvialError
+from fluvial.operations.imports.event_check import ImportCheck
+from fluvial.operations.imports.horizon_check import HorizonCheck, may_have_horizon
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.producers.convert.named_fields import METRIC, SENSOR_ID, VALUE, RowBuilder
+from fluvial.producers.convert.privacy import check_private_fields, dry_run_keys, topic_privacy_rules
+from fluvial.producers.event_topics import EventTopic, event_fields
+from fluvial.producers.files.checks import DataCheck, check_beginnings, check_ordered_files
+from fluvial.producers.files.conflicts import SharedTimes
+from fluvial.producers.files.event_notes import EventNotes
+from fluvial.producers.files.event_order import EventSorter
+from fluvial.producers.files.events import EventEncoder
+from fluvial.producers.files.import_plan import ImportPlan, ImportRequest, plan_import
+from fluvial.producers.files.importing import FileProgress, FileSummary, Importer, Series, SeriesCounter, dry_run_file
+from fluvial.producers.files.input_files import InputFile
+from fluvial.producers.files.rejections import RejectedFile
+from fluvial.producers.files.source_files import ImportFileError, SourceFile
+from fluvial.producers.ticks import BrokerClock, broker_clock, clock_from, completion_ticks, read_newest_timestamp
+from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.views.deployment.current_horizons import read_current_horizons
+
+# For the events of a dry run, which are not published.
+NO_SCHEMA_ID = 0
+
+CONNECT_SECONDS = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class ImportSummary:
+    """The result of an import, in which every event and tick is acknowledged, or of a dry run.
+
+    ``pseudonyms`` are the fields that are replaced. ``series`` is only known after a dry run. ``notes`` are about lines that
+    share an identity, damaged texts and expired events.
+    """
+
+    files: Sequence[FileSummary]
+    ticks: int
+    seconds: float
+    pseudonyms: Sequence[str]
+    series: Sequence[Series] = ()
+    notes: Sequence[str] = ()
+
+    @property
+    def events(self) -> int:
+        """The number of published events."""
+        return sum(f.events for f in self.files)
+
+
+def import_plan(into: EventTopic, request: ImportRequest, sources: Sequence[SourceFile]) -> ImportPlan:
+    """Validate a request against the topic's event and the files; see `plan_import`."""
+    plan = plan_import(request, event_fields(into.schema), into.key, into.not_empty, sources)
+    table = TableRules.of(into.schema)
+    return plan.with_labels(into.labels) if table is None else replace(plan, table=table)
+
+
+def choose_point_rows(into: EventTopic, request: ImportRequest) -> RowBuilder | None:
+    """Return the rows that line protocol gives for a table, or None if the table or the options are for sensor readings."""
+    table, fields = TableRules.of(into.schema), event_fields(into.schema)
+    sources = {*request.columns.values(), *request.melt, *(field.name for field in fields)}
+    if table is None or {SENSOR_ID, VALUE} <= sources or METRIC in request.columns.values():
+        return None
+    return RowBuilder(fields, table, into.key, into.event_time)
+
+
+def rejected_path(file: InputFile, directory: Path | None) -> Path:
+    """Return the file for rejected lines: next to the file, its folder or its archive, or else in the current directory.
+
+    That of standard input is always a new one, because an earlier one may be the only copy of other lines.
+    """
+    argument = file.argument if file.argument.name not in ("", "..") else file.argument.resolve()
+    argument = Path("stdin") if file.is_piped else argument
+    if directory is None:
+        directory = argument.parent if os.access(argument.parent, os.W_OK) else Path()
+    name = argument.name if file.alone else f"{argument.name}.{file.member.replace('/', '.')}"
+    path = directory / f"{name}.rejected.ndjson"
+    number = 1
+    while file.is_piped and path.exists():
+        number += 1
+        path = directory / f"{name}-{number}.rejected.ndjson"
+    return path
+
+
+async def import_files(
+    settings: Settings,
+    catalog: Catalog,
+    into: EventTopic,
+    plan: ImportPlan,
+    sources: Sequence[SourceFile],
+    *,
+    completing: Sequence[PlannedPipeline] = (),
+    rejected_directory: Path | None = None,
+    report: Callable[[FileProgress], None] = lambda _: None,
+) -> ImportSummary:
+    """Publish the files' events, then the ticks that complete the windows of some pipelines.
+
+    Events are sorted by event time if windows are completed, or if the files are not in order.
+
+    Raises:
+        ImportFileError: the data show that the mapping is wrong. Nothing has been published.
+        ProvisioningError, SchemaError: the topic or its schema is missing.
+        PublishError: an event was not acknowledged.
+        SettingsError: a private field does not exist, or the file of pseudonym keys is not private.
+    """
+    rejected_paths = [rejected_path(s.file, rejected_directory) for s in sources]
+    for path, count in Counter(rejected_paths).items():
+        if count > 1:
+            raise ImportFileError(
+                f"two files would keep their rejected lines in {path}",
+                hint="import the files separately, or their folder",
+            )
+    check_beginnings(sources, plan)
+    event_notes = EventNotes(plan, into.identities)
+    check_private_fields(settings.gateway, catalog, into.topic)
+    privacy = topic_privacy_rules(settings.gateway, into.topic, into.schema, settings.gateway.pseudonyms)
+    partitions = partition_counts(settings.kafka, {into.topic})[into.topic]
+    with Registry(settings.registry) as registry:
+        encoder = Encoder(into.schema, into.schema_id(registry))
+    # Events after a lost one would advance the watermark. The lost one would then be late when the import is repeated.
+    async with Publisher(settings.kafka, gapless=True) as publisher:
+        worker_check, clock = None, BrokerClock()
+        if into.declared:
+            clock = await broker_clock(publisher, into.topic)
+            worker_check = build_worker_check(settings, catalog, into.topic, clock)
+        horizon_check = await asyncio.to_thread(build_horizon_check, settings, catalog, into.topic, worker_check)
+        started = time.monotonic()
+        preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
+        in_order = await asyncio.to_thread(_check_if_ordered, into, plan, sources, completing)
+        with _sorting(into, in_order) as order:
+            check = DataCheck(sources, plan) if in_order is None else None
+            importer = Importer(
+                publisher,
+                into.topic,
+                preparation,
+                into.event_time if completing else None,
+                order=order,
+                check=check,
+                notes=event_notes,
+            )
+            files = [
+                await importer.import_file(source, RejectedFile(path), report)
+                for source, path in zip(sources, rejected_paths, strict=True)
+            ]
+            shared = await asyncio.to_thread(check.finish) if check else in_order
+            await importer.publish_sorted()
+        ticks = 0
+        if completing:
+            keys, latest = importer.latest.result()
+            ticks = await importer.complete(completion_ticks(keys, latest, into.topic, completing, partitions, clock()))
+    notes = [*(shared.notes if shared else ()), *event_notes.finish()]
+    notes += await asyncio.to_thread(horizon_check.list_notes) if horizon_check else []
+    return ImportSummary(files, ticks, time.monotonic() - started, privacy.pseudonyms, notes=notes)
+
+
+async def dry_run(
+    settings: Settings,
+    catalog: Catalog,
+    into: EventTopic,
+    plan: ImportPlan,
+    sources: Sequence[SourceFile],
+    *,
+    completing: Sequence[PlannedPipeline] = (),
+    report: Callable[[FileProgress], None] = lambda _: None,
+) -> ImportSummary:
+    """Read all files and return what an import would do. Kafka's clock is used if it answers.
+
+    Raises:
+        SettingsError: see `import_files`.
+    """
+    check_private_fields(settings.gateway, catalog, into.topic)
+    privacy = topic_privacy_rules(settings.gateway, into.topic, into.schema, settings.gateway.pseudonyms, dry_run_keys)
+    worker_check = None
+    if into.declared:
+        clock = await asyncio.to_thread(_dry_run_clock, settings.kafka, into.topic)
+        worker_check = build_worker_check(settings, catalog, into.topic, clock)
+    horizon_check = await asyncio.to_thread(build_horizon_check, settings, catalog, into.topic, worker_check)
+    started = time.monotonic()
+    encoder = Encoder(into.schema, NO_SCHEMA_ID)
+    preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
+    check_beginnings(sources, plan)
+    event_notes = EventNotes(plan, into.identities)
+    in_order = _check_if_ordered(into, plan, sources, completing)
+    series = SeriesCounter(into.key, into.event_time)
+    check = DataCheck(sources, plan) if in_order is None else None
+    has_series = plan.table is None or catalog.event_topics[into.topic].key is not None
+    files = [
+        dry_run_file(source, preparation, report, series if has_series else None, check, event_notes)
+        for source in sources
+    ]
+    shared = check.finish() if check else in_order
+    notes = [*(shared.notes if shared else ()), *event_notes.finish()]
+    notes += await asyncio.to_thread(horizon_check.list_notes) if horizon_check else []
+    return ImportSummary(files, 0, time.monotonic() - started, privacy.pseudonyms, series.result(), notes)
+
+
+def _check_if_ordered(
+    into: EventTopic, plan: ImportPlan, sources: Sequence[SourceFile], completing: Sequence[PlannedPipeline]
+) -> SharedTimes | None:
+    """Check files that can be published in their own order. Return None if they must be sorted, and checked meanwhile."""
+    if completing and any(f.name == into.event_time for f in plan.fields):
+        return None
+    return check_ordered_files(sources, plan, into.event_time)
+
+
+def _sorting(into: EventTopic, in_order: SharedTimes | None) -> AbstractContextManager[EventSorter | None]:
+    return EventSorter(into.event_time) if in_order is None else nullcontext()
+
+
+def _dry_run_clock(kafka: KafkaSettings, topic: str) -> Callable[[], int]:
+    """Return Kafka's clock, or that of this machine if Kafka does not answer. Blocking."""
+    with suppress(FluvialError):
+        if _accepts_connections(kafka):
+            return clock_from(read_newest_timestamp(kafka, partition_counts(kafka, {topic})))
+    return clock_from(0)
+
+
+def _accepts_connections(kafka: KafkaSettings) -> bool:
+    """Whether a broker accepts connections. A Kafka client would retry for half a minute."""
+    for host, _, port in (b.rpartition(":") for b in bootstrap_servers(kafka)):
+        with suppress(OSError, ValueError), socket.create_connection((host.strip("[]"), int(port)), CONNECT_SECONDS):
+            return True
+    return False
+
+
+def build_horizon_check(
+    settings: Settings, catalog: Catalog, topic: str, worker_check: ImportCheck | None
+) -> HorizonCheck | None:
+    """Return None if no events of the topic expire, or for a dry run without Kafka. Blocking."""
+    table = next((table for table in catalog.tables.values() if table.topic == topic), None)
+    if table is None or not _accepts_connections(settings.kafka) or not may_have_horizon(settings, table):
+        return None
+    return HorizonCheck(catalog, table, worker_check, lambda: read_current_horizons(settings, table))
+
+
+def build_worker_check(
+    settings: Settings, catalog: Catalog, topic: str, clock_ms: Callable[[], int]
+) -> ImportCheck | None:
+    """Return the check of a topic: with the pipelines of `worker.pipelines`, or with all if none reads it.
+
+    None: it is no table, and no pipeline reads it.
+    """
+    for names in (settings.worker.pipelines, ""):
+        plans = catalog.plans(names)
+        if topic in plans:
+            return ImportCheck(
+                plans[topic], max_ahead_ms=int(settings.worker.max_ahead_seconds * 1000), clock_ms=clock_ms
+            )
+    return None

@@ -1,0 +1,82 @@
+"""A single look at a deployment, for ``fluvial status``. What cannot be read is a problem, and hides nothing else."""
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from fluvial.deployment.monitoring.observations import PipelineView, Problem, ServerView
+from fluvial.deployment.monitoring.problems import assess, join_names
+from fluvial.deployment.monitoring.servers import (
+    ANSWER_TIMEOUT_SECONDS,
+    SERVER_NAMES,
+    TIMEOUT_SECONDS,
+    CassandraStatus,
+    NotAnswering,
+    Status,
+)
+from fluvial.errors import FluvialError, TransportError
+from fluvial.settings import Settings
+
+if TYPE_CHECKING:
+    from fluvial.base.transport.lease_topic import LeaseHolder
+    from fluvial.stream_apps.plan.graph import Catalog
+
+# With more tables, only `fluvial doctor` and the sinks look for lost rows, and `fluvial status` shows what sinks have found.
+MAX_SAMPLED_TABLES = 12
+
+
+def read_overview(settings: Settings, status: Status, stopped_servers: Sequence[str]) -> PipelineView:
+    """Return the assessed state. ``stopped_servers`` are processes of the local cluster. Blocking."""
+    view = PipelineView(time.time_ns() // 1_000_000, None, (), (), (), (), (), (), (), ())
+    failures = []
+    if not isinstance(status.kafka, NotAnswering):
+        from fluvial.stream_apps.plan.loading import (
+            load_catalog,  # a report of stopped servers should not wait for numba
+        )
+
+        try:
+            view = observe_deployment(settings, load_catalog(settings), MAX_SAMPLED_TABLES)
+        except FluvialError as error:
+            failures = [Problem("tables and views are not shown", str(error))]
+    view = assess(replace(view, servers=tuple(_describe_servers(status))))
+    problems = [*view.problems, *failures]
+    if stopped_servers:
+        problems.insert(
+            0, Problem(f"stopped on this machine: {join_names(stopped_servers)}; run fluvial up", level="error")
+        )
+    return replace(view, problems=tuple(problems))
+
+
+def read_running_command(settings: Settings, status: Status) -> "LeaseHolder | None":
+    """Return the command that is changing the deployment. If Kafka fails, the overview says so. Blocking."""
+    if isinstance(status.kafka, NotAnswering):
+        return None
+    from fluvial.base.transport.command_lease import find_running_command  # loads numba
+
+    with suppress(TransportError):
+        return find_running_command(settings)
+    return None
+
+
+def observe_deployment(settings: Settings, catalog: "Catalog", max_sampled_tables: int) -> PipelineView:
+    """See `PipelineObserver.observe_once`."""
+    from fluvial.deployment.monitoring.pipeline import PipelineObserver  # loads numba
+
+    with closing(PipelineObserver(settings, catalog, timeout_seconds=TIMEOUT_SECONDS)) as observer:
+        return observer.observe_once(max_sampled_tables)
+
+
+def _describe_servers(status: Status) -> Iterator[ServerView]:
+    for name, answer in zip(SERVER_NAMES, (status.kafka, status.registry, status.cassandra), strict=True):
+        is_slow = name in status.slow_servers
+        nodes = answer.nodes if isinstance(answer, CassandraStatus) else ()
+        if isinstance(answer, NotAnswering):
+            yield ServerView(name, False, answer.reason, is_slow)
+        elif down := [node.address for node in nodes if not node.up]:
+            yield ServerView(name, False, f"{len(nodes) - len(down)} of {len(nodes)} nodes up, down: {', '.join(down)}")
+        else:
+            yield ServerView(
+                name, True, f"its answer took over {ANSWER_TIMEOUT_SECONDS:g} s" if is_slow else "", is_slow
+            )

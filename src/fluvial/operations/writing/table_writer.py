@@ -1,0 +1,246 @@
+"""Checks the rows of a statement like those of an import, and publishes them if all are valid."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import dataclass, replace
+from datetime import UTC
+from functools import cache
+from typing import Self
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.errors import FluvialError, PublishError
+from fluvial.operations.imports.horizon_check import HorizonCheck
+from fluvial.operations.imports.importing import build_worker_check
+from fluvial.operations.writing.former_rows import FormerRows
+from fluvial.operations.writing.ignored_rows import explain_ignored_rows, find_ignored_rows, may_ignore_rows
+from fluvial.operations.writing.rows import compute_inserted_rows, find_deleted_events, find_deletions
+from fluvial.operations.writing.scripts import Delete, Insert
+from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
+from fluvial.producers.convert.times import TimeRules
+from fluvial.producers.event_topics import EventTopic, event_fields, event_topic
+from fluvial.producers.files.events import EncodedEvents, EventEncoder, WorkerCheck
+from fluvial.producers.files.import_plan import ImportPlan
+from fluvial.producers.files.rejections import RejectedLine
+from fluvial.producers.files.source_files import Chunk
+from fluvial.producers.ticks import event_clock
+from fluvial.serving.sql import Database, Options, StatementError
+from fluvial.serving.sql.views.tables import DeletableEventsSource
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.table_schemas import find_event_time
+from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.tables.completeness import TableLacks
+from fluvial.stream_apps.views.tables.stored import StoredTable
+
+CHUNK_ROWS = 65_536
+SHOWN_REASONS = 3
+
+
+@dataclass(frozen=True, slots=True)
+class _Destination:
+    """What is needed to encode and check the rows of one table."""
+
+    topic: EventTopic
+    encoder: Encoder
+    privacy: PrivacyRules
+    check: WorkerCheck | None
+    decoder: Decoder
+    open_reader: Callable[[], TableReader]
+
+
+@dataclass(frozen=True, slots=True)
+class WriteResult:
+    """How many rows of a statement change the table, and what happens to the others."""
+
+    rows: int
+    warnings: tuple[str, ...] = ()
+
+
+class TableWriter:
+    """Runs inserts and deletes. It connects to Kafka at the first one, and stays connected until it is closed. Blocking.
+
+    ``confirm_deletion`` gets a table's name and how many of its events are about to be deleted. It raises to keep them.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        catalog: Catalog,
+        open_database: Callable[[], Database],
+        confirm_deletion: Callable[[str, int], None],
+    ) -> None:
+        self._confirm_deletion = confirm_deletion
+        self._settings = settings
+        self._catalog = catalog
+        self._open_database = open_database
+        self._readers = ExitStack()
+        self._destinations: dict[str, _Destination] = {}
+        self._runner = asyncio.Runner()
+        self._connections = AsyncExitStack()
+        self._publisher: Publisher | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._readers.close()
+        with self._runner:
+            self._runner.run(self._connections.aclose())
+
+    def write(self, statement: Insert | Delete, options: Options) -> WriteResult:
+        """Run a statement, and return when Kafka has acknowledged all of its rows.
+
+        Raises:
+            StatementError: it is invalid, or one of its rows is. Nothing has been written.
+            PublishError: a row was not acknowledged.
+            FluvialError: see `Database.stream`; or the table's topic or schema is missing.
+        """
+        if isinstance(statement, Delete) and not statement.table.primary_key:
+            return self._delete_events(statement, options)
+        topic = statement.table.topic
+        if topic not in self._destinations:
+            self._destinations[topic] = self._describe(statement.table)
+        destination = self._destinations[topic]
+        if isinstance(statement, Insert):
+            fields = {field.name: field for field in event_fields(destination.topic.schema)}
+            rows = compute_inserted_rows(statement, fields, self._open_database, options, self._settings.sql.memory_mb)
+        else:
+            rows = find_deletions(statement, self._open_database(), options)
+            destination = replace(destination, privacy=NO_PRIVACY_RULES)  # a stored key is a pseudonym already
+        can_expire = isinstance(statement, Insert) and find_event_time(statement.table) is not None
+        former_rows = FormerRows(destination.open_reader) if can_expire or may_ignore_rows(statement) else None
+        horizon_check = None
+        if can_expire and former_rows is not None and former_rows.may_have_horizon:
+            read_horizons = former_rows.read_present_horizons
+            horizon_check = HorizonCheck(self._catalog, statement.table, destination.check, read_horizons)
+            destination = replace(destination, check=horizon_check)
+        batches = _encode(rows, destination)
+        _refuse_invalid([line for batch in batches for line in batch.rejected], len(rows))
+        if not batches:
+            return WriteResult(0)
+        self._runner.run(self._publish(topic, batches))
+        result = _predict_result(statement, former_rows, batches, destination.decoder)
+        if horizon_check is None:
+            return result
+        return WriteResult(
+            max(result.rows - horizon_check.published_expired, 0), (*result.warnings, *horizon_check.list_notes())
+        )
+
+    def _delete_events(self, delete: Delete, options: Options) -> WriteResult:
+        from fluvial.operations.erase.deletion import EventDeletion  # an INSERT needs none of that package
+        from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
+
+        source = DeletableEventsSource(self._settings, self._catalog, delete.table.name)
+
+        def select_events(partitions: list[StoredTable], lacks: TableLacks) -> pa.Table:
+            source.content = partitions, lacks
+            events = find_deleted_events(delete, source, self._open_database(), options)
+            if len(events):
+                self._confirm_deletion(delete.table.name, len(events))
+            return events
+
+        group_warnings = [
+            f"the worker group {group} keeps these events until you repeat the statement with its settings"
+            for group in list_unmarked_groups(self._settings, delete.table.topic)
+        ]
+        with source.keep_files():
+            result = EventDeletion(self._settings, self._catalog, delete.table.name).run(select_events)
+        return WriteResult(result.rows, (*result.warnings, *group_warnings))
+
+    def _describe(self, table: SqlTable) -> _Destination:
+        name = table.topic
+        settings = self._settings
+        topic = event_topic(self._catalog, name)
+        check_private_fields(settings.gateway, self._catalog)
+        privacy = topic_privacy_rules(settings.gateway, name, topic.schema, settings.gateway.pseudonyms)
+        clock_ms = event_clock(settings.kafka, partition_counts(settings.kafka, {name}))
+        with Registry(settings.registry) as registry:
+            schema_id = topic.schema_id(registry)
+        return _Destination(
+            topic,
+            Encoder(topic.schema, schema_id),
+            privacy,
+            build_worker_check(settings, self._catalog, name, clock_ms),
+            Decoder(topic.schema, StaticSchemas({schema_id: topic.schema})),
+            cache(lambda: self._readers.enter_context(TableReader(settings, self._catalog, table.name))),
+        )
+
+    async def _publish(self, topic: str, batches: Sequence[EncodedEvents]) -> None:
+        if self._publisher is None or self._publisher.fatal is not None:
+            await self._connections.aclose()
+            # The order of a key's rows decides which one stays.
+            self._publisher = await self._connections.enter_async_context(Publisher(self._settings.kafka, gapless=True))
+        try:
+            for batch in batches:
+                await self._publisher.publish(topic, batch.keys, batch.values)
+            await self._publisher.flush()
+        except PublishError as error:
+            hint = "some rows may have been written; repeat the statement if the table has a primary key or an identity"
+            raise PublishError(error.message, hint=hint) from None
+
+
+def _predict_result(
+    statement: Insert | Delete, former_rows: FormerRows | None, batches: Sequence[EncodedEvents], decoder: Decoder
+) -> WriteResult:
+    """Writing must work without access to the stored table, so then there is only a warning."""
+    total = sum(map(len, batches))
+    name = statement.table.name
+    if former_rows is None or not may_ignore_rows(statement):
+        return WriteResult(total)
+    try:
+        ignored_rows = find_ignored_rows(former_rows.read_partitions(), batches, decoder)
+    except FluvialError as error:
+        return WriteResult(total, (f"cannot check whether {name} ignores any of the rows: {error.message}",))
+    if not ignored_rows:
+        return WriteResult(total)
+    examples = ", ".join(f"row {number}" for number in ignored_rows[:SHOWN_REASONS])
+    if len(ignored_rows) > SHOWN_REASONS:
+        examples += ", …"
+    warning = f"{count_of(len(ignored_rows), 'row')} ignored by {name} ({examples}): {explain_ignored_rows(statement)}"
+    return WriteResult(total - len(ignored_rows), (warning,))
+
+
+def _encode(rows: pa.Table, destination: _Destination) -> list[EncodedEvents]:
+    topic = destination.topic
+    fields = event_fields(topic.schema)
+    plan = ImportPlan(
+        fields,
+        topic.key,
+        topic.not_empty,
+        columns={field.name: field.name for field in fields},
+        constants={},
+        hashes={},
+        melt=(),
+        times=TimeRules(UTC),
+        nulls=(),
+        table=TableRules.of(topic.schema),
+    )
+    encoder = EventEncoder(plan, destination.encoder, privacy=destination.privacy, check=destination.check)
+    return [encoder.encode(_as_chunk(rows, first)) for first in range(0, len(rows), CHUNK_ROWS)]
+
+
+def _as_chunk(rows: pa.Table, first: int) -> Chunk:
+    part = rows.slice(first, CHUNK_ROWS)
+    columns = {name: part[name].combine_chunks() for name in part.column_names}
+    row_numbers = np.arange(len(part)) + first + 1
+    return Chunk(columns, (), row_numbers, (), lambda _: "", len(part), position=0)
+
+
+def _refuse_invalid(rejected: Sequence[RejectedLine], total: int) -> None:
+    if not rejected:
+        return
+    reasons = "; ".join(f"row {line.line}: {line.kind or line.reason}" for line in rejected[:SHOWN_REASONS])
+    count = f"{len(rejected):,} of {total:,} rows are invalid: " if len(rejected) > 1 else ""
+    raise StatementError(count + reasons, hint="correct or remove such rows; the statement has written nothing")

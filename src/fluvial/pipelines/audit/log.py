@@ -1,0 +1,327 @@
+"""Reading from Kafka for an audit, and recomputing the pipelines of a source topic from its log with the oracle."""
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cache, cached_property
+from typing import Any
+from uuid import UUID
+
+import numpy as np
+
+from fluvial.base.diagnostics.progress import ProgressMeter
+from fluvial.base.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
+from fluvial.base.transport.admin import kafka_errors
+from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, named_pipelines
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
+from fluvial.base.transport.groups import GroupPosition
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.ledger.balance import SideTopicCount
+from fluvial.errors import AuditError
+from fluvial.operations.audit.options import RowSelection, WindowStarts
+from fluvial.pipelines.oracle.from_kafka import (
+    KafkaMessage,
+    RegistryUnreachableError,
+    SchemaById,
+    decode_message,
+    parse,
+    read_messages,
+    unframed,
+)
+from fluvial.pipelines.oracle.recompute import Recompute, Sample, Values, every_key
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.settings import RegistrySettings, Settings
+from fluvial.stream_apps.plan.plans import TopicPlan
+
+# The fields of late events and dead letters that an audit needs. The others are skipped.
+_LATE = parse(
+    {
+        "type": "record", "name": "LateEvent", "namespace": "fluvial",
+        "fields": [
+            {"name": "pipeline", "type": "string"}, {"name": "source_topic", "type": "string"},
+            {"name": "source_partition", "type": "int"}, {"name": "source_offset", "type": "long"},
+            {"name": "generation", "type": "int"},
+        ],
+    }
+)  # fmt: skip
+_DEAD = parse(
+    {
+        "type": "record", "name": "DeadLetter", "namespace": "fluvial",
+        "fields": [
+            {"name": "payload", "type": ["null", "bytes"], "default": None}, {"name": "topic", "type": "string"},
+            {"name": "partition", "type": "int"}, {"name": "offset", "type": "long"}, {"name": "stage", "type": "string"},
+            {"name": "error_type", "type": "string"}, {"name": "error_message", "type": "string"},
+        ],
+    }
+)  # fmt: skip
+
+
+@dataclass(slots=True)
+class SideTopicOffsets:
+    """Distinct late events or dead letters of a topic: source offsets by pipeline and partition."""
+
+    topic: str
+    cut: bool
+    offsets: dict[tuple[str, int], set[int]] = field(default_factory=lambda: defaultdict(set))
+
+    def unite_pipelines(self) -> dict[int, set[int]]:
+        """Return the offsets of all pipelines, by partition."""
+        united: dict[int, set[int]] = defaultdict(set)
+        for (_, partition), offsets in self.offsets.items():
+            united[partition] |= offsets
+        return united
+
+    def count(self, name: str, partition: int, covered: int, *, shared: bool = False) -> SideTopicCount:
+        """Return the number of records before ``covered``; see `SideTopicCount`."""
+        return SideTopicCount(
+            self.topic, sum(o < covered for o in self.offsets.get((name, partition), ())), self.cut, shared
+        )
+
+
+def _schemas(settings: RegistrySettings) -> SchemaById:
+    """Return a function that loads writer schemas by id, in the oracle's form, and caches them."""
+
+    @cache
+    def schema(number: int | UUID) -> Any:
+        try:
+            with Registry(settings) as registry:  # there are few schemas
+                return parse(registry.by_id(number))
+        except UnknownSchemaError as e:
+            raise LookupError(e.message) from None
+        except RegistryUnavailableError as e:
+            raise RegistryUnreachableError(e.message) from None
+
+    return schema
+
+
+class AuditReader:
+    """Reads topics for an audit. Raises `AuditError` if Kafka or the registry does not answer."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._connection: Mapping[str, Any] = librdkafka_config(settings.kafka) | {
+            "group.id": settings.kafka.id("oracle")
+        }
+        self.schemas = _schemas(settings.registry)
+
+    @cached_property
+    def erased(self) -> ErasedOffsets:
+        """All erased records that the log still has."""
+        return read_erased(self._settings.kafka)
+
+    @cached_property
+    def _ignored(self) -> ErasedOffsets:
+        generation = self._settings.worker.generation
+        return read_erased(self._settings.kafka, below_generation=generation) if generation else NOTHING_ERASED
+
+    def messages(self, topic: str, partition: int, begin: int, until: int) -> Iterator[KafkaMessage]:
+        """Yield the records of a partition from ``begin`` up to, not including, ``until``, except those that workers ignore.
+
+        Raises:
+            TransportError: Kafka does not answer.
+        """
+        if begin >= until:
+            return
+        ignored = frozenset(self._ignored.get((topic, partition), np.zeros(0)).tolist())
+        with kafka_errors(f"read {topic}[{partition}]"):
+            for message in read_messages(self._connection, topic, partition, begin=begin, until=until):
+                if message.offset() not in ignored:
+                    yield message
+
+    def count(self, topic: str, partition: int, begin: int, until: int, meter: ProgressMeter) -> int:
+        """Count the records of a partition from ``begin`` up to ``until``; the meter counts offsets."""
+        n, last = 0, begin
+        for message in self.messages(topic, partition, begin, until):
+            n += 1
+            if not n & 0xFFF:
+                meter.add(message.offset() - last)
+                last = message.offset()
+        meter.add(max(until - last, 0))
+        return n
+
+    def late(
+        self, topic: str, positions: list[GroupPosition], deployment: DeploymentRecord, meter: ProgressMeter
+    ) -> SideTopicOffsets:
+        """Return the late events of the current generations, by pipeline and source partition."""
+        offsets = SideTopicOffsets(topic, any(p.begin > 0 for p in positions))
+        for position in positions:
+            for message in self.messages(position.topic, position.partition, position.begin, position.end):
+                meter.add()
+                late = self._decoded(message.value(), _LATE)
+                if late is not None and late["generation"] == deployment.generation(late["pipeline"]):
+                    offsets.offsets[late["pipeline"], late["source_partition"]].add(late["source_offset"])
+        return offsets
+
+    def dead_letters(self, plan: TopicPlan, positions: list[GroupPosition], meter: ProgressMeter) -> SideTopicOffsets:
+        """Return the workers' dead letters of a topic, by pipeline and source partition. Repeated ones count once.
+
+        Rows that a sink of raw events could not write are excluded, because the worker has counted them as events. So are
+        the rows that views leave out.
+        """
+        offsets = SideTopicOffsets(plan.dead_letter_topic, any(p.begin > 0 for p in positions))
+        for position in positions:
+            for message in self.messages(position.topic, position.partition, position.begin, position.end):
+                meter.add()
+                dead = self._decoded(message.value(), _DEAD)
+                if (
+                    dead is None
+                    or dead["topic"] != plan.origin_topic
+                    or dead["error_type"] in (EXPRESSION_ERROR, ROW_TOO_LARGE)
+                ):
+                    continue
+                if dead["stage"] not in ("process", "write"):
+                    for name in named_pipelines(dead["error_message"]) or [step.owner for step in plan.steps]:
+                        offsets.offsets[name, dead["partition"]].add(dead["offset"])
+        return offsets
+
+    def rows(self, positions: list[GroupPosition], schema: Any) -> Iterator[Mapping[str, Any]]:
+        """Yield the result rows between each position's ``begin`` and ``end``, with the schema's fields."""
+        for position in positions:
+            for message in self.messages(position.topic, position.partition, position.begin, position.end):
+                row = self._decoded(message.value(), schema)
+                if row is not None:
+                    yield row
+
+    def dead_rows(self, positions: list[GroupPosition], schema: Any) -> Iterator[Mapping[str, Any]]:
+        """Yield the result rows in a result topic's dead letters; payloads that cannot be decoded are skipped."""
+        for position in positions:
+            for message in self.messages(position.topic, position.partition, position.begin, position.end):
+                dead = self._decoded(message.value(), _DEAD)
+                row = self._decoded(dead["payload"], schema) if dead else None
+                if row is not None:
+                    yield row
+
+    def _decoded(self, value: bytes | None, reader: Any) -> Mapping[str, Any] | None:
+        if value is None:
+            return None
+        try:
+            return unframed(value, self.schemas, reader)
+        except RegistryUnreachableError as e:
+            raise AuditError(str(e), hint="check the registry with `fluvial status`") from None
+        except Exception:  # noqa: BLE001 (a record of another kind)
+            return None
+
+
+REPORT_RECORDS = 256
+
+
+@dataclass(frozen=True, slots=True)
+class Recomputed:
+    """The recomputed rows of a pipeline, by partition, for all keys or a sample.
+
+    If the log of a partition no longer has its beginning, ``whole_from`` is the window start (epoch ms) from which all
+    events are certainly available. ``erased`` are keys of erased events, whose rows may be deleted.
+    """
+
+    pipeline: PlannedPipeline
+    parts: tuple[Recompute, ...]
+    sample: Sample | None
+    whole_from: Mapping[int, int]
+    erased: frozenset[Values] = frozenset()
+
+
+@dataclass(slots=True)
+class SourceRecompute:
+    """Recomputes several pipelines of one topic together, so that every record is read and decoded once.
+
+    ``replayed`` has, by pipeline, the time ranges whose late events count. ``erased`` gets, by pipeline, the keys of
+    erased events. ``repaired`` has pipeline and partition wherever repairs may have written rows.
+    """
+
+    topic: str
+    schema: Mapping[str, Any]
+    pipelines: Sequence[PlannedPipeline]
+    upstream_partitions: int
+    max_ahead_ms: int
+    deployment: DeploymentRecord
+    selection: RowSelection
+    replayed: Mapping[str, Sequence[WindowStarts]] = field(default_factory=dict)
+    repaired: Collection[tuple[str, int]] = ()
+    samples: dict[str, Sample] = field(default_factory=dict)
+    parts: dict[str, list[Recompute]] = field(default_factory=dict)
+    first_ms: dict[int, int] = field(default_factory=dict)
+    erased: dict[str, set[Values]] = field(default_factory=lambda: defaultdict(set))
+    # By partition and pipeline, from the ledger.
+    identified_from: Mapping[tuple[int, str], int] = field(default_factory=dict)
+    forgets_from: Mapping[tuple[int, str], int] = field(default_factory=dict)
+    forgets_until: Mapping[tuple[int, str], int] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        """Create the samples; partitions are added by `read`."""
+        for p in self.pipelines:
+            self.parts[p.name] = []
+            if self.selection.sample is not None:
+                self.samples[p.name] = Sample(self.selection.sample, self.selection.seed, self._forgetter(p.name))
+
+    def read(self, log: AuditReader, partition: int, begin: int, covered: int, meter: ProgressMeter) -> None:
+        """Process a partition's records from ``begin`` up to ``covered``.
+
+        Raises:
+            AuditError, TransportError: Kafka or the registry does not answer.
+        """
+        reader = parse(self.schema)
+        parts = [self._part(p, partition) for p in self.pipelines]
+        n = 0
+        erased = frozenset(log.erased.get((self.topic, partition), np.zeros(0)).tolist())
+        try:
+            for message in log.messages(self.topic, partition, begin, covered):
+                record = decode_message(message, log.schemas, reader)
+                if record.offset in erased and record.event is not None:
+                    for p in self.pipelines:
+                        self.erased[p.name].add(tuple(record.event.get(name) for name in p.key))
+                if not n and begin:
+                    self.first_ms[partition] = record.timestamp
+                for part in parts:
+                    part.handle(record)
+                n += 1
+                if not n % REPORT_RECORDS:
+                    meter.add(REPORT_RECORDS)
+        except RegistryUnreachableError as e:
+            raise AuditError(str(e), hint="check the registry with `fluvial status`") from None
+        meter.add(n % REPORT_RECORDS)
+
+    def recomputed(self) -> list[Recomputed]:
+        """Return the result of each pipeline."""
+        return [
+            Recomputed(
+                p,
+                tuple(self.parts[p.name]),
+                self.samples.get(p.name),
+                self._whole_from(p),
+                frozenset(self.erased[p.name]),
+            )
+            for p in self.pipelines
+        ]
+
+    def _whole_from(self, p: PlannedPipeline) -> dict[int, int]:
+        # Deleted events are at most max_ahead_ms later than the first remaining record. Windows that contained them, or
+        # that they closed, are excluded.
+        size = p.window.length_ms
+        return {partition: ms + self.max_ahead_ms + 2 * size for partition, ms in self.first_ms.items()}
+
+    def _part(self, p: PlannedPipeline, partition: int) -> Recompute:
+        part = Recompute(
+            p,
+            partition=partition,
+            upstream_partitions=self.upstream_partitions,
+            max_ahead_ms=self.max_ahead_ms,
+            generation=self.deployment.generation(p.name),
+            wants=self.samples[p.name].admits if p.name in self.samples else every_key,
+            span=self.selection.span,
+            replayed=self.replayed.get(p.name, ()),
+            has_repairs=(p.name, partition) in self.repaired,
+        )
+        part.identified_from = self.identified_from.get((partition, p.name), 0)
+        part.forgets_from = self.forgets_from.get((partition, p.name), 0)
+        part.forgets_until = self.forgets_until.get((partition, p.name), 0)
+        self.parts[p.name].append(part)
+        return part
+
+    def _forgetter(self, name: str) -> Callable[[Values], None]:
+        def forget(values: Values) -> None:
+            for part in self.parts[name]:
+                part.forget(values)
+
+        return forget

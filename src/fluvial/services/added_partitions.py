@@ -1,0 +1,66 @@
+"""Lets workers and sinks wait for `fluvial apply` when a topic gets more partitions, instead of exiting."""
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.deployment import open_worker_records, read_deployment
+from fluvial.errors import FluvialError
+from fluvial.services.reloading import Revision
+from fluvial.settings import Settings
+
+log = logging.getLogger(__name__)
+
+# In the deployment topic. Its value is the revision in which workers have left their group in order to wait.
+WAITING_KEY = "waiting-workers"
+
+
+class PartitionWatch:
+    """Remembers how many partitions each input had when the service began to read it. Creating it blocks."""
+
+    def __init__(self, revision: Revision) -> None:
+        self._counts = _count_partitions(revision)
+        self.first_deployment = revision.deployment
+        self.revision = revision
+
+    async def follow(self, revision: Revision) -> None:
+        """Also watch the new inputs of a revision."""
+        self._counts = await asyncio.to_thread(_count_partitions, revision) | self._counts
+        self.revision = revision
+
+    def was_resized(self) -> bool:
+        """Return whether the division has changed since the start, so that an error may be about deleted topics. Blocking."""
+        with suppress(FluvialError):
+            recorded = read_deployment(self.revision.settings)
+            # Without its topic, the record is empty, and so has another division too.
+            is_newer = recorded.revision > self.first_deployment.revision
+            return is_newer and recorded.division != self.first_deployment.division
+        return False
+
+    def list_grown_topics(self) -> list[str]:
+        """Return the inputs that have more partitions now; none if Kafka does not answer. Blocking."""
+        with suppress(FluvialError):
+            counts = _count_partitions(self.revision)
+            return sorted(topic for topic, count in self._counts.items() if counts.get(topic, 0) > count)
+        return []
+
+
+def _count_partitions(revision: Revision) -> dict[str, int]:
+    catalog = revision.catalog.with_division(revision.deployment.division)
+    topics = catalog.plans(revision.settings.worker.pipelines).keys()
+    return KafkaAdmin.connect(revision.settings.kafka).find_partition_counts(topics)
+
+
+def announce_waiting_workers(settings: Settings, revision: int) -> None:
+    """Tell `fluvial apply` that it need not do their work. Blocking."""
+    try:
+        open_worker_records(settings).write({WAITING_KEY: revision})
+    except FluvialError as error:
+        log.warning("cannot record that this worker waits: %s", error.message)
+
+
+def has_waiting_workers(settings: Settings) -> bool:
+    """Return whether workers have announced that they will return with the next revision. Blocking."""
+    revision = open_worker_records(settings).read_newest(WAITING_KEY)
+    return revision is not None and revision == read_deployment(settings).revision

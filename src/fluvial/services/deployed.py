@@ -1,0 +1,62 @@
+"""Run a worker or sink with the views and pipelines that match the deployment, and follow its changes."""
+
+import logging
+from collections.abc import Sequence
+from functools import partial
+
+from fluvial.deployment.changes.services import wait_for_revision
+from fluvial.deployment.monitoring.health import monitored
+from fluvial.errors import FluvialError
+from fluvial.services.added_partitions import PartitionWatch, announce_waiting_workers
+from fluvial.services.lifecycle import run_service, stop_on_signal
+from fluvial.services.reloading import FollowRevisions, Reloader, Revision, Service
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+
+log = logging.getLogger(__name__)
+
+
+def run_deployed(settings: Settings, catalog: Catalog, name: str, service: Service) -> None:
+    """Run a service until it ends. See `Reloader` and `run_service`.
+
+    Raises:
+        ChangeError: a declaration has changed without `fluvial apply`.
+    """
+    reloader = Reloader(settings, catalog)
+    if reloader.is_idle:
+        log.warning("no pipeline is left: waiting until the deployment changes")
+        run_service(settings, _idle(settings, name, "all pipelines are left out"), reloader.wait_for_restart)
+        return
+    partitions = PartitionWatch(reloader.revision)
+
+    async def run_watched(revision: Revision, follow: FollowRevisions) -> None:
+        await service(revision, lambda selected, reloads: follow(selected, [partitions.follow, *reloads]))
+
+    try:
+        run_service(settings, reloader.run(run_watched), reloader.wait_for_restart)
+        return
+    except FluvialError as error:
+        # Many checks can be the first to notice them, so the error does not decide.
+        topics = partitions.list_grown_topics()
+        if not topics and not partitions.was_resized():
+            raise
+        log.error("%s", error)
+    if topics:
+        _wait_for_apply(settings, name, topics, partitions.revision.deployment.revision)
+    else:
+        restart = partial(wait_for_revision, settings, partitions.first_deployment.revision)
+        run_service(settings, _idle(settings, name, "a resize has replaced the topics"), restart)
+
+
+def _wait_for_apply(settings: Settings, name: str, topics: Sequence[str], revision: int) -> None:
+    if name != "sink":
+        announce_waiting_workers(settings, revision)
+    reason = f"partitions were added to {', '.join(topics)}: waiting for `fluvial apply`"
+    log.warning("%s", reason)
+    run_service(settings, _idle(settings, name, reason), partial(wait_for_revision, settings, revision))
+
+
+async def _idle(settings: Settings, name: str, reason: str) -> None:
+    async with monitored(settings.watch, name, lambda: reason):
+        with stop_on_signal() as stop:
+            await stop.wait()

@@ -1,0 +1,163 @@
+"""The copiers of external topics: as the process ``fluvial copier``, and as a part of ``fluvial run``."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from fluvial.base.diagnostics.metrics import MetricFamily
+from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.formats.avro.schema import DatumWriter, load_schema
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.gaps import AcceptedGaps
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.monitoring.health import monitored
+from fluvial.errors import FluvialError, PipelineError
+from fluvial.producers.external.positions import read_position
+from fluvial.producers.external.tasks import cancel_all, first_of
+from fluvial.services.lifecycle import stop_on_signal
+from fluvial.services.memory import reuse_batch_memory
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.copy_names import letter_topic, position_topic
+from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
+
+if TYPE_CHECKING:
+    from fluvial.producers.external.copier import Copier
+
+# Copiers are slow to import, so only deployments with external topics do that.
+
+REVISION_SECONDS = 5.0
+
+
+class Copiers:
+    """A copier for each external topic of the configured pipelines; there may be none."""
+
+    def __init__(self, copiers: Sequence["Copier"]) -> None:
+        self._copiers = copiers
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def not_ready_reason(self) -> str | None:
+        """Return why a copier is not ready, or None."""
+        return "; ".join(filter(None, (copier.not_ready_reason() for copier in self._copiers))) or None
+
+    def collect(self) -> Iterator[MetricFamily]:
+        """Return the metrics."""
+        if self._copiers:
+            from fluvial.producers.external.progress import copier_metrics
+
+            active = {copier.topic: progress for copier in self._copiers if (progress := copier.progress) is not None}
+            yield from copier_metrics([copier.counts for copier in self._copiers], active)
+            yield from (copier.limit.describe_pause() for copier in self._copiers)
+
+    async def run(self) -> None:
+        """Copy and write ticks until cancelled.
+
+        Raises:
+            FluvialError: a copier cannot continue.
+        """
+        self._tasks = [asyncio.create_task(copier.run()) for copier in self._copiers]
+        if not self._tasks:
+            await asyncio.Event().wait()
+        done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
+
+    async def catch_up(self, report: ReportProgress) -> None:
+        """Copy the records that the sources have now, and announce that the copies are complete up to this time.
+
+        Raises:
+            FluvialError: a copier cannot continue.
+        """
+
+        def report_remaining(source: str, remaining: int) -> None:
+            report(ProgressStep(source, f"{remaining:,} records to copy" if remaining else "ready: copied"))
+
+        self._tasks = [asyncio.create_task(c.catch_up(partial(report_remaining, c.source))) for c in self._copiers]
+        if self._tasks:
+            done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_EXCEPTION)
+            for task in done:
+                task.result()
+
+    async def close(self) -> None:
+        """Stop the copiers, and wait until they have ended their transactions and left their groups."""
+        await cancel_all(self._tasks)
+
+
+@asynccontextmanager
+async def open_copiers(
+    settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None = None
+) -> AsyncIterator[Copiers]:
+    """Provide the copiers, and stop them afterwards. ``from_available`` are gaps in their sources that may be skipped.
+
+    Raises:
+        FluvialError: a declaration cannot work, or a topic or schema is missing.
+    """
+    topics = catalog.external_topics(settings.worker.pipelines)
+    if not topics:
+        yield Copiers(())
+        return
+    from fluvial.producers.external.conversion import new_converter
+    from fluvial.producers.external.copier import Copier
+
+    with Registry(settings.registry) as registry:
+        parts = []
+        for topic in topics:
+            converter = new_converter(settings, catalog, registry, topic)
+            letter_writer = new_letter_writer(registry, topic.name)
+            parts.append(Copier(settings, converter, letter_writer, from_available or AcceptedGaps()))
+            parts[-1].check_topics()
+        copiers = Copiers(parts)
+        try:
+            yield copiers
+        finally:
+            await copiers.close()
+
+
+def new_letter_writer(registry: Registry, topic: str) -> DatumWriter:
+    """Return the writer for the dead letters of a copy's source.
+
+    Raises:
+        SchemaError: their schema is not registered.
+    """
+    schema = load_schema(DEAD_LETTER)
+    return DatumWriter(schema, registry.schema_id(f"{letter_topic(topic)}-value", schema))
+
+
+async def wait_for_changed_copy(settings: Settings, catalog: Catalog) -> str:
+    """Return the reason for a restart, as soon as `fluvial apply` has changed a copy. Copiers may not read its own record."""
+    topics = [topic.name for topic in catalog.external_topics(settings.worker.pipelines)]
+    admin = KafkaAdmin.connect(settings.kafka, REVISION_SECONDS)
+    revisions: dict[str, int] = {}
+    while True:
+        with suppress(FluvialError):  # the copiers report it
+            for topic in topics:
+                revision = await _read_revision(settings, admin, topic)
+                if revisions.setdefault(topic, revision) != revision:
+                    return f"the declaration of {topic} has changed"
+        await asyncio.sleep(REVISION_SECONDS)
+
+
+async def _read_revision(settings: Settings, admin: KafkaAdmin, topic: str) -> int:
+    await admin.require_topic(position_topic(topic))
+    position = await read_position(settings.kafka, topic)
+    return position.history.revision if position else 0
+
+
+async def run_copier(settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None = None) -> None:
+    """Copy the external topics until SIGINT or SIGTERM.
+
+    Raises:
+        FluvialError: there are none, or a copier could not start or has failed.
+    """
+    if not catalog.external_topics(settings.worker.pipelines):
+        raise PipelineError(
+            "no table or pipeline reads an external topic",
+            hint="no copier is needed; to declare one, see docs/ingest.md#read-an-existing-kafka-topic",
+        )
+    reuse_batch_memory()
+    with stop_on_signal() as stop:
+        async with (
+            open_copiers(settings, catalog, from_available) as copiers,
+            monitored(settings.watch, "copier", copiers.not_ready_reason, copiers.collect),
+        ):
+            await first_of(copiers.run(), stop.wait())

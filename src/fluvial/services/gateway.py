@@ -1,0 +1,382 @@
+"""``fluvial gateway`` as a process: topics, registry, publisher, keys, HTTP, gRPC, MQTT, and an orderly shutdown."""
+
+import asyncio
+import contextlib
+import logging
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
+from inspect import isasyncgenfunction
+from typing import Any
+from urllib.parse import urlsplit
+
+import grpc
+
+from fluvial.base.diagnostics.traces import traced
+from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.bulk import BulkPublisher
+from fluvial.base.transport.registry import Registry
+from fluvial.base.web.access_log import access_log, begin_request, observed_logins
+from fluvial.base.web.http_server import HttpServer
+from fluvial.base.web.loopback import is_loopback, loopback_only
+from fluvial.errors import FluvialError, SettingsError
+from fluvial.producers.convert.mapping import load_mappings
+from fluvial.producers.gateway.auth import authenticator
+from fluvial.producers.gateway.grpc_service import LoopbackInterceptor, grpc_server, set_serving
+from fluvial.producers.gateway.http_app import http_app
+from fluvial.producers.gateway.idempotency import ResponseStore
+from fluvial.producers.gateway.ingest import IngestService
+from fluvial.producers.gateway.lookups import version_validators
+from fluvial.producers.gateway.metrics import BridgeCounts
+from fluvial.producers.gateway.mqtt import MqttBridge, SubscriptionFile
+from fluvial.producers.gateway.mqtt_delivery import RejectedMessageFile
+from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_routes
+from fluvial.producers.gateway.sparkplug import BirthFile
+from fluvial.producers.gateway.validation import EventValidator, event_validators
+from fluvial.producers.ticks import event_clock
+from fluvial.services.following import following_declarations, require_registered, require_stored
+from fluvial.services.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
+from fluvial.services.timed_garbage import collect_garbage_by_time
+from fluvial.settings import GatewaySettings, Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.step import TableStep
+
+log = logging.getLogger(__name__)
+
+READY_TIMEOUT_SECONDS = 5.0
+# Readiness requests need no key, so they share one request to Kafka within this time.
+READY_SECONDS = 1.0
+# Small requests have been collected already, before their check.
+LINGER_MS = 5
+ABANDON_SECONDS = 2.0
+BRIDGE_SECONDS = 5.0
+
+
+class GatewayError(FluvialError):
+    """A gateway cannot start, or has failed."""
+
+
+async def run_gateway(settings: Settings, catalog: Catalog) -> None:
+    """Serve until SIGINT or SIGTERM. Then reject new requests, complete current ones, and return.
+
+    Raises:
+        GatewayError, SettingsError: an address is in use or not safe without keys, or the producer has failed
+            permanently.
+        FluvialError: Kafka's topics or the registry's schemas are missing.
+    """
+    gateway = settings.gateway
+    _check(gateway)
+    raise_open_file_limit(2 * gateway.max_connections + SPARE_FILES)
+    authenticate = authenticator(gateway)
+    mappings = load_mappings(gateway.mqtt_mappings, gateway.mqtt_time_zone)
+    with Registry(settings.registry) as registry:
+        topics = await asyncio.to_thread(event_validators, settings, catalog, registry)
+        lookups = await asyncio.to_thread(version_validators, settings, catalog, registry)
+        full_names = {validator.topic for validator in topics.values()}
+        counted = await asyncio.to_thread(partition_counts, settings.kafka, full_names)
+        clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)
+        async with (
+            traced(settings.traces, "gateway") as tracing,
+            BulkPublisher(settings.kafka, linger_ms=LINGER_MS) as publisher,
+        ):
+            ingest = IngestService(
+                publisher,
+                topics | lookups,
+                max_in_flight=gateway.max_in_flight,
+                max_in_flight_bytes=gateway.max_in_flight_bytes,
+                ack_timeout_seconds=gateway.ack_timeout_seconds,
+                events_per_second=gateway.events_per_second,
+                clock_ms=clock_ms,
+                traces=tracing,
+                responses=ResponseStore(gateway.idempotency_bytes),
+            )
+
+            async def kafka() -> str | None:
+                try:
+                    async with asyncio.timeout(READY_TIMEOUT_SECONDS):
+                        await asyncio.to_thread(partition_counts, settings.kafka, set(full_names))
+                except (FluvialError, TimeoutError) as e:
+                    return f"Kafka does not answer: {e or 'timeout'}"
+                return None
+
+            def login_failed() -> None:
+                ingest.failed_logins += 1
+
+            login = observed_logins(authenticate, login_failed)
+            kafka_ready = cached(kafka, READY_SECONDS)
+            counts = BridgeCounts()
+
+            async def ready() -> str | None:
+                return await kafka_ready() or counts.problem
+
+            app = http_app(
+                ingest, login, ready, max_body_bytes=gateway.max_body_bytes, bridge=counts, mappings=mappings
+            )
+            guarded_app = loopback_only(app) if gateway.auth == "none" else app
+            guarded_app = access_log(guarded_app) if gateway.access_log else guarded_app
+            http = HttpServer(guarded_app, gateway.http_url, gateway)
+            rpc, health = grpc_server(
+                ingest, login, window_bytes=gateway.window_bytes, max_message_bytes=gateway.max_body_bytes,
+                max_connections=gateway.max_connections,
+                interceptors=(
+                    *((AccessLogInterceptor(),) if gateway.access_log else ()),
+                    *((LoopbackInterceptor(),) if gateway.auth == "none" else ()),
+                ),
+            )  # fmt: skip
+            _bind(rpc, gateway)
+            await rpc.start()
+            await set_serving(health, True)
+            log.info(
+                "gateway: HTTP at %s, gRPC at %s, topics %s", gateway.http_url, gateway.grpc_target, ", ".join(topics)
+            )
+
+            async def close() -> None:
+                ingest.close()
+                http.should_exit = True
+                await set_serving(health, False)
+                await rpc.stop(gateway.drain_seconds)
+
+            async def switch(current: Catalog, edited: Catalog) -> None:
+                known_topics = {validator.topic for validator in ingest.topics.values()}
+                changed = await asyncio.to_thread(
+                    _build_changed_validators, settings, registry, current, edited, known_topics
+                )
+                # Removed tables stay: MQTT routes and requests in progress may refer to them.
+                validators = {**ingest.topics, **changed}
+                if gateway.mqtt_url is not None:
+                    gateway_routes(gateway, _list_fields(validators))  # they may need a removed column
+                ingest.topics = validators
+                # `fluvial apply` may delete their topics, which must not make the gateway unready.
+                full_names.intersection_update(edited.event_topics)
+
+            async with (
+                following_declarations(settings, catalog, switch),
+                _run_bridge(ingest, topics, counts, gateway) as bridging,
+                collect_garbage_by_time(),
+            ):
+                broken = asyncio.create_task(publisher.broken.wait())
+                await _serve(http, gateway, {broken, *([bridging] if bridging else [])}, close)
+                broken.cancel()
+            # The clients have received "outcome unknown". Kafka may be unreachable for longer than a shutdown
+            # may take.
+            await publisher.flush_or_abandon(ABANDON_SECONDS)
+            if publisher.fatal is not None:
+                raise GatewayError(f"the producer has failed for good: {publisher.fatal}", hint="restart the gateway")
+            log.info("gateway: all accepted events are in Kafka")
+
+
+def _build_changed_validators(
+    settings: Settings, registry: Registry, current: Catalog, edited: Catalog, known_topics: Set[str]
+) -> dict[str, EventValidator]:
+    """Return the validators of new and changed tables. ``known_topics`` include those of removed tables. Blocking.
+
+    Raises:
+        NotAppliedError: a worker would leave a new column out of the stored rows.
+    """
+    changed_topics = {topic for topic, _ in _describe_tables(edited).items() - _describe_tables(current).items()}
+    if not changed_topics:
+        return {}
+    require_registered(settings, edited)
+    stored_tables = edited.select_tables(settings.worker.pipelines)
+    # No worker reads a new topic with another declaration.
+    altered_topics = changed_topics & known_topics
+    if altered := [table for table in stored_tables if table.topic in altered_topics]:
+        require_stored(settings, altered)
+    partition_counts(settings.kafka, changed_topics)  # the gateway may lack the permission for a new one
+    validators = event_validators(settings, edited, registry)
+    return {name: validator for name, validator in validators.items() if validator.topic in changed_topics}
+
+
+def _describe_tables(catalog: Catalog) -> dict[str, tuple[str, str]]:
+    """Return what the validator of each table depends on, by topic."""
+    tables = (table for table in catalog.tables.values() if not table.source)
+    return {one.topic: (TableStep(one).declaration_digest, repr(catalog.schema_of(one.topic))) for one in tables}
+
+
+def _list_fields(validators: Mapping[str, EventValidator]) -> dict[str, Sequence[str]]:
+    return {topic: [field.name for field in validator.fields] for topic, validator in validators.items()}
+
+
+class AccessLogInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
+    """Logs every gRPC call when it has ended, like `access_log` for HTTP."""
+
+    async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], details: Any) -> Any:
+        """Return the handler of the call, with logging."""
+        write = begin_request()
+        handler = await continuation(details)
+        if handler is None:
+            return None
+        kind = next(k for k in ("unary_unary", "unary_stream", "stream_unary", "stream_stream") if getattr(handler, k))
+        handle = getattr(handler, kind)
+
+        def end(context: Any, otherwise: grpc.StatusCode) -> None:
+            status = (context.code() or otherwise).name
+            write(client=context.peer(), method="gRPC", path=details.method, status=status)
+
+        async def answer(request: Any, context: Any) -> Any:
+            outcome = grpc.StatusCode.CANCELLED
+            try:
+                response = await handle(request, context)
+                outcome = grpc.StatusCode.OK
+                return response
+            finally:
+                end(context, outcome)
+
+        async def answers(request: Any, context: Any) -> AsyncIterator[Any]:
+            outcome = grpc.StatusCode.CANCELLED
+            try:
+                async for each in handle(request, context):
+                    yield each
+                outcome = grpc.StatusCode.OK
+            finally:
+                end(context, outcome)
+
+        return handler._replace(**{kind: answers if isasyncgenfunction(handle) else answer})
+
+
+@contextlib.asynccontextmanager
+async def _run_bridge(
+    ingest: IngestService, topics: dict[str, EventValidator], counts: BridgeCounts, gateway: GatewaySettings
+) -> AsyncIterator["asyncio.Task[None] | None"]:
+    """Run the MQTT bridge if a broker is configured; yield its task."""
+    if gateway.mqtt_url is None:
+        yield None
+        return
+    if urlsplit(gateway.mqtt_url).scheme not in ("mqtt", "mqtts") or not urlsplit(gateway.mqtt_url).hostname:
+        raise SettingsError(f"gateway.mqtt_url {gateway.mqtt_url} is not mqtt://host:port", hint="correct it")
+    if (gateway.mqtt_cert is None) != (gateway.mqtt_key is None) or (
+        gateway.mqtt_cert and urlsplit(gateway.mqtt_url).scheme != "mqtts"
+    ):
+        raise SettingsError(
+            "gateway.mqtt_cert and gateway.mqtt_key belong together, and need TLS",
+            hint="set both, and use mqtts:// in gateway.mqtt_url",
+        )
+    routes = gateway_routes(gateway, _list_fields(topics))
+    if gateway.mqtt_sparkplug_host and not any(r.is_sparkplug for r in routes):
+        raise SettingsError(
+            "gateway.mqtt_sparkplug_host is set, but no route reads Sparkplug data",
+            hint="add spBv1.0/#=iot.readings to gateway.mqtt_routes",
+        )
+    bridge = MqttBridge(
+        ingest,
+        routes,
+        RejectedMessageFile(gateway.mqtt_rejected).append,
+        counts,
+        url=gateway.mqtt_url,
+        client_id=gateway.mqtt_client_id,
+        group=gateway.mqtt_group,
+        username=gateway.mqtt_username,
+        ca=gateway.mqtt_ca,
+        certificate=(gateway.mqtt_cert, gateway.mqtt_key) if gateway.mqtt_cert and gateway.mqtt_key else None,
+        version=gateway.mqtt_version,
+        password=lambda: gateway.secret("mqtt_password"),
+        births=BirthFile(gateway.mqtt_births) if any(r.is_sparkplug for r in routes) else None,
+        subscriptions=SubscriptionFile(gateway.mqtt_subscriptions),
+        sparkplug_host=gateway.mqtt_sparkplug_host,
+    )
+    stop = asyncio.Event()
+    running = asyncio.create_task(bridge.run(stop))
+    try:
+        yield running
+    finally:
+        stop.set()
+        _, late = await asyncio.wait({running}, timeout=BRIDGE_SECONDS)
+        if late:
+            log.warning("mqtt: Kafka does not acknowledge events; the MQTT broker keeps the messages")
+            running.cancel()
+            await asyncio.wait({running})
+        else:
+            running.result()
+
+
+def gateway_routes(gateway: GatewaySettings, topics: dict[str, Sequence[str]]) -> tuple[MqttRoute, ...]:
+    """Return the configured MQTT routes; ``topics`` has the fields of each event topic.
+
+    Raises:
+        SettingsError: a route or a payload mapping is invalid.
+    """
+    return parse_routes(gateway.mqtt_routes, topics, load_mappings(gateway.mqtt_mappings, gateway.mqtt_time_zone))
+
+
+async def _serve(
+    http: HttpServer,
+    gateway: GatewaySettings,
+    vital: "set[asyncio.Task[Any]]",
+    close: Callable[[], Awaitable[None]],
+) -> None:
+    """Serve until stopped or until a vital task ends. Then complete current requests, and close HTTP and gRPC."""
+
+    async def end(stop: asyncio.Event) -> None:
+        waiting = asyncio.create_task(stop.wait())
+        await asyncio.wait({waiting, *vital}, return_when=asyncio.FIRST_COMPLETED)
+        waiting.cancel()
+        http.should_exit = True
+
+    with stop_on_signal() as stop:
+        ending = asyncio.create_task(end(stop))
+        closing = asyncio.create_task(_close_after(ending, close))
+        try:
+            await http.serve()
+        except SystemExit:  # raised by uvicorn if it cannot start
+            raise GatewayError(
+                f"cannot serve HTTP at {gateway.http_url}",
+                hint="the address may be in use: choose another gateway.http_url",
+            ) from None
+        finally:
+            ending.cancel()
+            await asyncio.gather(closing, return_exceptions=True)
+
+
+async def _close_after(ending: "asyncio.Task[None]", close: Callable[[], Awaitable[None]]) -> None:
+    await asyncio.wait({ending})
+    await close()
+
+
+def _bind(rpc: Any, gateway: GatewaySettings) -> int:
+    try:
+        if gateway.tls_cert and gateway.tls_key:
+            ca = gateway.tls_client_ca.read_bytes() if gateway.tls_client_ca else None
+            pair = (gateway.tls_key.read_bytes(), gateway.tls_cert.read_bytes())
+            credentials = grpc.ssl_server_credentials([pair], ca, require_client_auth=ca is not None)
+            return int(rpc.add_secure_port(gateway.grpc_target, credentials))
+        return int(rpc.add_insecure_port(gateway.grpc_target))
+    except (RuntimeError, OSError) as e:
+        raise GatewayError(
+            f"cannot serve gRPC at {gateway.grpc_target}: {e}",
+            hint="the address may be in use: choose another gateway.grpc_target",
+        ) from None
+
+
+def _check(gateway: GatewaySettings) -> None:
+    url = urlsplit(gateway.http_url)
+    if url.scheme != ("https" if gateway.tls_cert else "http") or url.hostname is None or url.port is None:
+        raise SettingsError(
+            f"gateway.http_url {gateway.http_url} is not http://host:port (https with gateway.tls_cert)",
+            hint="correct it",
+        )
+    if (gateway.tls_cert is None) != (gateway.tls_key is None) or (gateway.tls_client_ca and not gateway.tls_cert):
+        raise SettingsError(
+            "gateway.tls_cert and gateway.tls_key belong together",
+            hint="set both; gateway.tls_client_ca requires them",
+        )
+    _check_tls(gateway)
+    hosts = (url.hostname, gateway.grpc_target.rpartition(":")[0].strip("[]"))
+    if gateway.auth == "none" and (reached := [h for h in hosts if not is_loopback(h)]):
+        raise SettingsError(
+            f"gateway.auth is none, but {' and '.join(reached)} can be reached from elsewhere",
+            hint="set gateway.auth=keys, or use a loopback address",
+        )
+
+
+def _check_tls(gateway: GatewaySettings) -> None:
+    if gateway.tls_cert is None or gateway.tls_key is None:
+        return
+    try:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(gateway.tls_cert, gateway.tls_key, password="")  # prevents a prompt
+        if gateway.tls_client_ca:
+            context.load_verify_locations(gateway.tls_client_ca)
+    except OSError as e:
+        raise SettingsError(
+            f"gateway.tls_cert, tls_key or tls_client_ca cannot be used: {e}",
+            hint="use readable PEM files; the key must belong to the certificate and have no password",
+        ) from None

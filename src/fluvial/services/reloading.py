@@ -1,0 +1,171 @@
+"""Lets running workers and sinks follow `fluvial apply`: in place if only SQL has changed, and otherwise with a restart."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from typing import NamedTuple
+
+from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.base.transport.gaps import MissingOffsetsError
+from fluvial.deployment.changes.progress import list_awaited_steps
+from fluvial.deployment.changes.services import deployed_settings, settings_without, wait_for_revision
+from fluvial.errors import FluvialError, LostStateError, ViewMemoryError
+from fluvial.services.lifecycle import digest_files
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import declares_sql_in_python, list_python_files, reload_sql_files
+
+log = logging.getLogger(__name__)
+
+
+class Revision(NamedTuple):
+    """What a service runs. The settings select only what matches the deployment."""
+
+    settings: Settings
+    catalog: Catalog
+    deployment: DeploymentRecord
+
+
+# Lets a worker or a sink continue with a revision.
+Reload = Callable[[Revision], Awaitable[None]]
+# A service runs its apps in this block. It passes the settings with which it has built them.
+FollowRevisions = Callable[[Settings, Sequence[Reload]], AbstractAsyncContextManager[None]]
+Service = Callable[[Revision, FollowRevisions], Awaitable[None]]
+
+
+def ignore_revisions(settings: Settings, reloads: Sequence[Reload]) -> AbstractAsyncContextManager[None]:
+    """The `FollowRevisions` of a service that its caller restarts."""
+    return nullcontext()
+
+
+class _FailedAfterReloadError(Exception):
+    """Keeps a service from trying again with the declarations of its start."""
+
+
+class Reloader:
+    """Follows the revisions for one process. Creating it blocks, and raises like `deployed_settings`."""
+
+    def __init__(self, settings: Settings, catalog: Catalog) -> None:
+        self._settings = settings
+        self._python_digest = digest_files(list_python_files(settings))
+        deployment = read_deployment(settings)
+        narrowed = deployed_settings(settings, catalog, deployment)
+        #: Whether everything is left out, so that there is nothing to `run`.
+        self.is_idle = narrowed is None
+        self._revision = Revision(narrowed or settings, catalog, deployment)
+        self._restart_reasons = asyncio.Queue[str]()
+
+    @property
+    def revision(self) -> Revision:
+        """The newest one that the service follows."""
+        return self._revision
+
+    async def run(self, service: Service) -> None:
+        """Run a service until it ends."""
+        while True:
+            with suppress(_FailedAfterReloadError):
+                return await service(self._revision, self._following)
+
+    async def wait_for_restart(self) -> str:
+        """Return the reason, as soon as there is a change that the service cannot follow in place."""
+        if self.is_idle:
+            return await wait_for_revision(self._settings, self._revision.deployment.revision)
+        return await self._restart_reasons.get()
+
+    @asynccontextmanager
+    async def _following(self, settings: Settings, reloads: Sequence[Reload]) -> AsyncIterator[None]:
+        first_revision = self._revision
+        task = asyncio.create_task(self._follow(first_revision._replace(settings=settings), reloads))
+        try:
+            yield
+        except (LostStateError, MissingOffsetsError, ViewMemoryError) as error:
+            if self._revision is first_revision:
+                raise
+            log.warning("Starting again from the last checkpoints: %s", error.message)
+            raise _FailedAfterReloadError from None
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _follow(self, running: Revision, reloads: Sequence[Reload]) -> None:
+        try:
+            while True:
+                reason = await wait_for_revision(self._settings, running.deployment.revision)
+                revision = await asyncio.to_thread(self._load_revision)
+                selected = self._without_failed_steps(revision, running) if revision else None
+                if (
+                    revision is None
+                    or selected is None
+                    or _describe_fixed_parts(selected) != _describe_fixed_parts(running)
+                ):
+                    break
+                self._revision = revision
+                running = selected
+                # Each mostly waits for servers. As in separate processes, they need no order.
+                errors = await asyncio.gather(*(reload(running) for reload in reloads), return_exceptions=True)
+                for failure in filter(None, errors):
+                    raise failure
+                log.info("continuing with revision %d of the deployment", running.deployment.revision)
+        except Exception as error:
+            log.warning("cannot reload: %s", error, exc_info=not isinstance(error, FluvialError))
+            reason = "the deployment has changed"
+        self._restart_reasons.put_nowait(reason)
+
+    def _load_revision(self) -> Revision | None:
+        """Return the newest revision; None if it needs a restart. Blocking."""
+        settings = self._settings
+        catalog = self._revision.catalog
+        deployment = read_deployment(settings)
+        if not deployment.can_reload_from(self._revision.deployment) or declares_sql_in_python(settings, catalog):
+            return None
+        if digest_files(list_python_files(settings)) != self._python_digest:
+            return None
+        try:
+            catalog = catalog if deployment.is_altering else reload_sql_files(settings, catalog)
+        except FluvialError as error:  # such as the next edit, while `fluvial apply` still runs
+            log.warning("continuing with the loaded declarations: %s", error)
+        if not deployment.is_altering and _may_have_former_functions(catalog, deployment):
+            return None
+        narrowed = deployed_settings(settings, catalog, deployment)
+        return None if narrowed is None else Revision(narrowed, catalog, deployment)
+
+    def _without_failed_steps(self, revision: Revision, running: Revision) -> Revision | None:
+        """Keep out what the service has left out after an error, unless it is rebuilt. Return None if nothing remains."""
+        failed_names = [
+            name
+            for name in _list_steps(self._revision) - _list_steps(running)
+            if revision.deployment.generation(name) == running.deployment.generation(name)
+        ]
+        if not failed_names:
+            return revision
+        settings = settings_without(revision.settings, revision.catalog, failed_names)
+        return None if settings is None else revision._replace(settings=settings)
+
+
+def _may_have_former_functions(catalog: Catalog, deployment: DeploymentRecord) -> bool:
+    """A function also changes with a module that it imports, or a version that it reads. Only a new process sees that."""
+    rebuilds = deployment.rebuilds
+    calling = (view for view in catalog.views if view.stored_function_names and view.name in rebuilds)
+    return any(
+        rebuilds[view.name].is_unfinished and not view.can_continue(rebuilds[view.name].digest) for view in calling
+    )
+
+
+def _list_steps(revision: Revision) -> set[str]:
+    return {step.name for step in list_awaited_steps(revision.catalog, revision.settings.worker.pipelines)}
+
+
+def _describe_fixed_parts(revision: Revision) -> tuple[object, ...]:
+    """Return what a service sets up only at its start: pipelines, copiers, their schemas, and the tasks of tables."""
+    catalog = revision.catalog
+    names = revision.settings.worker.pipelines
+    external_topics = catalog.external_topics(names)
+    topics = {topic for topic, plan in catalog.plans(names).items() if len(plan.steps) > len(plan.erasing_steps)}
+    topics.update(topic.name for topic in external_topics)
+    return (
+        {pipeline.name for pipeline in catalog.select(names)},
+        external_topics,
+        {topic: catalog.schema_of(topic) for topic in topics},
+        bool(catalog.select_tables(names)),
+    )

@@ -1,0 +1,50 @@
+"""``fluvial simulate`` as a process: topic, key, registry, publisher, clock and signals."""
+
+import time
+from collections.abc import Callable
+
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.registry import Registry
+from fluvial.errors import SchemaError
+from fluvial.producers.event_topics import event_topic
+from fluvial.producers.simulation import ArrivalPublisher, SimulationPlan, SimulationProgress
+from fluvial.services.lifecycle import stop_on_signal
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+
+TOPICS = {"sensors": "iot.readings", "posts": "social.posts"}
+EVENTS = {"sensors": "fluvial.iot.SensorReading", "posts": "fluvial.social.SocialPost"}
+
+
+async def simulate(
+    settings: Settings,
+    catalog: Catalog,
+    plan: SimulationPlan,
+    *,
+    topic: str | None = None,
+    report: Callable[[SimulationProgress], None] = lambda _: None,
+) -> SimulationProgress:
+    """Publish a simulation until its end, SIGINT or SIGTERM. All sent events are then acknowledged.
+
+    Raises:
+        ProvisioningError, SchemaError: the topic or its schema is missing, or the topic contains other events.
+        PublishError: an event was not acknowledged.
+    """
+    kind = plan.request.kind
+    topic = catalog.kafka.topic(topic or TOPICS[kind])
+    declared = catalog.event_topics.get(topic)
+    if declared is not None and declared.event != EVENTS[kind]:
+        raise SchemaError(
+            f"topic {topic} holds {declared.event}, but simulated {kind} are {EVENTS[kind]}",
+            hint=f"remove --topic to publish to {TOPICS[kind]}, or fill {topic} with `fluvial import`",
+        )
+    into = event_topic(catalog, topic, EVENTS[kind])
+    partition_counts(settings.kafka, {into.topic})
+    with Registry(settings.registry) as registry:
+        encoder = Encoder(into.schema, into.schema_id(registry))
+    with stop_on_signal() as stop:
+        async with Publisher(settings.kafka) as publisher:
+            simulation = ArrivalPublisher(publisher, into.topic, into.key, encoder, time.monotonic)
+            return await simulation.run(plan.arrivals(), speed=plan.speed, stop=stop, report=report)

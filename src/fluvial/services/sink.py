@@ -1,0 +1,274 @@
+"""``fluvial sink`` as a process: codecs, topics and a Cassandra session."""
+
+import asyncio
+import logging
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from fluvial.base.cassandra import DRIVER_ERRORS, CassandraError, close, connect
+from fluvial.base.diagnostics.traces import NO_TRACING, Tracer, traced
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.schema import DatumWriter, load_schema
+from fluvial.base.formats.columnar.records import RecordColumns, RowError
+from fluvial.base.formats.row_versions import last_version, version_of
+from fluvial.base.transport.app import VIEW_COMMIT_BURST, BatchApp, FetchOptions
+from fluvial.base.transport.dead_letter_limit import CheckedRecords, DeadLetterLimits
+from fluvial.base.transport.dead_letters import dead_letters
+from fluvial.base.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
+from fluvial.base.transport.erased import read_erased_rows, read_outdated
+from fluvial.base.transport.gaps import AcceptedGaps
+from fluvial.base.transport.passed_ranges import PassedRanges
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.sink_gaps import record_sink_gap
+from fluvial.deployment.changes.former_rows import select_versions, skipping_former_rows
+from fluvial.deployment.changes.services import require_deployed
+from fluvial.deployment.monitoring.health import monitored
+from fluvial.deployment.stores.losses import StoreCheck
+from fluvial.deployment.stores.watch import StoreWatch
+from fluvial.errors import FluvialError
+from fluvial.services.lifecycle import run_apps, service_metrics
+from fluvial.services.reloading import FollowRevisions, Revision, ignore_revisions
+from fluvial.settings import Settings
+from fluvial.sinks.app import FETCH_BYTES, MakeDeadLetters, Sink, SinkTopic
+from fluvial.sinks.tables import READINGS_TOPIC, declared_target, readings_target, result_target
+from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC
+from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
+from fluvial.stream_apps.plan.results import ResultTable
+
+log = logging.getLogger(__name__)
+
+ALERTS_TABLE = Table("alerts", ("rule",), bucket="day", clustering=("key",))
+
+# The worker writes dead letters for unreadable records of event topics. The sink adds only those that cannot be
+# written.
+READ_STAGES = frozenset({"decode", "validate"})
+# The wait of a fetch. Epochs have already collected the rows of views, so a longer one would mostly delay them.
+VIEW_WAIT_MS = 80
+
+
+async def run_sink(
+    settings: Settings, catalog: Catalog, from_available: AcceptedGaps, follow: FollowRevisions = ignore_revisions
+) -> None:
+    """Run a sink until SIGINT or SIGTERM.
+
+    Raises:
+        FluvialError: the sink could not start, or failed.
+    """
+    async with traced(settings.traces, "sink") as tracing:
+        with Registry(settings.registry) as registry:
+            sink = build_sink(settings, catalog, registry, from_available, traces=tracing)
+            try:
+                collectors = (*service_metrics(sink), sink.stores.collect)
+                async with (
+                    monitored(settings.watch, "sink", sink.not_ready_reason, *collectors),
+                    follow(settings, [partial(sink.follow, registry)]),
+                ):
+                    await run_apps(sink.apps)
+            finally:
+                sink.close()
+
+
+class WatchedSink(Sink):
+    """A sink that notices lost stores, and follows changes of views."""
+
+    stores: StoreWatch
+    #: By result topic.
+    view_generations: dict[str, int]
+
+    @property
+    def apps(self) -> list[BatchApp]:
+        """What there is to run: nothing while rebuilds of pipelines hold all rows back. An app needs a topic."""
+        return [self.app] if self.app.batch_topics else []
+
+    def not_ready_reason(self) -> str | None:
+        return super().not_ready_reason() if self.topics else None
+
+    async def follow(self, registry: Registry, revision: Revision) -> None:
+        """Continue with the views of a revision. Raises like `build_sink`."""
+        settings, catalog, deployment = revision
+        topics = await asyncio.to_thread(_list_topics, revision, registry, self.pauses.limits)
+        for name in deployment.live_former_views:
+            if name in catalog.results and (topic := self.topics.get(catalog.results[name].result_topic)):
+                versions = range(version_of(topic.generation, 0), version_of(topic.generation + 1, 0))
+                select_rows = select_versions(catalog.schema_of(topic.name), versions, registry)
+                topics.append(replace(topic, select_rows=select_rows, is_held=True))
+        alerts = self.topics.get(settings.kafka.topic(ALERTS_TOPIC))
+        if alerts is not None and all(topic.name != alerts.name for topic in topics):
+            topics.append(alerts)  # former versions may still publish some
+        self.view_generations = _list_view_generations(catalog, deployment)
+        await self.reload(topics)
+        check = await asyncio.to_thread(StoreCheck, settings, catalog, deployment, self._session, registry)
+        await asyncio.to_thread(self.stores.replace_check, check)
+        self.app.revision = deployment.revision
+        self.app.early_commit.fire()
+
+    def watch(self, stores: StoreWatch) -> None:
+        """Check the stores now, and regularly while the app runs. Blocking.
+
+        Raises:
+            StoreLostError: the tables have rows of another log.
+        """
+        self.stores = stores
+        try:
+            stores.check()
+        except FluvialError:
+            stores.close()
+            raise
+        stores.repeat_in(self.app, self.tasks)
+
+    def close(self) -> None:
+        """Close all connections, after the app has stopped."""
+        self.stores.close()
+        super().close()
+
+
+class DeadLetterWriter:
+    """Creates dead letters for bad records of a topic, unless most records are bad. One thread at a time may call it.
+
+    Errors of the stages in ``elsewhere`` are ignored, because another service handles and counts them.
+    """
+
+    def __init__(self, writer: DatumWriter, limits: DeadLetterLimits, elsewhere: frozenset[str] = frozenset()) -> None:
+        self._writer = writer
+        self._elsewhere = elsewhere
+        self._limits = limits
+
+    def __call__(self, records: RecordColumns, errors: Sequence[RowError]) -> Sequence[ProducerRecord]:
+        """Return a dead letter per error.
+
+        Raises:
+            BadRangeError: too many records of the partition are bad.
+        """
+        errors = [e for e in errors if e.stage not in self._elsewhere]
+        self._limits.open(records.topic, records.partition).note(CheckedRecords(records, errors))
+        return [ProducerRecord(d.key, self._writer.write(d.fields)) for d in dead_letters(records, errors)]
+
+
+def build_sink(
+    settings: Settings,
+    catalog: Catalog,
+    registry: Registry,
+    from_available: AcceptedGaps | None = None,
+    *,
+    traces: Tracer = NO_TRACING,
+    deployment: DeploymentRecord | None = None,
+) -> WatchedSink:
+    """Return a sink for the configured pipelines and views. Contacts the registry and Kafka, and connects to Cassandra.
+
+    ``from_available`` are the gaps in the log that may be skipped. ``deployment`` is used instead of the recorded one.
+
+    Raises:
+        CassandraError: Cassandra cannot be reached, or does not answer in time.
+        TransportError: Kafka does not answer.
+        SinkError: a table is missing, or differs from its declaration.
+        SchemaError: a schema is not registered.
+        PipelineError: the settings name an unknown pipeline.
+        StoreLostError: the tables have rows of another log.
+    """
+    deployment = deployment or read_deployment(settings)
+    require_deployed(settings, catalog, deployment)
+    results = catalog.select_results(settings.worker.pipelines)
+    if held_names := [result.name for result in results if deployment.is_held(result.name)]:
+        log.info("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held_names))
+    ratio, run = settings.worker.dead_letter_ratio, settings.worker.dead_letter_run
+    limits = DeadLetterLimits(ratio=ratio, run=run, passed=PassedRanges(settings.kafka))
+    topics = _list_topics(Revision(settings, catalog, deployment), registry, limits)
+    session: Any = connect(settings.cassandra, "write")
+    try:
+        sink: WatchedSink = WatchedSink(
+            settings.kafka,
+            settings.sink,
+            settings.cassandra,
+            session,
+            topics,
+            from_available=from_available,
+            on_skipped=lambda gap: record_sink_gap(settings, sink.view_generations, gap.topic),
+            idle_topic=settings.kafka.topic(deployment_topic(settings.worker.group)) if catalog.tables else None,
+            limits=limits,
+            traces=traces,
+        )
+        sink.view_generations = _list_view_generations(catalog, deployment)
+        if catalog.tables:
+            sink.app.early_commit.burst = VIEW_COMMIT_BURST
+            sink.app.fetch_options = FetchOptions.for_bursts(FETCH_BYTES, VIEW_WAIT_MS)
+            sink.app.standby_hint = (
+                "add partitions to the result topics of views (docs/deployment.md#use-several-cores)"
+            )
+        sink.app.revision = deployment.revision
+        sink.watch(StoreWatch(StoreCheck(settings, catalog, deployment, session, registry)))
+    except FluvialError:
+        close(session)
+        raise
+    except DRIVER_ERRORS as e:  # connected, but Cassandra is still starting or overloaded
+        close(session)
+        raise CassandraError(
+            f"Cassandra does not answer the sink: {type(e).__name__}: {e}",
+            hint="check Cassandra with `fluvial status`, then restart the sink",
+        ) from None
+    return sink
+
+
+def _list_view_generations(catalog: Catalog, deployment: DeploymentRecord) -> dict[str, int]:
+    return {view.result_topic: deployment.generation(view.name) for view in catalog.views}
+
+
+def _list_topics(revision: Revision, registry: Registry, limits: DeadLetterLimits) -> list[SinkTopic]:
+    """Return all but the held topics. Blocking."""
+    settings, catalog, deployment = revision
+    pipelines = catalog.select_results(settings.worker.pipelines)
+    any_topic = pipelines[0].result_topic if pipelines else catalog.topics[0].name
+    writer = _dead_letter_writer(registry, any_topic)
+    write_dead_letters = DeadLetterWriter(writer, limits)
+    topics = [
+        _describe_result_topic(result, revision, registry, write_dead_letters)
+        for result in pipelines
+        if not deployment.is_held(result.name)
+    ]
+    if any(pipeline.name in catalog.alert_sources.values() for pipeline in pipelines):
+        topics.append(
+            SinkTopic(
+                settings.kafka.topic(ALERTS_TOPIC),
+                result_target(ALERTS_TABLE),
+                Decoder(load_schema(ALERT), registry),
+                write_dead_letters,
+            )
+        )
+    if settings.sink.raw_readings:
+        unwritten = DeadLetterWriter(writer, limits, elsewhere=READ_STAGES)
+        decoder, readings = Decoder(catalog.schema_of(READINGS_TOPIC), registry), settings.kafka.topic(READINGS_TOPIC)
+        topics.append(SinkTopic(readings, readings_target(settings.sink.raw_retention_days), decoder, unwritten))
+    erased_offsets, erased_windows = read_erased_rows(settings.kafka, [topic.name for topic in topics])
+    topics = [replace(t, erased_offsets=erased_offsets, erased_windows=erased_windows.get(t.name, ())) for t in topics]
+    outdated = read_outdated(settings.kafka, [topic.name for topic in topics])
+    return [replace(topic, outdated=outdated) for topic in topics]
+
+
+def _describe_result_topic(
+    result: ResultTable, revision: Revision, registry: Registry, write_dead_letters: MakeDeadLetters
+) -> SinkTopic:
+    deployment = revision.deployment
+    schema = revision.catalog.schema_of(result.result_topic)
+    generation = deployment.recorded_generation + deployment.raised_by(result.name)
+    rebuild = deployment.rebuilds.get(result.name)
+    select_rows = None
+    if rebuild is not None and rebuild.tables and rebuild.raised_by and rebuild.is_unfinished:
+        # The former rows of a view may not fit its table. Their final deletions have the last version of their generation.
+        select_rows = select_versions(schema, range(last_version(generation - 1), sys.maxsize), registry)
+    return SinkTopic(
+        result.result_topic,
+        declared_target(result),
+        Decoder(schema, registry),
+        skipping_former_rows(write_dead_letters, schema, deployment.generation(result.name), registry),
+        select_rows=select_rows,
+        generation=generation,
+    )
+
+
+def _dead_letter_writer(registry: Registry, topic: str) -> DatumWriter:
+    schema = load_schema(DEAD_LETTER)
+    return DatumWriter(schema, registry.schema_id(f"{topic}.dead-letter-value", schema))

@@ -1,0 +1,282 @@
+"""Warm up a worker: process some generated records of every topic before it joins its group.
+
+Loops are compiled at their first call, which takes a minute without a cache. During a rebalance, the worker would seem to be
+stuck with its partitions for that time.
+"""
+
+import dataclasses
+import gc
+import logging
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+import numpy as np
+from numba.core.event import Listener, install_listener
+
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas, load_schema
+from fluvial.base.formats.columnar.columns import repeat_text, spans_from_strings
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.base.transport.fetch import compile_kernels
+from fluvial.base.transport.gapless import compile_partitioner
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.errors import SchemaError
+from fluvial.pipelines import aggregates
+from fluvial.pipelines.aggregates.named import NamedAggregates, state_column
+from fluvial.pipelines.declare.windows import Tumbling
+from fluvial.pipelines.engine.accumulators import Accumulators
+from fluvial.pipelines.engine.layout import CLOSE, ROW, STEP
+from fluvial.pipelines.engine.session_windows import SessionWindows
+from fluvial.pipelines.engine.tape import Tape
+from fluvial.pipelines.operators.copy.repartition import copy_events
+from fluvial.pipelines.operators.join.matching import join_events, left_events, right_events
+from fluvial.pipelines.operators.windows.in_stage import aggregations_of
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.plan.steps import JoinStep
+from fluvial.pipelines.repair.ranges import compile_search
+from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.checkpoints.format import block_hashes
+from fluvial.stream_apps.checkpoints.snapshots import Blocks, arrays_of, blocks_of
+from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.worker.encoding import TopicEncoders, encode_output
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.placement import Partitioning, key_fields
+from fluvial.stream_apps.worker.stage import PartitionStage
+
+log = logging.getLogger(__name__)
+
+# An event, one that closes its windows, and a late one.
+TIMES = (0, 10**12, 0)
+SAMPLE_VIEW = """
+CREATE TABLE samples (id BIGINT NOT NULL, event_time TIMESTAMPTZ NOT NULL, label VARCHAR)
+WITH (key = 'id', time = 'event_time');
+CREATE MATERIALIZED VIEW gaps AS
+SELECT id, label, [label] AS labels, median(gap) AS typical, [median(gap)] AS listed
+FROM (SELECT *, epoch(event_time - lag(event_time) OVER (PARTITION BY id ORDER BY event_time)) AS gap FROM samples)
+GROUP BY id, label;
+CREATE MATERIALIZED VIEW counts AS
+SELECT id, date_trunc('minute', event_time) AS minute, count(*) AS events FROM samples GROUP BY ALL;
+CREATE MATERIALIZED VIEW firsts AS SELECT id FROM samples QUALIFY rank() OVER (PARTITION BY id, label ORDER BY event_time) = 1;
+"""
+
+
+def compile_all(catalog: Catalog) -> None:
+    """Like `compile_declared`, and also views and all built-in aggregates, so that no other declaration has to wait later."""
+    compile_declared(catalog)
+    compile_views()
+    compile_built_in_aggregates()
+
+
+def compile_declared(catalog: Catalog) -> None:
+    """Fill the cache with the compiled code that workers of a catalog need. No server is contacted. Blocking."""
+    _warm_up_plans(catalog, catalog.plans())
+    compile_kernels()
+    compile_partitioner()
+    compile_search()
+
+
+def try_pipelines(catalog: Catalog, pipelines: Collection[PlannedPipeline]) -> None:
+    """Run the topics of some pipelines on generated events, to find mistakes in their functions and aggregates. Blocking.
+
+    Raises:
+        PipelineError: one of these fails, or cannot be compiled.
+    """
+    topics = {p.source for p in pipelines} | {p.rekey.source for p in pipelines if p.rekey is not None}
+    topics |= {p.source for p in catalog.pipelines if p.result_topic in topics}
+    with announced_compilation(log.info):
+        _warm_up_plans(catalog, {topic: plan for topic, plan in catalog.plans().items() if topic in topics})
+
+
+def _sample_writers(catalog: Catalog) -> TopicEncoders:
+    encoders = {t.name: Encoder(t.schema, 1) for t in catalog.topics if t.role not in ("events", "dead-letter")}
+    dead_letter = DatumWriter(load_schema("fluvial.DeadLetter"), 1)
+    return TopicEncoders(encoders, dead_letter, catalog.kafka.topic(ALERTS_TOPIC))
+
+
+def warm_up(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSettings) -> None:
+    """Process some generated records of each topic. No server is contacted. Blocking."""
+    with announced_compilation(log.info):
+        _warm_up_plans(catalog, {topic: _keep_first_view(plan) for topic, plan in plans.items()}, settings)
+        compile_partitioner()
+
+
+def _keep_first_view(plan: TopicPlan) -> TopicPlan:
+    """Views have the same kernels, so opening the others would only take time."""
+    other_names = {view.name for view in plan.views[1:]}
+    return dataclasses.replace(plan, steps=tuple(step for step in plan.steps if step.name not in other_names))
+
+
+@contextmanager
+def announced_compilation(say: Callable[[str], object]) -> Iterator[None]:
+    """Say once that code is being compiled, if that happens inside.
+
+    All built-in aggregates are then compiled too, so that no other combination of them has to wait later.
+    """
+    listener = _FirstCompilation(say)
+    with install_listener("numba:compile", listener):
+        yield
+    if listener.has_started:
+        compile_built_in_aggregates()
+        gc.collect()  # a service keeps all objects that exist at the end of its start
+
+
+class _FirstCompilation(Listener):  # type: ignore[misc]
+    def __init__(self, say: Callable[[str], object]) -> None:
+        self.has_started = False
+        self._say = say
+
+    def on_start(self, event: Any) -> None:
+        if not self.has_started:
+            self.has_started = True
+            self._say(
+                "compiling code for later runs: about a minute after an installation, seconds for a new aggregate"
+            )
+
+    def on_end(self, event: Any) -> None:
+        """Do nothing."""
+
+
+@cache
+def compile_built_in_aggregates() -> None:
+    """Fill the cache with the kernels of every built-in aggregate. They depend neither on fields nor on arguments."""
+    samples: dict[str, aggregates.Aggregate] = {}
+    for name in aggregates.__all__:
+        kind = getattr(aggregates, name)
+        if hasattr(kind, "result") or kind is aggregates.Top:
+            required = [
+                f.name for f in dataclasses.fields(kind) if f.default is dataclasses.MISSING or f.name == "field"
+            ]
+            samples[name] = kind(*("field" if argument in kind.inputs else 1 for argument in required))
+            if hasattr(kind, "merge"):
+                samples[f"merged{name}"] = dataclasses.replace(samples[name], merges_states=True)
+    accumulators = Accumulators(NamedAggregates(samples), pipeline="built-in", overlap_ms=0)
+    steps, no_events = np.array([(CLOSE, 0, 0)], STEP), np.empty(0, np.int64)
+    accumulators.run(Tape(steps, no_events, no_events, np.zeros(1, ROW), 1, slots=1, keys=1), accumulators.no_inputs())
+    accumulators.settle(no_events, Tumbling(1), partition_time=0, disorder_ms=1)
+    for ordered in accumulators.ordered:
+        ordered.opened(ordered.states_at(no_events, no_events, ordered.open_readings()), no_events)
+
+
+def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSettings | None = None) -> None:
+    schemas = {topic.name: dict(topic.schema) for topic in catalog.topics}
+    partitions = dict.fromkeys(schemas, 1)
+    writers = _sample_writers(catalog)
+    key_field = key_fields(catalog, plans)
+    if any(plan.tables for plan in plans.values()):
+        compile_views(settings)
+    for topic, plan in plans.items():
+        if catalog.division.is_routed and plan.erasing_steps:  # packs and bundles cannot be made up
+            continue
+        schema = schemas[topic]
+        try:
+            records = _records(plan, schema)
+        except SchemaError:  # no records can be generated: its loops are compiled at its first real record
+            continue
+        first, restarted = (
+            PartitionStage(
+                plan,
+                0,
+                Decoder(schema, StaticSchemas({1: schema})),
+                limit=DeadLetterLimit(ratio=1.0, run=len(TIMES) + 1),
+                max_ahead_ms=0,
+                upstream_partitions=plan.upstream_partitions(partitions),
+                partitioning=Partitioning(key_field[topic], partitions[topic]) if topic in key_field else None,
+                partitions=partitions,
+                settings=settings,
+            )
+            for _ in range(2)
+        )
+        encode_output(first.process(records), plan, writers, partitions)
+        if plan.join is not None:
+            _join_samples(first, records, writers)
+        for aggregation in aggregations_of(first).values():
+            if isinstance(aggregation.windows, SessionWindows):
+                aggregation.windows.settle(np.empty(0, np.int64))
+        encode_output(first.flush(Flush(FlushReason.END_OF_RUN)), plan, writers, partitions)
+        snapshot = first.state(first.snapshot_buffer())
+        for component in snapshot["components"].values():
+            for part in component["arrays"].values():
+                if isinstance(part, np.ndarray | Blocks):
+                    block_hashes(blocks_of(part), seed=1)
+            component["arrays"] = arrays_of(component["arrays"])
+        restarted.restore(snapshot)
+
+
+@cache
+def compile_views(settings: WorkerSettings | None = None) -> None:
+    """Fill the cache with the kernels of a refresh, which are the same for all views.
+
+    Those of the user are not refreshed: between generated times, one that fills gaps would have billions of rows.
+    """
+    from fluvial.stream_apps.views.storage.changes import compile_changes  # loads Arrow
+    from fluvial.stream_apps.views.storage.lookups import compile_lookups
+
+    compile_lookups()
+    compile_changes()
+    catalog = Catalog([Declaration.from_sql(SAMPLE_VIEW)])
+    plan = catalog.plans()["samples"]
+    schema = catalog.schema_of(plan.topic)
+    limit = DeadLetterLimit(ratio=1.0, run=len(TIMES) + 1)
+    decoder = Decoder(schema, StaticSchemas({1: schema}))
+    stage = PartitionStage(plan, 0, decoder, limit=limit, max_ahead_ms=0, settings=settings)
+    stage.process(_records(plan, schema))
+    for mark in stage.flush(Flush(FlushReason.END_OF_RUN)).marks:
+        record = PlainRecord(stage.next_offset, 0, mark.key, None, tuple(mark.headers))
+        records = columns_of(plan.topic, 0, [record], record.offset + 1)
+        # Fetched records are writable, for which the search of headers is compiled separately.
+        values = dataclasses.replace(records.value, buffer=records.value.buffer.copy())
+        encode_output(stage.process(dataclasses.replace(records, value=values)), plan, _sample_writers(catalog), {})
+
+
+def _join_samples(stage: PartitionStage, records: RecordColumns, writers: TopicEncoders) -> None:
+    """Join records with themselves. The stage would only do that after ticks of both sides."""
+    [rekey] = [step.rekey for step in stage.plan.steps if isinstance(step, JoinStep)]
+    copies = stage.validate(records)[0].events
+    rows = np.arange(len(records))
+    assert rekey.join is not None
+    sides = left_events(rekey.join, copies, rows), right_events(rekey.join, copies, rows)
+    columns, _ = copy_events(rekey, join_events(rekey.join, *sides, rows, None).batch, rekey.event_time, 0, 0)
+    writers.encoders[rekey.topic].encode(columns)
+
+
+def _records(plan: TopicPlan, schema: Any) -> RecordColumns:
+    writer = DatumWriter(schema, 1)
+    blank = {f["name"]: _blank(f["type"]) for f in schema["fields"]}
+    merged = [name for pipeline in plan.pipelines for name in pipeline.named_aggregates.merged_columns()]
+    blank |= dict.fromkeys(map(state_column, merged))  # arbitrary bytes are no state
+    values = [writer.write(blank | {plan.event_time: t}) for t in TIMES]
+    n = len(values)
+    value = spans_from_strings(values)
+    at, offsets = np.zeros(n, np.int64), np.arange(n, dtype=np.int64)
+    return RecordColumns(plan.topic, 0, offsets, np.array(TIMES, np.int64), repeat_text("k", n), value, at, n)
+
+
+def _blank(kind: Any) -> Any:
+    """Return a value of an Avro type; null only if no other value is allowed."""
+    if isinstance(kind, list):
+        return _blank(next((k for k in kind if k != "null"), "null"))
+    if isinstance(kind, Mapping):
+        match kind["type"]:
+            case "array":
+                return [_blank(kind["items"])]
+            case "map":
+                return {}
+            case "record":
+                return {f["name"]: _blank(f["type"]) for f in kind["fields"]}
+            case "enum":
+                return kind["symbols"][0]
+            case "fixed":
+                return bytes(kind["size"])
+            case inner:
+                return _blank(inner)
+    blanks: dict[str, Any] = {
+        "string": "x", "bytes": b"x", "boolean": False, "int": 0, "long": 0, "float": 0.0, "double": 0.0,
+    }  # fmt: skip
+    return blanks.get(kind)

@@ -1,0 +1,127 @@
+"""Scans that read the saved rows of a view if they would read much of it in Cassandra. Only then do they contact Kafka."""
+
+from abc import abstractmethod
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+
+from fluvial.base.results.layout import ViewLayout
+from fluvial.errors import LostFileError, StorageError
+from fluvial.serving.sql.sources import Advance, Scan
+from fluvial.serving.sql.views.saved_readers import LazyViewReader
+from fluvial.serving.sql.views.tables import keep_files
+from fluvial.serving.sql.views.workloads import Workload
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.views.saved.current import CurrentRows
+
+# Cassandra returns so many in its first page.
+FEW_ROWS = 5_000
+# A statement that selects fewer by their time, or by a part of their key, reads them in Cassandra.
+FEW_SELECTED_ROWS = 50_000
+# Larger than those of Cassandra, because each batch is a request of the sandbox.
+BATCH_ROWS = 65_536
+
+
+class _SavedScan(Scan):
+    """Replaces a scan of cells in Cassandra, and has its limits. It may yield more rows, which conditions then remove."""
+
+    def __init__(self, stored: Scan, reader: LazyViewReader, layout: ViewLayout, columns: Sequence[str]) -> None:
+        self._stored = stored
+        self._reader = reader
+        self._layout = layout
+        self._columns = columns
+        self._rows: CurrentRows | None = None
+        self._estimate: float | None = None
+        self.most_rows = stored.most_rows
+        self.is_estimated = stored.is_estimated
+
+    def estimate_rows(self) -> float:
+        return self._stored.estimate_rows() if self._estimate is None else self._estimate
+
+    def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        # A further use in the statement gets the same saved rows.
+        yield from self._choose_source(advance) if self._rows is None else self._read_files(self._rows, advance)
+
+    @abstractmethod
+    def _choose_source(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        """Return all rows, either from Cassandra or from the files."""
+
+    def _find_rows(self, workload: Workload, advance: Advance) -> "CurrentRows | None":
+        rows = self._reader.open().read(self._layout, workload, partial(advance, 0))
+        # A result topic that was deleted and created again is empty until `fluvial apply`.
+        self._rows = rows if rows is not None and rows.entry_count >= FEW_ROWS else None
+        return self._rows
+
+    def _read_files(self, rows: "CurrentRows", advance: Advance) -> Iterator[pa.RecordBatch]:
+        reader = self._reader.open()
+        has_yielded = False
+        try:
+            with keep_files(reader.settings, self._layout.name):
+                for cells, share in rows.scan(self._columns, partial(advance, 0)):
+                    advance(share)
+                    for batch in cells.combine_chunks().to_batches(BATCH_ROWS):
+                        has_yielded = True
+                        yield batch
+        except StorageError as error:
+            reader.note_failure(error)
+            if isinstance(error, LostFileError):
+                reader.discard_files(rows)
+            if has_yielded:
+                raise type(error)(error.message, hint="repeat the statement") from None
+            self._rows = None
+            yield from self._stored.batches(advance)
+
+
+class WholeViewScan(_SavedScan):
+    """The first page from Cassandra shows whether the view is large."""
+
+    def _choose_source(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        is_known_as_large = self._reader.entry_count >= FEW_ROWS
+        if is_known_as_large and (rows := self._find_whole_view(self._reader.entry_count, advance)):
+            return self._read_files(rows, advance)
+        return self._stored.batches(advance) if is_known_as_large else self._begin_in_cassandra(advance)
+
+    def _find_whole_view(self, estimate: float, advance: Advance) -> "CurrentRows | None":
+        rows = self._find_rows(Workload(estimate), advance)
+        self._estimate = rows.entry_count if rows else None
+        return rows
+
+    def _begin_in_cassandra(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        shares: list[float] = []
+        # The progress of these pages only counts if the scan goes on there.
+        report: Advance = shares.append
+
+        def advance_stored(share: float) -> None:
+            report(share)
+            advance(0)
+
+        batches = self._stored.batches(advance_stored)
+        first_batches: list[pa.RecordBatch] = []
+        for batch in batches:
+            first_batches.append(batch)
+            if sum(map(len, first_batches)) >= FEW_ROWS:
+                if rows := self._find_whole_view(self._stored.estimate_rows(), advance):
+                    return self._read_files(rows, advance)
+                break
+        report = advance
+        advance(sum(shares))
+        return chain(first_batches, batches)
+
+
+class SelectedRowsScan(_SavedScan):
+    """The estimate of the partitions shows whether they are a large part of the view."""
+
+    def estimate_rows(self) -> float:
+        if self._estimate is None:
+            self._estimate = self._stored.estimate_rows()
+        return self._estimate
+
+    def _choose_source(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        is_large = self.most_rows >= FEW_SELECTED_ROWS and self.estimate_rows() >= FEW_SELECTED_ROWS
+        if is_large and (rows := self._find_rows(Workload(self.estimate_rows(), is_whole_view=False), advance)):
+            return self._read_files(rows, advance)
+        return self._stored.batches(advance)

@@ -1,0 +1,143 @@
+"""Declarations of event topics."""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from fluvial.base.formats.parsing.arguments import CheckedArguments, require_type
+from fluvial.errors import PipelineError
+from fluvial.stream_apps.declare.defaults import NO_EFFECT_ON_STATE
+from fluvial.stream_apps.declare.external import External
+
+LATE_SUFFIX = ".late"
+DEAD_LETTER_SUFFIX = ".dead-letter"
+REPARTITION_SUFFIX = ".repartition"
+JOIN_SUFFIX = ".join"
+# A topic's name with this suffix stands for its external source, in dead letters and in the names of topics.
+SOURCE_SUFFIX = ".source"
+
+# Kafka's rule, with room for the longest suffix.
+_NAME = re.compile(r"[A-Za-z0-9._-]{1,237}")
+
+Names = str | Sequence[str]
+
+
+class _ListedNames(tuple[str, ...]):
+    """Names that were declared as a list. They still print as one, because released fingerprints are made of that text."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return repr(list(self))
+
+
+def field_names(names: Names, what: str) -> tuple[str, ...]:
+    """Return one name or several as a tuple.
+
+    Raises:
+        PipelineError: they are no names, or one is repeated. ``what`` says where.
+    """
+    if isinstance(names, str):
+        return (names,)
+    if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
+        raise PipelineError(
+            f"{what} is {names!r}", hint='give one name or a tuple of names, such as ("site", "metric")'
+        )
+    if len(set(names)) < len(names):
+        raise PipelineError(f"{what} has a name twice: {', '.join(names)}", hint="remove one")
+    return names if isinstance(names, tuple) else _ListedNames(names)
+
+
+@dataclass(frozen=True, slots=True)
+class Topic(metaclass=CheckedArguments):
+    """A Kafka topic of events.
+
+    Attributes:
+        name: its name, without ``kafka.topic_prefix``.
+        event: the full name of its Avro record.
+        key: the field that producers use as the record key. None: events may be in any partition.
+        event_time: the field with the time of an event.
+        identity: the fields that identify an event, together with ``key`` and, if ``identity_has_time``, its time. Repeated
+            events count once. The last item may be a tuple of fields, of which the first that is not null counts.
+        identity_has_time: whether the time belongs to the identity.
+        source: a topic of another system, whose records are copied into this one.
+    """
+
+    name: str
+    event: str
+    key: str | None
+    event_time: str = "event_time"
+    identity: tuple[str | tuple[str, ...], ...] = ()
+    identity_has_time: bool = True
+    source: External | None = field(default=None, metadata=NO_EFFECT_ON_STATE)
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            name: str,
+            event: str,
+            key: str | None,
+            event_time: str = "event_time",
+            identity: str | Sequence[Names] = (),
+            identity_has_time: bool = True,
+            source: External | None = None,
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        """Check the declaration.
+
+        Raises:
+            PipelineError: it is invalid.
+        """
+        if not isinstance(self.name, str) or not _NAME.fullmatch(self.name):
+            raise PipelineError(
+                f"{self.name!r} is not a topic name", hint="use letters, digits, dots, hyphens and underscores"
+            )
+        if not isinstance(self.event, str) or not self.event:
+            raise PipelineError(
+                f"topic {self.name}: event is {self.event!r}", hint='give the full Avro name, such as "shop.Order"'
+            )
+        if not isinstance(self.source, External | None):
+            raise PipelineError(
+                f"topic {self.name}: source is {self.source!r}", hint='use source=External("orders", format="json")'
+            )
+        require_type(self, ("event_time",), str, "give the name of one field")
+        require_type(self, ("identity_has_time",), int, "use True or False")
+        key = () if self.key is None else field_names(self.key, f"topic {self.name}: key")
+        if len(key) > 1:
+            raise PipelineError(
+                f"topic {self.name}: the record key is one field, not {', '.join(key)}",
+                hint="name the field that producers use as the key, or None if they use none of them",
+            )
+        object.__setattr__(self, "key", key[0] if key else None)
+        what = f"topic {self.name}: identity"
+        parts: Sequence[Any] = (
+            self.identity if isinstance(self.identity, list | tuple) else field_names(self.identity, what)
+        )
+        if parts:
+            last = parts[-1] if isinstance(parts[-1], str) else field_names(parts[-1], what)
+            parts = (*field_names(parts[:-1], what), last)
+        object.__setattr__(self, "identity", tuple(parts))
+
+    @property
+    def identity_scope(self) -> tuple[str, ...]:
+        """The fields that are equal in repeated events, besides one of `identity_choices`."""
+        names = [name for name in (self.key, *self.identity[:-1]) if isinstance(name, str)]
+        return tuple(dict.fromkeys(names))
+
+    @property
+    def identity_choices(self) -> tuple[str, ...]:
+        """The fields of which the first that is not null completes the identity."""
+        last = self.identity[-1] if self.identity else ()
+        return (last,) if isinstance(last, str) else last
+
+
+# A device may give all measures of one message the same sequence number.
+READINGS = Topic(
+    "iot.readings", "fluvial.iot.SensorReading", key="sensor_id", identity=("metric", ("sequence", "value"))
+)
+POSTS = Topic("social.posts", "fluvial.social.SocialPost", key="author_id", identity="post_id", identity_has_time=False)
+# Any declaration can read these by their names, also when the shipped pipelines are switched off.
+SHIPPED_TOPICS = (READINGS, POSTS)

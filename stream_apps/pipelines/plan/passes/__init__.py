@@ -1,1 +1,0 @@
-"""The passes that plan pipelines, one in each file. `fluvial.plan.planner` has their order."""

@@ -1,0 +1,280 @@
+"""Load the declarations that the settings name."""
+
+import codecs
+import importlib
+import importlib.util
+import sys
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import lru_cache, partial
+from pathlib import Path
+from types import ModuleType
+from typing import Literal
+
+from fluvial.errors import PipelineError, SettingsError
+from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.plan.fingerprints import digest_of
+from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.shipped import DECLARATION
+from fluvial.pipelines.shipped_need import needs_shipped
+from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.sql.definitions import Location
+from fluvial.stream_apps.declare.sql.functions import list_functions
+from fluvial.stream_apps.declare.sql.problems import Problems
+from fluvial.stream_apps.declare.topics import REPARTITION_SUFFIX
+from fluvial.stream_apps.plan.deployed_subjects import DeployedSubjects, HasSubject
+from fluvial.stream_apps.plan.graph import Catalog
+
+_HINT = "`fluvial up FILE` or worker.declarations lists SQL files, and Python files or modules with functions or a DECLARATION"
+
+
+def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catalog:
+    """Return the graph of the shipped pipelines, the ``given`` ones, and those of the modules in ``worker.declarations``.
+
+    Each of these is a SQL file, or defines functions or a `Declaration` named ``DECLARATION``. The registry is only
+    contacted in the cases that `fluvial.pipelines.plan.record_keys` and `needs_shipped` describe.
+
+    Raises:
+        SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.
+        PipelineError, SchemaError: a declaration is invalid.
+    """
+    return _build_catalog(settings, given, DeployedSubjects(settings.registry).has_subject, _load_declaration)
+
+
+def load_declarations(settings: Settings) -> dict[str, Declaration]:
+    """Return the declarations by the name of their file or module, without planning them. Raises like `load_catalog`."""
+    declarations = {}
+    problems = Problems()
+    for name in _list_names(settings):
+        with problems.collect():
+            declarations[name] = _load_declaration(name)
+    problems.raise_all()
+    return declarations
+
+
+def plan_declarations(settings: Settings, declarations: Mapping[str, Declaration]) -> Catalog:
+    """Do the rest of `load_catalog` for a result of `load_declarations`."""
+    return _build_catalog(settings, (), DeployedSubjects(settings.registry).has_subject, declarations.__getitem__)
+
+
+def load_undeployed_catalog(settings: Settings) -> Catalog:
+    """Like `load_catalog` for servers that have nothing yet, so without contacting any."""
+    return _build_catalog(settings, (), lambda _: False, _load_declaration)
+
+
+def reload_sql_files(settings: Settings, catalog: Catalog) -> Catalog:
+    """Return a result of `load_catalog` with the present SQL files; itself if these have the same statements.
+
+    Python modules are not executed again. Raises like `load_catalog`.
+    """
+    loaded = _name_declarations(settings, catalog)
+    current = loaded | {name: _load_declaration(name) for name in loaded if _is_sql_file(name)}
+    if current == loaded:
+        return catalog
+    return plan_declarations(settings, current)
+
+
+def declares_sql_in_python(settings: Settings, catalog: Catalog) -> bool:
+    """Return whether a result of `load_catalog` has tables or views that `reload_sql_files` would not update."""
+    declarations = _name_declarations(settings, catalog)
+    return any(one.tables or one.views or one.macros for name, one in declarations.items() if not _is_sql_file(name))
+
+
+def _name_declarations(settings: Settings, catalog: Catalog) -> dict[str, Declaration]:
+    # The shipped declaration may precede the named ones.
+    return dict(zip(reversed(_list_names(settings)), reversed(catalog.declarations), strict=False))
+
+
+def list_python_files(settings: Settings) -> list[Path]:
+    """Return the Python files among the loaded declarations."""
+    names = [name for name in _list_names(settings) if not _is_sql_file(name)]
+    return [Path(getattr(sys.modules.get(name), "__file__", None) or name) for name in names]
+
+
+def list_sql_files(settings: Settings) -> list[Path]:
+    """Return the SQL files among the declarations."""
+    return [Path(name) for name in _list_names(settings) if _is_sql_file(name)]
+
+
+def _list_names(settings: Settings) -> list[str]:
+    return [name.strip() for name in settings.worker.declarations.split(",") if name.strip()]
+
+
+def _build_catalog(
+    settings: Settings, given: Sequence[Declaration], has_subject: HasSubject, load: Callable[[str], Declaration]
+) -> Catalog:
+    if settings.sink.raw_readings and not settings.worker.shipped:
+        raise SettingsError(
+            "sink.raw_readings writes a shipped table, but worker.shipped is false", hint="change one of them"
+        )
+    names = _list_names(settings)
+    declarations = list(given)
+    problems = Problems()
+    for name in names:
+        with problems.collect():
+            loaded = load(name)
+            if not _is_given(loaded, name, given):
+                declarations.append(loaded)
+            elif loaded.functions:  # the given declaration need not list those of its file
+                declarations.append(Declaration(functions=loaded.functions))
+    problems.raise_all()
+    has_shipped = bool(settings.worker.shipped)
+    if settings.worker.shipped == "auto" and names and not given and all(map(_is_for_sql, names, declarations)):
+        has_shipped = needs_shipped(settings, declarations, has_subject)
+    late: Literal["declared", "drop"] = "declared" if settings.worker.repair else "drop"
+    if has_shipped and not declarations:
+        return _plan_shipped(settings.kafka, settings.sink.retention_days, late)
+    catalog = Catalog(
+        [DECLARATION, *declarations] if has_shipped else declarations,
+        settings.kafka,
+        settings.sink.retention_days,
+        partial(_is_deployed, settings, has_subject),
+        late=late,
+    )
+    if not catalog.pipelines and not catalog.views and not catalog.event_topics:
+        if names:
+            raise SettingsError(f"nothing is declared in {', '.join(names)}", hint="add a table and a view")
+        raise SettingsError("worker.shipped is false, and no other pipeline is declared", hint=_HINT)
+    return catalog
+
+
+@lru_cache(maxsize=16)
+def _plan_shipped(kafka: KafkaSettings, retention_days: int, late: Literal["declared", "drop"]) -> Catalog:
+    """The shipped pipelines agree on their record keys, so their plan does not depend on what is deployed."""
+    return Catalog([DECLARATION], kafka, retention_days, late=late)
+
+
+def try_user_code(catalog: Catalog) -> None:
+    """Run the functions and aggregate classes of users' pipelines on generated events, as a worker does at its start.
+
+    Raises:
+        PipelineError: one of them fails, or cannot be compiled.
+    """
+    shipped = {pipeline.name for pipeline in DECLARATION.pipelines}
+    if pipelines := [p for p in catalog.pipelines if p.name not in shipped and _has_user_code(p)]:
+        from fluvial.services.warm_up import try_pipelines  # takes seconds to import
+
+        try_pipelines(catalog, pipelines)
+
+
+def _is_given(loaded: Declaration, name: str, given: Sequence[Declaration]) -> bool:
+    """Return whether the program has itself imported the declaration of the module ``name``.
+
+    Raises:
+        PipelineError: it has given a different one with a pipeline of the same name.
+    """
+    for declaration in given:
+        if _is_same(loaded, declaration):
+            return True
+        if shared := {p.name for p in loaded.pipelines} & {p.name for p in declaration.pipelines}:
+            raise PipelineError(
+                f"two pipelines are named {min(shared)}: one in the given declaration, and one in {name}",
+                hint=f"give the DECLARATION of {name} unchanged, or remove that module from worker.declarations",
+            )
+    return False
+
+
+def _is_same(one: Declaration, other: Declaration) -> bool:
+    # A file that is loaded twice has other objects for its functions and classes, so only their digests are equal.
+    return (
+        [p.table for p in one.pipelines] == [p.table for p in other.pipelines]
+        and (one.alerts, one.lookups, one.schemas) == (other.alerts, other.lookups, other.schemas)
+        and (one.tables, one.views, one.macros) == (other.tables, other.views, other.macros)
+        and digest_of(one.pipelines) == digest_of(other.pipelines)
+    )
+
+
+def _has_user_code(pipeline: PlannedPipeline) -> bool:
+    selection = pipeline.rekey.selection if pipeline.rekey and pipeline.rekey.selection else pipeline
+    has_functions = selection.where is not None or bool(selection.computed or selection.filters)
+    return has_functions or not all(part.is_built_in for part in pipeline.named_aggregates.parts())
+
+
+def _is_deployed(settings: Settings, has_subject: HasSubject, pipeline: Pipeline) -> bool | None:
+    """Tell from the registry's subjects whether a pipeline was deployed without a repartition.
+
+    `fluvial init` registers the schema of a repartition before that of the rows, so the answer never changes.
+    """
+    rows = settings.kafka.topic(pipeline.result_topic)
+    has_rows = has_subject(f"{rows}-value")
+    if not has_rows:
+        return has_rows
+    has_repartition = has_subject(f"{rows}{REPARTITION_SUFFIX}-value")
+    return None if has_repartition is None else not has_repartition
+
+
+def _is_sql_file(name: str) -> bool:
+    return name.lower().endswith(".sql") and (Path(name).exists() or not _is_module(name))
+
+
+def _is_for_sql(name: str, declaration: Declaration) -> bool:
+    """Return whether a file has SQL, or nothing but functions for it."""
+    return _is_sql_file(name) or (bool(declaration.functions) and replace(declaration, functions=()) == Declaration())
+
+
+def _load_declaration(name: str) -> Declaration:
+    if _is_sql_file(name):
+        return Declaration.from_sql(_read_sql_file(name), name)
+    try:
+        module = _import_file(name) if name.endswith(".py") or "/" in name else importlib.import_module(name)
+    except ModuleNotFoundError as e:
+        raise SettingsError(f"declarations module {name}: {e}", hint=_HINT) from None
+    except PipelineError as e:
+        place = _place_of(e, name)
+        raise PipelineError(
+            e.message if e.message.startswith(f"{place}:") else f"{place}: {e.message}", hint=e.hint
+        ) from None
+    except (AttributeError, ImportError, NameError, SyntaxError, TypeError, ValueError) as e:
+        raise PipelineError(f"{_place_of(e, name)}: {type(e).__name__}: {e}", hint="correct the declaration") from e
+    declaration = getattr(module, "DECLARATION", None)
+    functions = list_functions(vars(module))
+    if declaration is None and functions:
+        return Declaration(functions=functions)
+    if not isinstance(declaration, Declaration):
+        raise SettingsError(f"{name} has no DECLARATION and no @fluvial.function", hint=_HINT)
+    if not declaration.schema_dir.is_dir():
+        raise SettingsError(
+            f"{name}: schema_dir {declaration.schema_dir} is not a local directory",
+            hint="set it to the directory of the Avro and CQL files, e.g. schema_dir=Path(__file__).parent",
+        )
+    return replace(declaration, functions=(*declaration.functions, *functions)) if functions else declaration
+
+
+def _is_module(name: str) -> bool:
+    try:
+        return importlib.util.find_spec(name) is not None
+    except (ImportError, ValueError):
+        return False
+
+
+def _read_sql_file(name: str) -> str:
+    try:
+        content = Path(name).read_bytes()
+    except OSError as error:
+        raise SettingsError(f"cannot read declarations file {name}: {error.strerror}", hint=_HINT) from None
+    encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
+    try:
+        return content.decode(encoding)
+    except UnicodeDecodeError as error:
+        location = Location(name).after(content[: error.start].decode(encoding))
+        location.refuse(f"this character is not {encoding.upper()}", "save the file as UTF-8")
+
+
+def _import_file(name: str) -> ModuleType:
+    path = Path(name)
+    spec = importlib.util.spec_from_file_location(f"fluvial_declared_{path.stem}", path)
+    if not path.exists():
+        raise SettingsError(f"declarations file {name} does not exist", hint=_HINT)
+    if spec is None or spec.loader is None:
+        raise SettingsError(f"{name} is not a Python file", hint=_HINT)
+    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def _place_of(error: Exception, name: str) -> str:
+    """Return the file and line of the declaration that has raised an error."""
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"]
+    return f"{frames[-1].filename}:{frames[-1].lineno}" if frames else name

@@ -1,0 +1,156 @@
+"""What workers do with each topic, for some of the pipelines of a `fluvial.stream_apps.plan.graph.Catalog`."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Self
+
+from fluvial.base.formats.division import remove_division_number
+from fluvial.pipelines.declare.alert_rules import AlertRule
+from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.pipelines.plan.steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, WindowStep
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX
+from fluvial.stream_apps.plan.drafts import Placement, Workload
+from fluvial.stream_apps.plan.planner import STEP_PASSES
+from fluvial.stream_apps.plan.steps import Step
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TableStep, ViewStep
+
+
+@dataclass(frozen=True)
+class TopicPlan:
+    """How the records of one source topic are processed.
+
+    Attributes:
+        topic: its full name.
+        event_time: the field with the time of its events.
+        upstream_topics: the topics whose partitions write to it, if it is rekeyed: one, or the left and right side of a join.
+        steps: those that read its records, in the order in which they run.
+    """
+
+    topic: str
+    event_time: str
+    upstream_topics: tuple[str, ...]
+    steps: tuple[Step, ...]
+
+    @cached_property
+    def pipelines(self) -> tuple[PlannedPipeline, ...]:
+        """The pipelines that aggregate its events."""
+        return tuple(step.pipeline for step in self.steps if isinstance(step, WindowStep))
+
+    @cached_property
+    def views(self) -> tuple[PlannedView, ...]:
+        """The views that read it."""
+        return tuple(step.view for step in self.steps if isinstance(step, ViewStep))
+
+    @cached_property
+    def tables(self) -> tuple[TableStep, ...]:
+        """The steps that store its rows."""
+        return tuple(step for step in self.steps if isinstance(step, TableStep))
+
+    @cached_property
+    def origin_topic(self) -> str:
+        """The topic from which a router copies its records, or else its own."""
+        tables = [step.table for step in self.tables] + [table for view in self.views for table in view.tables.values()]
+        return next((table.topic for table in tables if table.task_topic == self.topic), self.topic)
+
+    @property
+    def is_routed(self) -> bool:
+        """Whether it is a task topic, whose records are packs."""
+        return self.origin_topic != self.topic
+
+    @property
+    def erasing_steps(self) -> list[str]:
+        """The names of the steps that remove erased rows at a mark in the log."""
+        return [step.name for step in self.steps if isinstance(step, TableStep | ViewStep)]
+
+    @property
+    def needs_ticks(self) -> bool:
+        """Whether it is an event topic whose time must advance without events."""
+        return self.upstream is None and any(step.needs_ticks for step in self.steps)
+
+    @property
+    def keyed_views(self) -> list[PlannedView]:
+        """The views that rely on its producers to keep the records of a key in one partition."""
+        steps = [step for step in self.steps if isinstance(step, ViewStep) and step.place in step.view.tables]
+        return [step.view for step in steps if not self.is_routed and step.view.needs_keys_together(step.place)]
+
+    @cached_property
+    def forwards(self) -> Mapping[str, tuple[PlannedRekey, ...]]:
+        """What copies the final rows of its pipelines, by the names of those that have readers."""
+        return {step.name: step.forwards for step in self.steps if isinstance(step, WindowStep) and step.forwards}
+
+    @cached_property
+    def alerts(self) -> Mapping[str, tuple[AlertRule, ...]]:
+        """The rules on its pipelines, by the names of those that have any."""
+        return {step.name: step.rules for step in self.steps if isinstance(step, WindowStep) and step.rules}
+
+    @cached_property
+    def join(self) -> PlannedPipeline | None:
+        """The pipeline for which its records are joined, if it has both sides of a join."""
+        return next((step.pipeline for step in self.steps if isinstance(step, JoinStep)), None)
+
+    def for_pipeline(
+        self, pipeline: PlannedPipeline, readers: Iterable[PlannedRekey] = (), rules: Iterable[AlertRule] = ()
+    ) -> Self:
+        """Return a plan that only computes this pipeline, and passes its rows to ``readers`` and ``rules``."""
+        followers = (*map(CopyRowsStep, readers), *map(AlertStep, rules))
+        return replace(self, steps=(WindowStep(pipeline, followers=followers),))
+
+    @property
+    def output_topics(self) -> tuple[str, ...]:
+        """The `Step.output_topics` of all its steps."""
+        return tuple(topic for head in self.steps for step in (head, *head.followers) for topic in step.output_topics)
+
+    @property
+    def upstream(self) -> str | None:
+        """The first of `upstream_topics`; None for an event topic."""
+        return self.upstream_topics[0] if self.upstream_topics else None
+
+    def upstream_partitions(self, counts: Mapping[str, int]) -> int:
+        """Return how many partitions write to it, from the partition counts of topics."""
+        return sum(counts[topic] for topic in self.upstream_topics)
+
+    @property
+    def late_topic(self) -> str:
+        """The topic of late events."""
+        return self.topic + LATE_SUFFIX
+
+    @property
+    def dead_letter_topic(self) -> str:
+        """The topic of dead letters."""
+        return remove_division_number(self.origin_topic) + DEAD_LETTER_SUFFIX
+
+    @property
+    def rekeyed_topics(self) -> tuple[str, ...]:
+        """The topics to which its events and rows are copied."""
+        steps = [step for head in self.steps for step in (head, *head.followers)]
+        return tuple(step.rekey.topic for step in steps if isinstance(step, CopyStep))
+
+
+def plan_topics(
+    pipelines: Iterable[PlannedPipeline],
+    alerts: Iterable[AlertRule] = (),
+    views: Iterable[PlannedView] = (),
+    tables: Iterable[tuple[SqlTable, str]] = (),
+) -> dict[str, TopicPlan]:
+    """Return the plan of every topic that the pipelines read, by topic; rules on other pipelines are ignored."""
+    workload = Workload(tuple(pipelines), tuple(alerts), tuple(views), tuple(tables))
+    placements: dict[str, list[Placement]] = {pipeline.source: [] for pipeline in workload.pipelines}
+    writers: dict[str, list[str]] = {}
+    for place_steps in STEP_PASSES:
+        for placement in place_steps(workload):
+            placements.setdefault(placement.topic, []).append(placement)
+            for step in (placement.step, *placement.step.followers):
+                for output_topic in step.output_topics:
+                    writers.setdefault(output_topic, []).append(placement.topic)
+    return {
+        topic: TopicPlan(
+            topic=topic,
+            event_time=readers[-1].event_time,
+            upstream_topics=tuple(writers.get(topic, ())),
+            steps=tuple(reader.step for reader in readers),
+        )
+        for topic, readers in placements.items()
+    }

@@ -1,0 +1,18 @@
+"""Which tables, views and pipelines depend directly on the records of a topic."""
+
+from fluvial.base.formats.division import remove_division_number
+from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
+from fluvial.stream_apps.plan.graph import Catalog
+
+
+def list_readers(catalog: Catalog, topic: str) -> list[str]:
+    """Return the owners of the steps that read a topic of any division. ``TOPIC.source`` stands for the copy ``TOPIC``."""
+    origin = remove_division_number(topic.removesuffix(SOURCE_SUFFIX))
+    plans = (plan for plan in catalog.plans().values() if remove_division_number(plan.origin_topic) == origin)
+    return list(dict.fromkeys(step.owner for plan in plans for step in plan.steps))
+
+
+def list_waiting_readers(catalog: Catalog, topic: str) -> list[str]:
+    """Return the `list_readers` of a topic, and the view or pipeline whose rows a sink takes from it."""
+    writers = [name for name, result in catalog.results.items() if result.result_topic == topic]
+    return [*list_readers(catalog, topic), *writers]

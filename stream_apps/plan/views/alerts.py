@@ -1,0 +1,48 @@
+"""Adds the last nodes of a view that is an alert.
+
+    … GROUP BY site, fridge        →        … → compute 'north,f1' → repartition by that text
+
+So a row that moves to another partition stays the same alert, and `fluvial apply` knows the partition of a stored alert.
+"""
+
+from collections.abc import Sequence
+
+from fluvial.stream_apps.declare.sql.definitions import ViewAlert
+from fluvial.stream_apps.declare.sql.options import find_column
+from fluvial.stream_apps.plan.views.builder import Builder, exchange
+from fluvial.stream_apps.plan.views.names import Relation
+from fluvial.stream_apps.plan.views.nodes import Node, is_number
+from fluvial.stream_apps.plan.views.syntax import parse_expression
+
+
+def plan_alert(
+    builder: Builder, result: Relation, alert: ViewAlert, key: Sequence[str], time: str | None
+) -> tuple[Node, list[str]]:
+    """Return the new last node, and its `PlannedView.alert_columns`.
+
+    Raises:
+        PipelineError: the value or bound is no numeric column.
+    """
+    columns = {one.name: one.column for one in result.fields}
+
+    def as_double(name: str | None) -> str:
+        if name is None:
+            return "'nan'::DOUBLE"
+        column = columns[find_column(name, list(columns), alert.location)]
+        if not is_number(builder.types[column]):
+            alert.location.refuse(f"column {name} is {builder.types[column]}", "use numbers as value and bound")
+        return f"coalesce({column}::DOUBLE, 'nan')"
+
+    # As in the keys of all alerts. No text is escaped as %00, so that can stand for null.
+    parts = [f"coalesce(replace(replace({columns[name]}::VARCHAR, '%', '%25'), ',', '%2C'), '%00')" for name in key]
+    key_text = " || ',' || ".join(parts) or "''"
+    time_ms = f"coalesce(try(epoch_ms({columns[time]})), 0)" if time else "NULL::BIGINT"
+    expressions = [_shorten(key_text), time_ms, as_double(alert.value), as_double(alert.bound)]
+    node, alert_columns = builder.compute(result.node, list(map(parse_expression, expressions)))
+    builder.labels[alert_columns[0]] = f"the key of the alert ({', '.join(key)})"
+    return exchange(node, alert_columns[:1]), alert_columns
+
+
+def _shorten(text: str) -> str:
+    """Return SQL for a text that Kafka and Cassandra accept as a key, however long it is."""
+    return f"CASE WHEN length({text}) > 1000 THEN left({text}, 1000) || md5({text}) ELSE {text} END"

@@ -1,0 +1,45 @@
+"""The DuckDB database in which views are planned, computed and audited. It has no access to files, network or extensions."""
+
+from typing import Any
+
+from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.stream_apps.plan.views.function_registry import install_functions
+from fluvial.stream_apps.plan.views.memory_meter import install_meter
+
+# These definitions are the meaning of windows. `tumble` replaces the bounds of earlier ones, so that it can roll them up.
+WINDOW_MACROS = """
+CREATE MACRO tumble(events, time_column, size) AS TABLE
+SELECT COLUMNS(lambda name: lower(name) NOT IN ('window_start', 'window_end')),
+       time_bucket(size, time_column) AS window_start, time_bucket(size, time_column) + size AS window_end
+FROM query_table(events);
+
+CREATE MACRO hop(events, time_column, size, step) AS TABLE
+SELECT *, window_start + size AS window_end
+FROM query_table(events),
+     unnest(generate_series(time_bucket(step, time_column - size) + step, time_column, step)) AS starts(window_start);
+
+CREATE MACRO session(events, session_key, time_column, gap) AS TABLE
+SELECT * EXCLUDE (__is_start, __session),
+       min(time_column) OVER (PARTITION BY session_key, __session) AS window_start,
+       max(time_column) OVER (PARTITION BY session_key, __session) + gap AS window_end
+FROM (
+    SELECT *, count(*) FILTER (__is_start) OVER (PARTITION BY session_key ORDER BY time_column) AS __session
+    FROM (
+        SELECT *, time_column > lag(time_column) OVER (PARTITION BY session_key ORDER BY time_column) + gap AS __is_start
+        FROM query_table(events) WHERE time_column IS NOT NULL
+    )
+);
+"""
+MACRO_PARAMETERS = {
+    "tumble": ("events", "time_column", "size"),
+    "hop": ("events", "time_column", "size", "step"),
+    "session": ("events", "session_key", "time_column", "gap"),
+}
+
+
+def open_database(memory_bytes: int, spill_folder: str = "") -> Any:
+    """Return a database in memory, with one thread."""
+    setup = f"SET GLOBAL arrow_large_buffer_size = true; {WINDOW_MACROS}"
+    database = connect_duckdb(f"{memory_bytes}B", spill_folder=spill_folder, setup=setup)
+    install_meter(database)
+    return install_functions(database)

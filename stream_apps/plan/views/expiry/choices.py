@@ -1,0 +1,129 @@
+"""Decides whether a view can run while its events expire, and which values of ``on_expiry`` a refusal offers."""
+
+from collections.abc import Callable, Iterator, Sequence
+
+from fluvial.base.formats.durations import format_duration
+from fluvial.errors import PipelineError
+from fluvial.stream_apps.declare.sql.definitions import OnExpiry, View
+from fluvial.stream_apps.plan.views.compact.choice import find_need, find_suitable_plan
+from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
+from fluvial.stream_apps.plan.views.expiry.event_times import list_freezable_sides
+from fluvial.stream_apps.plan.views.expiry.kept_events import list_kept_columns
+from fluvial.stream_apps.plan.views.expiry.lifetimes import SAMPLE_CLOCK_MS, Lifetimes
+from fluvial.stream_apps.plan.views.nodes import ClockFilter, Recompute
+from fluvial.stream_apps.plan.views.planned import PlannedView
+
+# Plans the same view with another option.
+Replan = Callable[[OnExpiry | None], PlannedView]
+
+_REASONS = {
+    "join": "its join{by} can match them with rows that arrive or change later",
+    "subquery": "its subquery{by} can match them with rows that arrive or change later",
+    "ranking": "a new row can change the rank{by} of any older one",
+    "window": "its window function{by} reads rows of any age",
+    "session": "its sessions{by} are computed from single events of any age",
+    "top": "an event of any age can move up into its first rows{by}",
+    "except": "its EXCEPT compares events of any age",
+    "intersect": "its INTERSECT compares events of any age",
+    "whole query": "each change computes its whole query again",
+}
+_AGGREGATE_REASON = "its aggregates{by} are computed from single events of any age"
+_CLOCK_REASON = "its comparison with the current time lets older events pass"
+
+
+def choose_plan(view: PlannedView, replan: Replan, list_readers: Callable[[], Sequence[str]]) -> PlannedView:
+    """Return the plan with which a view runs over tables with a retention.
+
+    ``list_readers`` returns the names of the materialized views that read it.
+
+    Raises:
+        PipelineError: it needs expired events, and its option does not provide them.
+    """
+    if (suitable := find_suitable_plan(view)) is not None:
+        return suitable
+    freezing = None if view.declared.on_expiry else find_suitable_plan(replan("freeze"))
+    readers: Sequence[str] = ()
+    # Nobody can tell a frozen row from an exact one after Cassandra has removed it. But other views read all rows.
+    if freezing is not None and _rows_expire_first(freezing) and not (readers := list_readers()):
+        return freezing
+    offers = [] if freezing is None else [_offer_freeze(view.declared)]
+    if view.declared.on_expiry and find_suitable_plan(replan(None)) is not None:
+        offers.append("remove on_expiry: the view needs no option to stay exact")
+    raise _build_refusal(view, [*offers, _offer_keep(view.declared, replan("keep"))], readers)
+
+
+def describe_unused_option(view: PlannedView) -> Iterator[str]:
+    """Yield a notice if a view has ``on_expiry = 'freeze'``, but nothing to freeze."""
+    if view.declared.on_expiry == "freeze" and not Lifetimes(view).list_frozen_joins():
+        yield (
+            f"{view.declared.on_expiry_location}: on_expiry has no effect on view {view.name}, which stays exact: "
+            "none of its joins would keep expired events or their totals by time"
+        )
+
+
+def _rows_expire_first(view: PlannedView) -> bool:
+    """Return whether the view's own retention removes each row before any of its events expires."""
+    if not view.declared.retention_ms or view.time is None:
+        return False
+    time = view.output_by_name[view.time]
+
+    def find_first_complete_row(clock_ms: int) -> int | None:
+        horizons = {name: clock_ms - table.retention_ms for name, table in view.tables.items() if table.retention_ms}
+        return (Completeness(view, horizons, {}, clock_ms).bounds[view.nodes[-1]] or {}).get(time)
+
+    # Take the time of any row, such as the start of a day, and look at the moment when that row leaves Cassandra.
+    if (row_time := find_first_complete_row(SAMPLE_CLOCK_MS)) is None:
+        return False
+    complete_from = find_first_complete_row(row_time // 1000 + view.declared.retention_ms)
+    return complete_from is not None and complete_from <= row_time
+
+
+def _build_refusal(view: PlannedView, offers: Sequence[str], readers: Sequence[str]) -> PipelineError:
+    declared = view.declared
+    expiring = [table for table in view.tables.values() if table.retention_ms]
+    tables = " and ".join(f"{table.name} ({format_duration(table.retention_ms)})" for table in expiring)
+    part, node = next((part, node) for part in reversed(view.compact.parts) if (node := find_need(part)))
+    problem = f"view {view.name} needs events beyond the retention of {tables}: {_describe_need(part, node)}"
+    if readers:
+        problem += f". Its own rows expire in time, but view {readers[0]} reads them for ever"
+    if declared.on_expiry:
+        problem += f". 'freeze' cannot help, {_explain_unfrozen(part, node)}"
+    location = declared.on_expiry_location if declared.on_expiry else declared.location
+    return PipelineError(f"{location}: {problem}", hint="; or ".join(offers))
+
+
+def _describe_need(view: PlannedView, node: Recompute) -> str:
+    if isinstance(node, ClockFilter):
+        return _CLOCK_REASON
+    columns = [view.describe_column(column) for column in dict.fromkeys(node.accesses[0].scope)]
+    return _REASONS.get(node.kind, _AGGREGATE_REASON).format(by=f" by {', '.join(columns)}" if columns else "")
+
+
+def _explain_unfrozen(view: PlannedView, node: Recompute) -> str:
+    if node.kind not in ("join", "subquery"):
+        return "because it only concerns joins"
+    derived = Lifetimes(view).derived
+    if any(source in derived and side not in list_freezable_sides(node) for side, source in enumerate(node.inputs)):
+        return "because the expired events decide which rows of the other side have no match"
+    return "because the rows that it joins do not have the time of their events"
+
+
+def _offer_freeze(declared: View) -> str:
+    return f"{_print_edit(declared, 'freeze')}, so that an expired event keeps the matches that it had when it expired"
+
+
+def _offer_keep(declared: View, keeping: PlannedView) -> str:
+    kept = [
+        f"{', '.join(columns) or 'the ids'} of all {table}"
+        for table, columns in list_kept_columns(keeping).items()
+        if keeping.tables[table].retention_ms
+    ]
+    return f"{_print_edit(declared, 'keep')}, so that it stays exact and stores {' and '.join(kept) or 'its input'} for ever"
+
+
+def _print_edit(view: View, value: OnExpiry) -> str:
+    if view.on_expiry:
+        return f"write on_expiry = '{value}'"
+    if view.key is not None or view.has_layout_options or view.retention_ms or view.alert or view.renames:
+        return f"add on_expiry = '{value}' to its options"
+    return f"add WITH (on_expiry = '{value}') after its name"

@@ -1,0 +1,141 @@
+"""The *frontier* of a node: bounds that all of its future changes meet. Stored rows that none of these can reach may go.
+
+    readings                    t ≥ 10:20, the horizon
+    total by (device, hour)     hour ≥ 10:00, so the totals of earlier hours go
+    join with devices           none: a changed device moves all its hours, so the join keeps them
+
+This follows from the plan and the horizons alone. A changed declaration must not change what a successor repeats.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from fluvial.stream_apps.plan.views.expiry.bounds import (
+    Bounds,
+    find_least_value,
+    find_source_bounds,
+    fold_bounds,
+    map_bounds,
+    scan_bounds,
+)
+from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff, NodeCutoffs
+from fluvial.stream_apps.plan.views.expiry.first_steps import reads_input_again, skip_maps
+from fluvial.stream_apps.plan.views.expiry.frozen_matches import freeze_join, freeze_total
+from fluvial.stream_apps.plan.views.expiry.links import TimeLink, find_clock_bound, list_links, list_output_times
+from fluvial.stream_apps.plan.views.nodes import (
+    POSITION,
+    UNLIMITED,
+    ClockFilter,
+    DeltaJoin,
+    Fold,
+    KeptEvents,
+    Map,
+    Node,
+    Recompute,
+    RunningWindow,
+    Scan,
+    Total,
+    ViewScan,
+    freezes_matches,
+)
+from fluvial.stream_apps.plan.views.planned import PlannedView
+
+
+class Frontiers:
+    """Those of all parts of a view, at the end of an epoch. ``horizons`` is by table, and lacks those without one."""
+
+    def __init__(self, view: PlannedView, horizons: Mapping[str, int], clock_ms: int) -> None:
+        self._horizons = horizons
+        self._clock_ms = clock_ms
+        self.bounds: dict[Node, Bounds] = {}
+        self.cutoffs: dict[Node, NodeCutoffs] = {}
+        for part in view.parts:
+            for node in part.nodes:
+                self.bounds[node] = self._follow(part, node)
+                if isinstance(node, Recompute) and node.event_times:
+                    self._freeze(node, part.types)
+                if reads_input_again(node) and isinstance(source := skip_maps(node.inputs[0]), DeltaJoin):
+                    self.cutoffs.pop(source, None)
+
+    def _freeze(self, node: Recompute, types: Mapping[str, str]) -> None:
+        inputs = [self.bounds[source] for source in node.inputs]
+        exact = self.cutoffs.get(node)
+        if freezes_matches(node) and (cutoffs := freeze_join(node, inputs, exact, types)):
+            self.cutoffs[node] = cutoffs
+            self.bounds[node] = {cutoff.column: cutoff.time for cutoff in cutoffs.frozen}
+        elif type(node) is Total and (cutoffs := freeze_total(node, inputs[0], exact)):
+            self.cutoffs[node] = cutoffs
+
+    def _follow(self, part: PlannedView, node: Node) -> Bounds:
+        inputs = [self.bounds[source] for source in node.inputs]
+        if isinstance(node, Scan):
+            return bound_event_time(part, node, self._horizons)
+        if isinstance(node, ViewScan):
+            return scan_bounds(node, self.bounds[node.view.nodes[-1]])
+        if isinstance(node, KeptEvents):  # an erasure can remove any of them
+            return {}
+        if not inputs or not all(inputs):
+            return {}
+        if isinstance(node, Map):
+            return map_bounds(node, inputs[0], part.types, find_least_value)
+        if isinstance(node, ClockFilter):
+            return self._follow_clock(node, inputs[0], part.types)
+        if not isinstance(node, Recompute):
+            common = [column for column in node.columns if all(column in bounds for bounds in inputs)]
+            return {column: min(bounds[column] for bounds in inputs) for column in common}
+        if isinstance(node, Fold):
+            inputs = [fold_bounds(node, inputs[0], part.types, find_least_value)]
+        frontier: dict[str, int] = {}
+        for link in list_links(node, part.types):
+            frontier |= self._follow_link(node, link, inputs)
+        if node.sorts_backlogs and node.kind in ("window", "ranking"):  # released plans keep their cutoffs
+            return {**find_source_bounds(node.inputs[0], frontier, part.types), **frontier}
+        return frontier
+
+    def _follow_clock(self, node: ClockFilter, bounds: Bounds, types: Mapping[str, str]) -> Bounds:
+        column = node.accesses[0].position or ""
+        if column not in bounds or (clock_bound := find_clock_bound(node, types, self._clock_ms)) is None:
+            return {}
+        time = min(bounds[column], clock_bound)
+        self.cutoffs[node] = NodeCutoffs((Cutoff(POSITION, time),))
+        if not node.flag:  # released plans keep their cutoffs
+            return {column: time}
+        # The next flag may compare another bucket of the same time.
+        return {**find_source_bounds(node.inputs[0], {column: time}, types), column: time}
+
+    def _follow_link(self, node: Recompute, link: TimeLink, inputs: Sequence[Bounds]) -> Bounds:
+        times = []
+        for side, column, bounds in zip(link.sides, link.columns, inputs, strict=True):
+            has_distance = side.before.distance or side.after.distance
+            if column not in bounds or side.after.distance == UNLIMITED:
+                return {}
+            if side.after.rows and (has_distance or len(inputs) > 1):
+                return {}
+            times.append(bounds[column] - side.after.distance)
+        time = min(times)
+        self.cutoffs.setdefault(node, _choose_cutoffs(node, link, time))
+        if link.sides[0].after.rows:  # the last row of a scope changes with the next one, however old it is
+            return {}
+        outputs = list_output_times(node, link)
+        return {column: time - earlier.distance for column, earlier, _ in outputs if earlier.distance < UNLIMITED}
+
+
+def bound_event_time(view: PlannedView, scan: Scan, horizons: Mapping[str, int]) -> Bounds:
+    """Return the horizon of a scan's table as a bound, if it has one and reads the event time."""
+    times = [column for column, name in scan.fields.items() if name == view.tables[scan.table].time]
+    return dict.fromkeys(times, 1000 * horizons[scan.table]) if scan.table in horizons else {}
+
+
+def _choose_cutoffs(node: Recompute, link: TimeLink, time: int) -> NodeCutoffs:
+    """Return the cutoffs of a node whose output only changes from a time on, and in the rows that read ahead to there."""
+    if isinstance(node, RunningWindow) and link.sides == node.accesses:
+        return NodeCutoffs((Cutoff(POSITION, time),), Cutoff(POSITION, time, (1,)))
+    inputs = []
+    for side, column in zip(link.sides, link.columns, strict=True):
+        kept_rows = tuple(filter(None, (side.after.rows, side.before.rows)))
+        cutoff = Cutoff(POSITION if link.is_position else column, time - side.before.distance, kept_rows)
+        inputs.append(cutoff if side.before.distance < UNLIMITED else None)
+    if link.is_position:
+        following_rows = link.sides[0].after.rows
+        return NodeCutoffs(tuple(inputs), Cutoff(POSITION, time, (following_rows,) if following_rows else ()))
+    stored = (column for column, _, _ in list_output_times(node, link) if column in (*node.select, *node.columns))
+    return NodeCutoffs(tuple(inputs), next((Cutoff(column, time) for column in stored), None))

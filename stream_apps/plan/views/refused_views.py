@@ -1,0 +1,65 @@
+"""Lets planning go on after an invalid view, so that one run reports the first mistake of each."""
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import pairwise
+from typing import TypeVar
+
+from fluvial.errors import PipelineError
+from fluvial.stream_apps.declare.sql.definitions import Location, View
+from fluvial.stream_apps.declare.sql.problems import Problems
+from fluvial.stream_apps.declare.sql.tokens import tokenize
+
+Outcome = TypeVar("Outcome")
+
+
+class ViewTooLargeError(PipelineError):
+    """It ends the planning: the views that such a view reads may be just within the limits, and take long to plan."""
+
+
+class RefusedViews:
+    """The invalid ones among all views, and their ``problems``. Views that may read one are left out, without an error."""
+
+    def __init__(self, views: Sequence[View]) -> None:
+        self.problems = Problems()
+        self._views = views
+        self._names: set[str] = set()
+        self._places: set[str] = set()
+        self._words: dict[str, set[str]] = {}
+
+    def run(self, views: Iterable[View], start: Callable[[], Callable[[View], Outcome]]) -> dict[str, Outcome]:
+        """Apply a step to each remaining view, and return its outcomes by name.
+
+        ``start`` returns the step. It is called again after an error, which may have left that with unfinished views.
+        """
+        outcomes = {}
+        step = start()
+        for view in views:
+            if view.name.lower() in self._names:
+                continue
+            try:
+                outcomes[view.name] = step(view)
+            except PipelineError as error:
+                self._refuse(view, error)
+                if isinstance(error, ViewTooLargeError):
+                    self.problems.raise_all()
+                step = start()
+        return outcomes
+
+    def _refuse(self, view: View, error: PipelineError) -> None:
+        # The mistake may be in a saved query, whose error names each reader.
+        place = error.message.partition(": ")[0]
+        if place not in self._places:
+            self._places.add(place)
+            self.problems.add(error)
+        if not self._words:
+            self._words = {one.name.lower(): _list_words(one) for one in self._views}
+        names = {view.name.lower()}
+        while names:
+            self._names |= names
+            names = {name for name, words in self._words.items() if words & names} - self._names
+
+
+def _list_words(view: View) -> set[str]:
+    """Return all that could be the name of another view. An invalid view may have no syntax tree."""
+    tokens = tokenize(view.select, Location())
+    return {token.name.lower().strip("'") for before, token in pairwise(tokens) if before.word != "AS"}

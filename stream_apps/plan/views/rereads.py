@@ -1,0 +1,71 @@
+"""Finds the steps that read many rows for each change, so that a declaration can warn about them."""
+
+from collections.abc import Iterator
+
+from fluvial.stream_apps.plan.views.costs import Cost, describe_node, estimate_costs
+from fluvial.stream_apps.plan.views.growth import estimate_growth
+from fluvial.stream_apps.plan.views.nodes import DeltaJoin, Join, Recompute, is_unique_in
+from fluvial.stream_apps.plan.views.planned import PlannedView
+
+
+def describe_slow_steps(view: PlannedView) -> Iterator[str]:
+    """Yield the end of a sentence about the view for each undivided query, and for the worst other step."""
+    reference = f"(see `fluvial explain {view.name}`)"
+    for node in view.nodes:
+        if isinstance(node, Recompute) and node.fallback:
+            yield f"recomputes a {node.description}; each change reads all rows of that query, in one partition {reference}"
+    if reread := next(describe_rereads(view), None):
+        yield f"can become slower as events accumulate: {reread} {reference}"
+    elif cause := next(_describe_unkeyed_steps(view), None):
+        yield f"keeps all rows of a step in one partition: {cause} {reference}"
+    elif comparison := next(_describe_pairwise_steps(view), None):
+        yield f"compares all pairs of rows again and again: {comparison} {reference}"
+
+
+def _list_unlimited_costs(view: PlannedView) -> Iterator[tuple[Recompute, Cost]]:
+    """Yield the usual costs that their own step does not limit in time. Joins on equal keys read only their result."""
+    for node in view.nodes:
+        if isinstance(node, Recompute) and type(node) is not DeltaJoin and not node.fallback:
+            yield from (
+                (node, cost) for cost in estimate_costs(view, node) if cost.grows_with_history and not cost.is_rare
+            )
+
+
+def _describe_cost(view: PlannedView, node: Recompute, cost: Cost) -> str:
+    return f"in step {view.nodes.index(node) + 1} ({describe_node(view, node)}), {cost.work}"
+
+
+def describe_rereads(view: PlannedView) -> Iterator[str]:
+    """Yield what each step reads for an ordinary event, if that grows with the history."""
+    growth = estimate_growth(view)
+    for node, cost in _list_unlimited_costs(view):
+        is_frequent = not growth.busy.isdisjoint(cost.changed_inputs or node.inputs)
+        if is_frequent and not growth.growing.isdisjoint(cost.read_inputs or node.inputs):
+            advice = "add a time bucket or a time limit"
+            if node.kind == "subquery" and node.accesses[0].scope:
+                advice = "add a time limit, or join a query that has GROUP BY or DISTINCT ON instead of the subquery"
+            yield f"{_describe_cost(view, node, cost)}; unless these are few, {advice}"
+
+
+def _describe_pairwise_steps(view: PlannedView) -> Iterator[str]:
+    """Yield each join or subquery that an ordinary change repeats for many rows on both sides."""
+    busy = estimate_growth(view).busy or set(view.nodes)  # without events, any table may be the busy one
+    for node, cost in _list_unlimited_costs(view):
+        reads_both_sides = not cost.read_inputs
+        is_frequent = not busy.isdisjoint(cost.changed_inputs)
+        if reads_both_sides and is_frequent and not any(map(is_unique_in, node.inputs, node.accesses)):
+            yield (
+                f"{_describe_cost(view, node, cost)}; unless these are few, add an equality to its condition, "
+                "or use a window function such as rank()"
+            )
+
+
+def _describe_unkeyed_steps(view: PlannedView) -> Iterator[str]:
+    """Yield the cause and the way out for each step whose SQL seems to have a key, but which has none."""
+    for node in view.nodes:
+        if not isinstance(node, Recompute) or any(access.scope for access in node.accesses):
+            continue
+        if isinstance(node, Join) and node.has_unused_equality:
+            yield "a join cannot use its equality as a key; compare single values of the same plain type"
+        elif len(node.grouping_sets) > 1:
+            yield "its grouping sets have no partial results; compute each set in a query of its own"

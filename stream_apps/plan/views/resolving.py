@@ -1,0 +1,157 @@
+"""Resolves the names that views read: tables, other views, and the topics and pipelines that are declared in Python."""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import NoReturn
+
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.quoting import quote_name
+from fluvial.pipelines.bridge import find_obstacle, refuse_lookup, translate_pipeline
+from fluvial.stream_apps.declare.sql.definitions import SqlTable, View
+from fluvial.stream_apps.declare.sql.options import suggest_name
+from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS
+from fluvial.stream_apps.plan.drafts import GraphDraft
+from fluvial.stream_apps.plan.views.binding import bind_view
+from fluvial.stream_apps.plan.views.complexity import naming_reader
+from fluvial.stream_apps.plan.views.references import Reference, find_references
+from fluvial.stream_apps.plan.views.refusals import IMPORT_HINT
+from fluvial.stream_apps.plan.views.table_schemas import sql_name, topic_table
+
+_FILE = re.compile(r"/|\.(csv|tsv|parquet|\w*json\w*|gz|xlsx|\w*db)$")
+
+
+@dataclass(frozen=True, slots=True)
+class ResolvedView:
+    """A valid view, and all that it reads, also indirectly. Each of ``upstream`` follows those that it reads itself."""
+
+    view: View
+    tables: tuple[SqlTable, ...]
+    upstream: tuple[View, ...]
+
+
+def refuse_cycle(reference: Reference, readers: Sequence[str], name: str) -> NoReturn:
+    """Raise a `PipelineError` for a reference to one of some views, each of which reads the next."""
+    cycle = " reads ".join([*readers[readers.index(name) :], name])
+    reference.location.refuse(f"a cycle of views: {cycle}", "read a table, or use WITH RECURSIVE in one view")
+
+
+def list_source_columns(graph: GraphDraft) -> dict[str, list[str]]:
+    """Return the columns of all that views can read besides each other, by name. All names are in lower case."""
+    schemas = {topic.name: load_schema(topic.event) for topic in SHIPPED_TOPICS}
+    schemas |= {topic.removeprefix(graph.kafka.topic_prefix): graph.schemas[topic] for topic in graph.event_topics}
+    schemas |= {pipeline.name: graph.schemas[pipeline.result_topic] for pipeline in graph.pipelines}
+    columns = {sql_name(name): [one["name"] for one in schema["fields"]] for name, schema in schemas.items()}
+    columns |= {name: [column.name for column in table.columns] for name, table in graph.tables.items()}
+    return {name.lower(): [column.lower() for column in own] for name, own in columns.items()}
+
+
+class ViewResolver:
+    """Checks views that have passed the `ComplexityChecker`, in any order.
+
+    The topics that they read become tables of the graph. Names are compared in lower case.
+    """
+
+    def __init__(self, graph: GraphDraft, views: Sequence[View]) -> None:
+        self._graph = graph
+        self._declared: dict[str, SqlTable | View] = {one.name.lower(): one for one in graph.tables.values()}
+        self._declared |= {view.name.lower(): view for view in views}
+        self._pipelines = {pipeline.name.lower(): pipeline for pipeline in graph.pipelines}
+        self._lookups = {name.lower(): lookup for name, lookup in graph.lookups.items()}
+        self._topics = {graph.kafka.topic(topic.name): topic for topic in SHIPPED_TOPICS} | graph.event_topics
+        self._resolved: dict[str, ResolvedView] = {}
+        # By pipeline and column: why its query lacks the column.
+        self._missing_hints: dict[str, dict[str, str]] = {}
+
+    def resolve(self, view: View, readers: tuple[str, ...] = ()) -> ResolvedView:
+        """Check a view, after those that it reads. ``readers`` are the views that wait for it.
+
+        Raises:
+            PipelineError: one of them is invalid.
+        """
+        if view.name in self._resolved:
+            return self._resolved[view.name]
+        readers = (*readers, view.name)
+        tables: dict[str, SqlTable] = {}
+        upstream: dict[str, View] = {}
+        missing_hints: dict[str, str] = {}
+        for reference in find_references(view.former):  # it names the views that `select` has copied
+            source = self.find(reference)
+            if isinstance(source, SqlTable):
+                tables[source.name] = source
+                continue
+            if source.name in readers:
+                refuse_cycle(reference, readers, source.name)
+            with naming_reader(view, source):
+                other = self.resolve(source, readers)
+            tables |= {table.name: table for table in other.tables}
+            upstream |= {one.name: one for one in (*other.upstream, other.view)}
+            missing_hints |= self._missing_hints.get(source.name, {})
+        view = replace(view, functions=tuple(self._graph.functions.values()))
+        bound = bind_view(view, list(tables.values()), list(upstream.values()), missing_hints)
+        self._resolved[view.name] = ResolvedView(bound, tuple(tables.values()), tuple(upstream.values()))
+        return self._resolved[view.name]
+
+    def find(self, reference: Reference) -> SqlTable | View:
+        """Return what a name means, or raise a `PipelineError`."""
+        name = reference.name.lower()
+        if len(reference.path) > 1:
+            self._refuse_unknown(reference)
+        if name in self._declared:
+            return self._declared[name]
+        if name in self._pipelines:
+            return self._include_pipeline(name, reference)
+        if name in self._lookups:
+            refuse_lookup(self._lookups[name], reference)
+        topics = [topic for topic in self._topics if self._table_name(topic).lower() == sql_name(name)]
+        if not topics:
+            self._refuse_unknown(reference)
+        if len(topics) > 1:
+            reference.location.refuse(f"{name} stands for the topics {' and '.join(topics)}", "rename one")
+        table = self._add_topic(topics[0], reference)
+        if table.name.lower() == name:
+            return table
+        return View(name, f"FROM {quote_name(table.name)}", location=reference.location)
+
+    def _table_name(self, topic: str) -> str:
+        return sql_name(topic.removeprefix(self._graph.kafka.topic_prefix))
+
+    def _add_topic(self, topic: str, reference: Reference) -> SqlTable:
+        graph = self._graph
+        for table in graph.tables.values():
+            if table.topic == topic:
+                return table
+        name = self._table_name(topic)
+        if name.lower() in self._declared.keys() | self._pipelines.keys():
+            reference.location.refuse(f"topic {topic} is {name} in SQL, but that name is taken", "rename one")
+        if topic not in graph.event_topics:
+            graph.event_topics[topic] = replace(self._topics[topic], name=topic)
+            graph.schemas[topic] = load_schema(self._topics[topic].event)
+        graph.tables[name] = topic_table(name, graph.event_topics[topic], graph.schemas[topic])
+        return graph.tables[name]
+
+    def _include_pipeline(self, name: str, reference: Reference) -> View:
+        pipeline = self._pipelines[name]
+        graph = self._graph
+        declared = graph.declared[pipeline.result_topic]
+        topic = graph.kafka.topic(declared.source)
+        if obstacle := find_obstacle(declared, pipeline, graph.event_topics.get(topic)):
+            events = ", ".join(map(self._table_name, graph.event_topics))
+            reference.location.refuse(
+                f"a view cannot read pipeline {pipeline.name}, which {obstacle}",
+                f"write it as a view over its events ({events}), or read its table with `fluvial sql`",
+            )
+        table = self._add_topic(topic, reference)
+        select, missing = translate_pipeline(pipeline, table)
+        hint = (
+            f"views only get the plain counts and statistics of pipeline {pipeline.name}: compute it from {table.name}"
+        )
+        self._missing_hints[pipeline.name] = {name.lower(): hint for name in (*missing, "duplicates")}
+        self._missing_hints[pipeline.name]["final"] = "remove it: for a view, no row is ever final"
+        return View(pipeline.name, select, location=reference.location)
+
+    def _refuse_unknown(self, reference: Reference) -> NoReturn:
+        if _FILE.search(reference.name.lower()):
+            reference.location.refuse(f"a view cannot read the file {reference.name}", IMPORT_HINT)
+        names = [*(one.name for one in self._declared.values()), *map(self._table_name, self._topics), *self._pipelines]
+        reference.location.refuse(f"no table or view {reference.name} is declared", suggest_name(reference.name, names))

@@ -1,0 +1,154 @@
+"""The steps that store a table and run the nodes of a view, and the descriptions that their checkpoints store."""
+
+import re
+from dataclasses import dataclass
+
+from fluvial.base.formats.durations import format_duration
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.declare.sql.functions import read_digest, restore_names
+from fluvial.stream_apps.plan.digests import DIGEST, SELECT_OF, digest_text
+from fluvial.stream_apps.plan.steps import Step
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.table_schemas import list_record_key_columns
+
+# Followed by the name of a table: that of its step, its state and its rebuild.
+TABLE_PREFIX = "table:"
+# In the component of a view with a clock: its value in the last finished epoch.
+CLOCK_MS = "clock_ms"
+_GRAPH = "fluvial.stream_apps.views.runtime.graph:ViewGraph"
+# Those outside of quotes are only formatting.
+_SPACES = re.compile(r"""('[^']*'|"(?:[^"\\]|\\.)*")| """)
+
+
+def describe_view(view: PlannedView) -> dict[str, str]:
+    """Return a text for each part of a view. Only `DIGEST` says whether it has changed: a new comment changes others too."""
+    parts = {DIGEST: view.digest, "key": f"({', '.join(view.key)})"}
+    views = (view.declared, *view.upstream)
+    texts = {one.name: ", ".join(one.column_names) + one.text for one in views}
+    texts |= {f"macro {macro.name}": macro.definition for one in views for macro in one.macros}
+    parts |= {SELECT_OF + name: digest_text(ascii("".join(text.split()))) for name, text in texts.items()}
+    parts |= {f"function {restore_names(name)}": read_digest(name) for name in view.stored_function_names}
+    parts |= {f"column {column.name}": column.type for column in view.columns}
+    if view.declared.time:
+        parts["time"] = str(view.time)
+    if layout := view.declared_layout:
+        parts["order"] = ", ".join(f"{name} {direction.upper()}" for name, direction in layout.order) or "none"
+        parts["bucket"] = layout.bucket or "none"
+    if view.declared.retention_ms:
+        parts["retention"] = format_duration(view.declared.retention_ms)
+    if view.declared.on_expiry:
+        parts["on_expiry"] = view.declared.on_expiry
+    if alert := view.declared.alert:
+        parts["alert"] = f"{alert.severity}, value {alert.value or 'none'}, bound {alert.bound or 'none'}"
+    for name, table in view.tables.items():
+        fields = view.fields_of(name)
+        parts |= {f"input {name}.{column.name}": column.type for column in table.columns if column.name in fields}
+        parts |= describe_options(table)
+    return parts
+
+
+def describe_options(table: SqlTable) -> dict[str, str]:
+    """Return the parts of a view's description that say how a table is declared."""
+    options = {"key": table.key, **_describe_rules(table)}
+    return {f"{option} of {table.name}": value for option, value in options.items() if value}
+
+
+def _describe_rules(table: SqlTable) -> dict[str, str | None]:
+    return {
+        "time": table.time,
+        "identity": ", ".join(table.identity_columns),
+        "primary key": ", ".join(table.primary_key),
+        "version": "the database's log" if table.has_change_data else ", ".join(table.version),
+        "deleted": table.deleted,
+    }
+
+
+def describe_constraints(table: SqlTable) -> dict[str, str]:
+    """Return the checks, defaults and precisions of a table. They decide how records are read, so a change rebuilds it."""
+    parts = {f"default of {column.name}": column.default.text for column in table.columns if column.default}
+    parts |= {f"precision of {one.name}": str(one.time_digits) for one in table.columns if one.time_digits is not None}
+    return parts | {str(check): "enforced" for check in table.checks}
+
+
+@dataclass(frozen=True)
+class TableStep(Step):
+    """Stores the rows of a table."""
+
+    operator = "fluvial.stream_apps.views.runtime.table_operator:TableOperator"
+    graph = _GRAPH
+    needs_ticks = False
+    flushes_rows = False
+    table: SqlTable
+
+    @property
+    def name(self) -> str:
+        return TABLE_PREFIX + self.table.name
+
+    @property
+    def digest(self) -> str:
+        """A digest of what decides which records become rows, and their order. Other columns and DuckDB have no influence."""
+        table = self.table
+        types = {column.name: column.type for column in table.columns}
+        hashed_types = [types[name] for name in (*table.identity_columns, *table.primary_key)]
+        rules = (table.time, table.identity, table.primary_key, table.version, table.has_change_data, hashed_types)
+        constraints = sorted(_SPACES.sub(r"\1", f"{part}={text}") for part, text in describe_constraints(table).items())
+        return digest_text(ascii((*rules, *constraints)))
+
+    @property
+    def declaration_digest(self) -> str:
+        """Unlike `digest`, it covers all columns, and the record key."""
+        columns = [(column.name, column.type) for column in self.table.columns]
+        return digest_text(ascii((self.describe(), columns)))
+
+    def describe(self) -> dict[str, str]:
+        table = self.table
+        record_key = f"({', '.join(list_record_key_columns(table))})"
+        parts = {DIGEST: self.digest, "record key": record_key, **_describe_rules(table)}
+        return {part: text for part, text in parts.items() if text} | describe_constraints(table)
+
+
+@dataclass(frozen=True)
+class ViewStep(Step):
+    """Runs the nodes of a view that have one place: a table, or `SHUFFLE`."""
+
+    operator = "fluvial.stream_apps.views.runtime.view_operator:ViewOperator"
+    graph = _GRAPH
+    #: Whether it is the version that runs while the view is rebuilt.
+    is_former = False
+    needs_ticks = False
+    flushes_rows = False
+    can_be_isolated = True
+    view: PlannedView
+    place: str
+
+    @property
+    def name(self) -> str:
+        return self.view.name
+
+    @property
+    def source(self) -> str | None:
+        return None if self.place == SHUFFLE else TABLE_PREFIX + self.place
+
+    @property
+    def upstream_names(self) -> tuple[str, ...]:
+        return tuple(view.name for view in self.view.upstream)
+
+    def choose_operator(self) -> str:
+        return (
+            self.operator
+            if self.view.has_shared_shuffle
+            else "fluvial.stream_apps.views.upgrade.operator:EarlyPlanOperator"
+        )
+
+    @property
+    def can_skip_records(self) -> bool:
+        # Shuffled records are differences. Without one of them, rows stay that follow from no input.
+        return self.place != SHUFFLE
+
+    @property
+    def output_topics(self) -> tuple[str, ...]:
+        return (self.view.result_topic, *([self.view.shuffle_topic] if SHUFFLE in self.view.topics else []))
+
+    def describe(self) -> dict[str, str]:
+        return describe_view(self.view)

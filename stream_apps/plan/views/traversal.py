@@ -1,0 +1,56 @@
+"""Walks over the nodes of a plan. Several nodes can share an input."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from fluvial.stream_apps.plan.views.builder import is_gathered
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE, Exchange, Node
+
+
+def list_nodes(root: Node) -> tuple[Node, ...]:
+    """Return each node once, after its inputs."""
+    nodes: dict[Node, None] = {}
+
+    def visit(node: Node) -> None:
+        for source in node.inputs:
+            if source not in nodes:
+                visit(source)
+        nodes[node] = None
+
+    visit(root)
+    return tuple(nodes)
+
+
+def rewrite_nodes(root: Node, rule: Callable[[Node], Node]) -> Node:
+    """Apply a rule to each node, after its inputs."""
+    rewritten: dict[Node, Node] = {}
+    for node in list_nodes(root):
+        rewritten[node] = rule(replace(node, inputs=tuple(rewritten[one] for one in node.inputs)))
+    return rewritten[root]
+
+
+def as_tree(root: Node) -> Node:
+    """Return a plan in which each reader has its own copy of an input."""
+    return replace(root, inputs=tuple(map(as_tree, root.inputs)))
+
+
+def count_tree_nodes(root: Node) -> int:
+    """Return how many nodes `as_tree` would have."""
+    counts: dict[Node, int] = {}
+    for node in list_nodes(root):
+        counts[node] = 1 + sum(counts[source] for source in node.inputs)
+    return counts[root]
+
+
+def before_exchange(node: Node) -> Node:
+    """Return the rows of a node where they are computed."""
+    return node.inputs[0] if isinstance(node, Exchange) else node
+
+
+def exchange_like(model: Node, rows: Node) -> Node:
+    """Return rows that follow from ``before_exchange(model)``, in the partitions of ``model``."""
+    if not isinstance(model, Exchange):
+        return rows
+    is_unique = rows.traits.is_unique and is_gathered(rows, rows.traits.key)
+    traits = replace(rows.traits, place=SHUFFLE, partitioning=model.key, is_unique=is_unique)
+    return replace(model, inputs=(rows,), columns=rows.columns, traits=traits)

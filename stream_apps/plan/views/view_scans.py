@@ -1,0 +1,79 @@
+"""Lets a view take the changes of the views that it reads, instead of including their queries.
+
+readings → total by hour → total by day       becomes      ViewScan(hours) → total by day
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from fluvial.stream_apps.plan.views.builder import Builder
+from fluvial.stream_apps.plan.views.faults import Fault
+from fluvial.stream_apps.plan.views.lossy_types import is_lossy
+from fluvial.stream_apps.plan.views.names import Field, Relation
+from fluvial.stream_apps.plan.views.nodes import DeltaJoin, KeptEvents, Map, Node, Recompute, Scan, Traits, ViewScan
+from fluvial.stream_apps.plan.views.planned import PlannedView
+
+
+def can_be_scanned(view: PlannedView) -> bool:
+    """Return whether its readers can take its changes."""
+    return bool(view.tables) and not view.declared.alert
+
+
+def is_worth_scanning(view: PlannedView) -> bool:
+    """Return whether its readers should take its changes.
+
+    A view that only filters or joins events is better included: a reader can then aggregate them without storing a copy.
+    """
+    if not can_be_scanned(view):
+        return False
+    if view.has_frozen_joins:  # a copy of its joins could freeze other matches
+        return True
+    has_events = any(isinstance(node, Scan) and not node.traits.is_changing for node in view.nodes)
+    stateful = (node for node in view.nodes if isinstance(node, Recompute) and node.inputs)
+    return any(not (has_events and isinstance(node, DeltaJoin | KeptEvents)) for node in stateful)
+
+
+def keeps_types(view: PlannedView) -> bool:
+    """Return whether a reader gets from its rows the same types and values as from its query."""
+    has_lossy_column = any(is_lossy(column.type) for column in view.columns)
+    return not has_lossy_column and view.faults.isdisjoint((Fault.LOSSY_TYPE, Fault.UNTYPED_NULL))
+
+
+def scan_view(builder: Builder, view: PlannedView) -> Relation:
+    """Return the rows of a view."""
+    declared = dict(zip(view.outputs, view.columns, strict=True))
+    renamed = {output: builder.new_column(column.type, column.name) for output, column in declared.items()}
+    if view.time is not None:
+        builder.event_times.add(renamed[view.output_by_name[view.time]])
+    scan = ViewScan(
+        columns=tuple(renamed.values()),
+        traits=_rename_traits(view.nodes[-1].traits, renamed),
+        view=view,
+        view_name=view.name,
+        view_digest=view.plan_digest,
+        fields={renamed[output]: column.name for output, column in declared.items()},
+    )
+    return Relation(scan, tuple(Field(name, renamed[output]) for name, output in view.output_by_name.items()))
+
+
+def rename_outputs(node: Node, sources: Mapping[str, str]) -> Node:
+    """Return a node with other names for its columns. ``sources`` has the present name of each."""
+    traits = _rename_traits(node.traits, {source: column for column, source in sources.items()})
+    if isinstance(node, Map) and not node.multiplies:
+        computed = {column: node.computed.get(source, source) for column, source in sources.items()}
+        return replace(node, columns=tuple(sources), traits=traits, computed=computed)
+    return Map(inputs=(node,), columns=tuple(sources), traits=traits, computed=sources)
+
+
+def _rename_traits(traits: Traits, new_names: Mapping[str, str]) -> Traits:
+    """Return what remains known if only some columns stay."""
+    partitioning = None
+    if traits.partitioning is not None and set(traits.partitioning) <= new_names.keys():
+        partitioning = tuple(new_names[column] for column in traits.partitioning)
+    return replace(
+        traits,
+        partitioning=partitioning,
+        key=tuple(new_names[column] for column in traits.key if column in new_names),
+        is_unique=traits.is_unique_by(new_names),
+        not_null=frozenset(new_names[column] for column in traits.not_null if column in new_names),
+    )

@@ -1,1 +1,0 @@
-"""The passes that add tables and views to a deployment's plan. `fluvial.plan.planner` has their order."""

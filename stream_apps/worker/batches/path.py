@@ -1,0 +1,235 @@
+"""The path of a batch: parse, process, encode, publish, acknowledge.
+
+`BatchScheduler` calls `process`, `publish` and `acknowledge` in this order. Flushes and lanes use single steps of the path.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+
+from faust.types import TP
+
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.diagnostics.traces import Tracer, TraceSpan
+from fluvial.base.formats.avro.schema import RegistryUnavailableError
+from fluvial.base.formats.columnar.records import Longs, RecordColumns
+from fluvial.base.transport.dead_letter_limit import CheckedRecords, SuspectBatchError
+from fluvial.base.transport.erased import ErasedOffsets, without_erased
+from fluvial.base.transport.fetch import FetchedBatch
+from fluvial.base.transport.lag import GroupMetrics
+from fluvial.base.transport.look_ahead import look_ahead
+from fluvial.base.transport.publisher import Delivery, traceparents
+from fluvial.stream_apps.worker.batches.fetch_sizes import can_fetch_more
+from fluvial.stream_apps.worker.batches.threads import BatchThreads, are_small_and_live
+from fluvial.stream_apps.worker.context import WorkerContext
+from fluvial.stream_apps.worker.encoding import TopicEncoders, encode_output
+from fluvial.stream_apps.worker.file_waits import use_waiter
+from fluvial.stream_apps.worker.hand_over import PartitionDroppedError
+from fluvial.stream_apps.worker.isolation.catch_up import choose_batch_reader
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
+from fluvial.stream_apps.worker.partition_state import PartitionState
+from fluvial.stream_apps.worker.publishing import Publishers, wait_for_deliveries
+from fluvial.stream_apps.worker.seals import SealedError, find_seal
+from fluvial.stream_apps.worker.spare_thread import offer_threads
+from fluvial.stream_apps.worker.stage import PartitionStage
+from fluvial.stream_apps.worker.tasks.file_retries import BatchFileWaiter
+
+log = logging.getLogger(__name__)
+# `PartitionStage.process` or `PartitionStage.catch_up`.
+StageMethod = Callable[[PartitionStage, RecordColumns, int], StageOutput]
+
+REGISTRY_RETRY_SECONDS = 5.0
+# A batch is long after this share of `worker.stall_seconds`. Short ones must not hide that another partition is stalled.
+LONG_BATCH_SHARE = 0.1
+# A batch whose records have arrived over more than this time shows that the worker is behind, for twice as long.
+BEHIND_SECONDS = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class BatchOutput:
+    """The output of a batch, its span if it is traced, and whether it has final rows."""
+
+    records: list[EncodedColumns | EncodedRecords]
+    span: TraceSpan | None = None
+    has_final_rows: bool = False
+
+    def done(self, error: BaseException | None = None) -> None:
+        """End the span."""
+        if self.span is not None:
+            self.span.end(error)
+
+
+class BatchPath:
+    """Turns the fetched batches of a worker into published records."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        publishers: Publishers,
+        writers: TopicEncoders,
+        erased: ErasedOffsets,
+        traces: Tracer,
+    ) -> None:
+        self._context = context
+        self._erased = erased
+        self._traces = traces
+        self._behind_until = 0.0
+        self._deployment = context.factory.deployment
+        self._outdated_writers = writers
+        self.writers = writers
+        self.publishers = publishers
+        self.threads = BatchThreads()
+        self.group_metrics = GroupMetrics(context.app)
+
+    async def wait_for_room(self, stage: PartitionStage) -> None:
+        """Wait until the extensions allow a stage another batch. The caller holds no lock."""
+        for extension in self._context.extensions:
+            await extension.before_batch(stage)
+
+    async def process(self, stage: PartitionStage, batch: FetchedBatch, method: StageMethod) -> BatchOutput:
+        """Parse, process and encode a batch in a thread. The caller has the partition's lock.
+
+        Raises:
+            BadRangeError: too many of its records are bad. The state has not changed.
+        """
+        guard = self._context.guard
+        # After partitions were added, a key may arrive without its state. A resize must get the state from before that.
+        if guard is not None and stage.plan.tables and not stage.plan.is_routed and not guard.covers(batch):
+            await guard.confirm(batch)
+        run_stage = partial(self._run_stage, stage, batch, method)
+        takes_turns = stage.plan.views and are_small_and_live(self._context, [batch])
+        while True:
+            try:
+                if takes_turns and not self._context.clients.is_simulated:
+                    return await self.threads.run_alone(run_stage)
+                return await self.threads.run(run_stage)
+            except SuspectBatchError as suspicion:
+                await self._look_ahead(stage, suspicion.batch)
+            except RegistryUnavailableError as e:  # raised before the state changes
+                if not self._context.app.flow_control.is_active():  # a rebalance or a stop waits for this batch
+                    raise
+                log.warning("%s: retrying in %.0f s", e, REGISTRY_RETRY_SECONDS)
+                with self._context.app.expected_wait("the schema registry is unavailable"):
+                    await asyncio.sleep(REGISTRY_RETRY_SECONDS)
+
+    async def _look_ahead(self, stage: PartitionStage, suspect: CheckedRecords) -> None:
+        read = partial(choose_batch_reader(self._context), TP(stage.plan.topic, stage.partition))
+        await look_ahead(stage.limit, suspect, read, lambda batch: stage.check(self.parse(batch)))
+
+    def _run_stage(self, stage: PartitionStage, batch: FetchedBatch, method: StageMethod) -> BatchOutput:
+        if batch.next_offset <= stage.next_offset:
+            return BatchOutput([])
+        since = time.perf_counter()
+        records = self.parse(batch)
+        self._require_no_seal(stage, records)
+        if stage.plan.tables and not stage.plan.is_routed:  # the size of a pack says little about that of its records
+            self._choose_fetch_size(batch, records)
+        span = self._start_span(batch, records) if self._traces.on else None
+        try:
+            is_alone = self._context.clients.is_simulated or are_small_and_live(self._context, [batch])
+            with self.watching(stage), nullcontext() if is_alone else offer_threads(self.threads.pool):
+                out = method(stage, records, batch.log_end)
+            output = self.encode(stage, out)
+        except BaseException as e:
+            BatchOutput([], span).done(e)
+            raise
+        if len(records):
+            self._context.metrics.batch(stage, out, time.perf_counter() - since)
+            if records.timestamp[-1] - records.timestamp[0] > 1000 * BEHIND_SECONDS:
+                self._behind_until = self._context.clients.clock() + 2 * BEHIND_SECONDS
+            if batch.next_offset >= stage.live_offset:
+                self.group_metrics.handled(batch.topic, batch.partition, int(records.timestamp[-1]))
+        return BatchOutput(output, span, _has_final_rows(out))
+
+    def _choose_fetch_size(self, batch: FetchedBatch, records: RecordColumns) -> None:
+        wide_partitions = self._context.app.wide_partitions
+        if can_fetch_more(batch, records, self._context.partitions[batch.topic]):
+            wide_partitions.add((batch.topic, batch.partition))
+        else:
+            wide_partitions.discard((batch.topic, batch.partition))
+
+    def _require_no_seal(self, stage: PartitionStage, records: RecordColumns) -> None:
+        factory = self._context.factory
+        # An outdated stage may be of the division that the seal has ended.
+        lifted_seal = stage.rebuilds.deployment.lifted_seal
+        if stage.plan.erasing_steps and (seal := find_seal(records, factory.settings.group, lifted_seal)):
+            raise SealedError(records, seal)
+
+    def parse(self, batch: FetchedBatch) -> RecordColumns:
+        """Return the records of a batch, without the erased ones."""
+        return without_erased(batch.columns(), self._erased)
+
+    def encode(self, stage: PartitionStage, output: StageOutput) -> list[EncodedColumns | EncodedRecords]:
+        """Return the output of a stage as records, with the schemas of its revision."""
+        is_current = stage.rebuilds.deployment is self._deployment
+        writers = self.writers if is_current else self._outdated_writers
+        return encode_output(output, stage.plan, writers, self._context.partitions)
+
+    async def publish(self, batch: FetchedBatch, output: BatchOutput) -> list[Delivery]:
+        """Give the output of a batch to the publisher. Final rows first wait for a check of the topics."""
+        guard = self._context.guard
+        if output.has_final_rows and guard is not None and not guard.covers(batch):
+            await guard.confirm(batch)
+        failpoints.hit("worker.between-fold-and-publish")
+        return await self.publishers.publish(output.records, output.span)
+
+    async def acknowledge(self, batch: FetchedBatch, output: BatchOutput, deliveries: list[Delivery]) -> None:
+        """Acknowledge a batch once Kafka has all of its output. Meanwhile, the next batches are processed."""
+        since = time.perf_counter()
+        try:
+            await wait_for_deliveries(deliveries)
+            failpoints.hit("worker.between-publish-and-ack")
+            batch.ack()
+            self._context.metrics.publish_seconds.observe(time.perf_counter() - since)
+            output.done()
+        except Exception as e:  # noqa: BLE001 — after any error: a checkpoint must not cover unpublished output
+            output.done(e)
+            await self._context.app.fail_stop(e)
+
+    def announce_batch(self, state: PartitionState) -> None:
+        """Tell the extensions that a partition has processed a batch."""
+        self._context.wake_extensions(state.stage)
+        for extension in self._context.extensions:
+            extension.on_batch(state)
+
+    def replace_writers(self, writers: TopicEncoders) -> None:
+        """Encode with the schemas of a new revision. Stages that are not reloaded yet keep the present ones."""
+        self._outdated_writers = self.writers  # first, because threads encode meanwhile
+        self._deployment = self._context.factory.deployment
+        self.writers = writers
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether records have recently waited for the worker, even if too few for a backlog."""
+        return self._context.clients.clock() < self._behind_until
+
+    @contextmanager
+    def watching(self, stage: PartitionStage, note_progress: Callable[[], None] | None = None) -> Iterator[None]:
+        """Let a stage report its progress, and wait for files, in the calling thread."""
+        stage.report_progress = note_progress or partial(self._note_progress, stage, self._context.clients.clock())
+        try:
+            with use_waiter(BatchFileWaiter(self._context.app, stage.report_progress)):
+                yield
+        finally:
+            stage.report_progress = ignore_progress  # a reference cycle would keep a dropped state in memory
+
+    def _note_progress(self, stage: PartitionStage, began_at: float) -> None:
+        """Keep a long batch from counting as a stall, or end it if it is of no use any more. Called in its thread."""
+        state = self._context.states.get(TP(stage.plan.topic, stage.partition))
+        if state is None or state.stage is not stage or self._context.app.failure is not None:
+            raise PartitionDroppedError
+        if self._context.clients.clock() - began_at > LONG_BATCH_SHARE * self._context.factory.settings.stall_seconds:
+            self._context.note_slow_progress(stage.plan.topic)
+
+    def _start_span(self, batch: FetchedBatch, records: RecordColumns) -> TraceSpan | None:
+        group = self._context.factory.settings.group
+        parents = traceparents(records)
+        return self._traces.processing(group, batch.topic, batch.partition, len(records), batch.first_offset, parents)
+
+
+def _has_final_rows(output: StageOutput) -> bool:
+    return any(isinstance(final := columns["final"], Longs) and final.values.any() for _, columns in output.rows)

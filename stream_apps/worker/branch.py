@@ -1,0 +1,99 @@
+"""The unit in which the operators of a stage advance."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.stream_apps.plan.steps import Step
+from fluvial.stream_apps.worker.isolation.stopwatch import Stopwatch
+from fluvial.stream_apps.worker.isolation.suspended import Pause, SuspendedOperator
+from fluvial.stream_apps.worker.left_out import Components
+from fluvial.stream_apps.worker.operators.batch import EVENT
+from fluvial.stream_apps.worker.operators.protocol import Flow, Follower, Operator
+
+
+@dataclass(slots=True, eq=False)
+class Branch:
+    """The position of a table, view or pipeline in a partition, with its operators. Each can fall behind on its own.
+
+    Attributes:
+        step: that of the head.
+        head: reads the records.
+        followers: read the rows of the head.
+        next_offset: the offset after the processed records.
+        records: how many these were.
+        newest_record_ms: Kafka's timestamp of the last one since it was restored.
+        dead_lettered: how many of them were invalid for the head.
+        skipped: how many offsets were deleted before it read them.
+        repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
+        saved: the suspended branch of its last snapshot, to which it goes back if it fails.
+        pause: its failure, until it has got past that.
+        moved: how many of its records are from the logs before a resize.
+    """
+
+    step: Step
+    head: Operator
+    followers: list[Follower] = field(default_factory=list)
+    next_offset: int = 0
+    records: int = 0
+    dead_lettered: int = 0
+    repeats: "Branch | None" = None
+    newest_record_ms: int | None = None
+    skipped: int = 0
+    saved: "Branch | None" = None
+    pause: Pause | None = None
+    moved: int = 0
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether it is only a snapshot, which a lane continues."""
+        return type(self.head) is SuspendedOperator
+
+    @property
+    def operators(self) -> list[Operator]:
+        """All operators, in the order in which they process a batch."""
+        return [self.head, *self.followers]
+
+    def process(self, flow: Flow) -> None:
+        """Pass a batch through the operators, and count its records."""
+        for part in self.head.split(flow):
+            for operator in self.operators:
+                operator.process(part)
+        records = flow.records
+        unseen = len(records) - int(records.offset.searchsorted(self.next_offset))
+        self.records += unseen
+        self.dead_lettered += unseen - len(flow.batch) + sum(len(rejection.offsets) for rejection in flow.rejections)
+        if flow.batch.unpacked is not None:  # their contents count instead of the packs
+            self.records += sum(map(len, flow.slots)) - int((flow.batch.kind == EVENT).sum())
+            self.dead_lettered += len(flow.batch.unpacked.list_errors(flow.slots))
+        self.next_offset = records.next_offset
+        if len(records):
+            self.newest_record_ms = int(records.timestamp[-1])
+
+    def save(self, components: Components) -> None:
+        """Keep its present state, which is among some components, for `fall_back`."""
+        if self.step.can_be_isolated and not self.is_suspended:
+            if self.pause is not None and self.next_offset >= self.pause.end_offset:
+                self.pause = None
+            self.saved = replace(self, head=SuspendedOperator(self.head, components), saved=None)
+
+    def fall_back(self, pause: Pause | None, records: RecordColumns) -> "Branch":
+        """Return the branch that takes its place after it has failed on some records, as after a crash."""
+        assert self.saved is not None
+        suspended = replace(self.saved, pause=pause)
+        if suspended.newest_record_ms is None and len(records):  # or its lag would be unknown
+            suspended.newest_record_ms = int(records.timestamp[0])
+        return suspended
+
+
+class Graph(ABC):
+    """Computes what several branches have in common, once. Its methods take running branches with one offset."""
+
+    @abstractmethod
+    def join(self, branches: Sequence[Branch], report_progress: Callable[[], None]) -> None:
+        """Let them give up their copies of what others compute too."""
+
+    @abstractmethod
+    def process(self, branches: Sequence[Branch], flows: Mapping[str, Flow], stopwatch: Stopwatch | None) -> None:
+        """Compute a batch, and set `Flow.computed` for each. ``flows`` is by the names of their heads."""

@@ -1,0 +1,42 @@
+"""Replaces the branches of views by their snapshots, and the snapshots by running branches."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
+from fluvial.stream_apps.worker.branch import Branch
+from fluvial.stream_apps.worker.stage import PartitionStage
+
+
+def suspend(stage: PartitionStage, branches: Sequence[Branch]) -> None:
+    """Replace some branches of a stage by their snapshots."""
+    if not stage.has_restored_copies:  # views that begin together must have joined before one leaves
+        stage.join_views()
+    stage.replace_branches(branches, stage.save(branches))
+
+
+def resume(stage: PartitionStage, suspended: Sequence[Branch]) -> list[Branch]:
+    """Undo `suspend`, and return the new branches."""
+    branches = restore_suspended(stage, suspended)
+    stage.replace_branches(suspended, branches)
+    return branches
+
+
+def restore_suspended(stage: PartitionStage, suspended: Sequence[Branch]) -> list[Branch]:
+    """Return branches that continue some snapshots. Safe to call while the stage processes records."""
+    states = {}
+    for snapshot in suspended:
+        branch = replace(snapshot, head=stage.new_branch(snapshot.step).head, saved=snapshot)
+        branch.head.erasures = snapshot.head.erasures
+        states[branch] = arrays_of(snapshot.head.state(SnapshotBuffer(0)))
+    stage.codec.share_sources(states)
+    for branch, arrays in states.items():
+        branch.head.restore(arrays)
+    return list(states)
+
+
+def skip_gap(stage: PartitionStage, lost: int, first: int) -> None:
+    """Like `PartitionStage.skip`, if some of the branches may be suspended."""
+    resumed = resume(stage, [branch for branch in stage.branches_before(first) if branch.is_suspended])
+    stage.skip(lost, first)
+    stage.replace_branches(resumed, stage.save(resumed))

@@ -1,0 +1,263 @@
+"""The metrics of a worker process. They are updated per batch and per checkpoint, never per event."""
+
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from faust.types import TP
+
+from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily, MetricSpec
+from fluvial.base.formats.columnar.records import Longs, Spans
+from fluvial.base.transport.dead_letters import named_pipelines
+from fluvial.pipelines.operators.alerts.corrections.service import pending_corrections
+from fluvial.stream_apps.worker.operators.protocol import StageOutput
+from fluvial.stream_apps.worker.stage import PartitionStage
+
+if TYPE_CHECKING:
+    from fluvial.pipelines.repair.protocol import Correction
+
+# Outcomes of records in the ledger, and the label values of the metric.
+OUTCOMES = {
+    "aggregated": "aggregated",
+    "duplicates": "duplicate",
+    "late": "late",
+    "dead_lettered": "dead_lettered",
+    "ticks": "tick",
+    "filtered": "filtered",
+}
+REPAIR_OUTCOMES = ("repaired", "unrepairable")
+# Of these gauges, the worst partition counts. The others are added up.
+MAXIMA = (metrics.EVENT_TIME_LAG, metrics.CHECKPOINT_AGE, metrics.VIEW_LAG)
+# These are reported even without a sample.
+TOPIC_COUNTERS = (metrics.RECORDS, metrics.CHECKPOINTS, metrics.CHECKPOINT_FAILURES, metrics.CHECKPOINT_BYTES)
+COUNTERS = (
+    *TOPIC_COUNTERS,
+    *(metrics.EVENTS, metrics.WORKER_ROWS, metrics.ALERTS, metrics.REPAIRS),
+    *(metrics.VIEW_CPU, metrics.VIEW_CHANGES, metrics.VIEW_FAILURES),
+)
+PARTITION_GAUGES = (
+    *MAXIMA,
+    *(metrics.WATERMARK, metrics.SKIPPED, metrics.LEDGER_DIFFERENCE, metrics.LEFT_OUT),
+    *(metrics.OPEN_WINDOWS, metrics.JOIN_EVENTS, metrics.REPAIR_PENDING),
+    *(metrics.VIEW_BYTES, metrics.TABLE_BYTES, metrics.VIEW_ISOLATED, metrics.VIEW_PAUSED),
+)
+
+
+@dataclass(slots=True)
+class _PartitionStatus:
+    """A partition after its last batch: ledger, event time, and since when no checkpoint covers its state."""
+
+    ledger: dict[str, dict[str, int]]
+    newest_ms: int | None
+    skipped: int
+    gauges: list[tuple[MetricSpec, str, float]]
+    pending_corrections: int
+    views_behind_since_ms: dict[str, int | None]
+    view_cpu_seconds: dict[str, float]
+    uncovered_since: float | None = None
+
+    def list_samples(self, tp: TP, now: float, clock: float) -> Iterator[tuple[MetricSpec, tuple[str, ...], float]]:
+        """Yield its gauges with their labels. ``now`` is in seconds since 1970, and ``clock`` is monotonic."""
+        if self.newest_ms is not None:
+            yield metrics.WATERMARK, (tp.topic, str(tp.partition)), self.newest_ms / 1000
+            yield metrics.EVENT_TIME_LAG, (tp.topic,), now - self.newest_ms / 1000
+        yield metrics.SKIPPED, (tp.topic,), self.skipped
+        yield metrics.CHECKPOINT_AGE, (tp.topic,), 0.0 if self.uncovered_since is None else clock - self.uncovered_since
+        for pipeline, counts in self.ledger.items():
+            difference = counts["records"] - sum(counts.get(name, 0) for name in OUTCOMES)
+            # Two partitions' differences must not cancel each other.
+            yield metrics.LEDGER_DIFFERENCE, (tp.topic, pipeline), abs(difference)
+            yield metrics.REPAIR_PENDING, (pipeline,), counts.get("repair_pending", 0)
+        for view, since_ms in self.views_behind_since_ms.items():
+            yield metrics.VIEW_LAG, (view,), 0.0 if since_ms is None else now - since_ms / 1000
+        for metric, owner, value in self.gauges:
+            yield metric, (owner.partition(":")[2] if metric is metrics.TABLE_BYTES else owner,), value
+
+
+@dataclass(slots=True)
+class WorkerMetrics:
+    """The metrics of one worker process. The processing threads call `batch`; other threads read the metrics."""
+
+    wall: Callable[[], float] = time.time
+    clock: Callable[[], float] = time.monotonic
+    #: Each returns further metrics.
+    collectors: list[Callable[[], Iterable[MetricFamily]]] = field(default_factory=list)
+    batch_records: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_BATCH_RECORDS))
+    batch_seconds: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_BATCH_SECONDS))
+    publish_seconds: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_PUBLISH_SECONDS))
+    checkpoint_stall: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.CHECKPOINT_STALL))
+    unfinished: int = 0
+    _counters: dict[MetricSpec, LabelledCounter] = field(
+        default_factory=lambda: {metric: LabelledCounter(metric) for metric in COUNTERS}
+    )
+    _seen: dict[TP, _PartitionStatus] = field(default_factory=dict)
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def assigned(self, stage: PartitionStage) -> None:
+        """Add an assigned partition; the records in its restored state have been counted before."""
+        with self._lock:
+            self._seen[_place(stage)] = now = _partition_status(stage)
+            # Start at 0: Prometheus sees no increase in a counter that first appears with 3.
+            for metric in TOPIC_COUNTERS:
+                self._add(metric, 0, stage.plan.topic)
+            for branch in stage.branches:
+                for metric, labels in branch.head.list_counters():
+                    self._add(metric, 0, *labels)
+            for view in now.view_cpu_seconds:
+                self._add(metrics.VIEW_CPU, 0, view)
+            for pipeline in now.ledger:
+                for outcome in OUTCOMES.values():
+                    self._add(metrics.EVENTS, 0, stage.plan.topic, pipeline, outcome)
+                for outcome in REPAIR_OUTCOMES if pipeline in stage.repairs else ():
+                    self._add(metrics.REPAIRS, 0, pipeline, outcome)
+                for rule in stage.plan.alerts.get(pipeline, ()):
+                    for state in ("firing", "resolved", "withdrawn"):
+                        self._add(metrics.ALERTS, 0, rule.name, state)
+
+    def revoked(self, tp: TP) -> None:
+        """Remove a partition that was revoked."""
+        with self._lock:
+            self._seen.pop(tp, None)
+
+    def batch(self, stage: PartitionStage, out: StageOutput, seconds: float) -> None:
+        """Count a batch: its records by outcome, its rows, and its duration."""
+        self.batch_records.observe(out.records)
+        self.batch_seconds.observe(seconds)
+        with self._lock:
+            if _place(stage) in self._seen:
+                self._add(metrics.RECORDS, out.records, stage.plan.topic)
+        self.update(stage, out)
+
+    def update(self, stage: PartitionStage, out: StageOutput) -> None:
+        """Count what the branches of a stage have done since the last call."""
+        now = _partition_status(stage)
+        with self._lock:
+            before = self._seen.get(_place(stage))
+            if before is None:  # revoked meanwhile: its new owner counts it
+                return
+            now.uncovered_since = self.clock() if before.uncovered_since is None else before.uncovered_since
+            self._seen[_place(stage)] = now
+            topic = stage.plan.topic
+            for pipeline, counted in now.ledger.items():
+                earlier = before.ledger.get(pipeline, {})
+                if counted.get("covered", 0) < earlier.get("covered", 0):  # a view repeats records after a failure
+                    now.ledger[pipeline] = earlier
+                    continue
+                for name, outcome in OUTCOMES.items():
+                    if increase := counted.get(name, 0) - earlier.get(name, 0):
+                        self._add(metrics.EVENTS, increase, topic, pipeline, outcome)
+            for p, columns in out.rows:
+                final = columns["final"]
+                assert isinstance(final, Longs)
+                done = int(final.values.sum())
+                self._add(metrics.WORKER_ROWS, done, p.name, "final")
+                self._add(metrics.WORKER_ROWS, len(final) - done, p.name, "early")
+            for metric, labels, amount in out.counts:
+                self._add(metric, amount, *labels)
+            for view, seconds in now.view_cpu_seconds.items():
+                self._add(metrics.VIEW_CPU, max(seconds - before.view_cpu_seconds.get(view, 0.0), 0.0), view)
+            for report in out.failures:
+                for owner in named_pipelines(report.fields["error_message"]):
+                    self._add(metrics.VIEW_FAILURES, 1, owner)
+            for alerts in out.alerts:
+                rules = alerts["rule"]
+                states = alerts["state"]
+                assert isinstance(rules, Spans)
+                assert isinstance(states, Spans)
+                for i in range(len(rules)):
+                    rule_name = (rules.bytes_at(i) or b"").decode()
+                    self._add(metrics.ALERTS, 1, rule_name, (states.bytes_at(i) or b"").decode())
+
+    def _add(self, metric: MetricSpec, amount: float, *labels: str) -> None:
+        self._counters.setdefault(metric, LabelledCounter(metric)).add(amount, *labels)
+
+    def repair(self, stage: PartitionStage, corrections: Sequence["Correction"]) -> None:
+        """Count a finished job of the repair."""
+        ledger = stage.ledger()
+        with self._lock:
+            if (status := self._seen.get(_place(stage))) is None:
+                return
+            for pipeline, counts in ledger.items():
+                for outcome in REPAIR_OUTCOMES:
+                    increase = counts.get(outcome, 0) - status.ledger[pipeline].get(outcome, 0)
+                    self._add(metrics.REPAIRS, increase, pipeline, outcome)
+            status.ledger = ledger
+            for correction in corrections:
+                self._add(
+                    metrics.WORKER_ROWS, len(correction.rows["window_start"]), correction.pipeline.name, "corrected"
+                )
+
+    def checkpoint(self, stage: PartitionStage, covers: int, size: int, stalled_seconds: float) -> None:
+        """Count a checkpoint that Kafka has acknowledged, of the state before offset ``covers``."""
+        self.checkpoint_stall.observe(stalled_seconds)
+        with self._lock:
+            self._add(metrics.CHECKPOINTS, 1, stage.plan.topic)
+            self._add(metrics.CHECKPOINT_BYTES, size, stage.plan.topic)
+            seen = self._seen.get(_place(stage))
+            if seen is not None:
+                seen.uncovered_since = None if stage.next_offset <= covers else self.clock()
+
+    def checkpoint_failed(self, topic: str) -> None:
+        """Count a checkpoint that could not be written."""
+        with self._lock:
+            self._add(metrics.CHECKPOINT_FAILURES, 1, topic)
+
+    def collect(self) -> Iterator[MetricFamily]:
+        """Return the current metrics."""
+        with self._lock:
+            seen = dict(self._seen)
+            yield from (counter.family() for counter in self._counters.values())
+        now = self.wall()
+        clock = self.clock()
+        gauges = {metric: defaultdict[tuple[str, ...], float](int) for metric in PARTITION_GAUGES}
+        for tp, status in seen.items():
+            for metric, labels, value in status.list_samples(tp, now, clock):
+                samples = gauges.setdefault(metric, defaultdict(int))
+                samples[labels] = max(samples[labels], value) if metric in MAXIMA else samples[labels] + value
+        for collect in self.collectors:
+            yield from collect()
+        yield from (MetricFamily(metric, dict(samples)) for metric, samples in gauges.items())
+        yield MetricFamily(metrics.ALERT_CORRECTIONS, {(): sum(s.pending_corrections for s in seen.values())})
+        yield MetricFamily(metrics.WORKER_UNFINISHED, {(): self.unfinished})
+        yield MetricFamily(metrics.WORKER_BATCH_RECORDS, {(): self.batch_records})
+        yield MetricFamily(metrics.WORKER_BATCH_SECONDS, {(): self.batch_seconds})
+        yield MetricFamily(metrics.WORKER_PUBLISH_SECONDS, {(): self.publish_seconds})
+        yield MetricFamily(metrics.CHECKPOINT_STALL, {(): self.checkpoint_stall})
+
+
+def _place(stage: PartitionStage) -> TP:
+    return TP(stage.plan.topic, stage.partition)
+
+
+def _partition_status(stage: PartitionStage) -> _PartitionStatus:
+    return _PartitionStatus(
+        stage.ledger(),
+        stage.newest_ms,
+        stage.skipped,
+        [*stage.gauges(), *_list_isolation_gauges(stage)],
+        pending_corrections(stage),
+        _find_views_behind(stage),
+        {view: meter.total.cpu_seconds for view, meter in stage.usage.meters.items()},
+    )
+
+
+def _list_isolation_gauges(stage: PartitionStage) -> Iterator[tuple[MetricSpec, str, float]]:
+    for branch in stage.branches:
+        if branch.step.can_be_isolated:
+            yield metrics.VIEW_ISOLATED, branch.step.owner, int(branch.is_suspended and branch.pause is None)
+            yield metrics.VIEW_PAUSED, branch.step.owner, int(branch.pause is not None)
+
+
+def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
+    """Return for each view the timestamp from which records are dirty or unread; None if none is."""
+    times = {}
+    live_offset = stage.live_offset
+    for branch in stage.branches:
+        if branch.head.lag_metric is metrics.VIEW_LAG:
+            has_unread = stage.is_backlog or branch.next_offset < live_offset
+            times[branch.step.owner] = branch.head.dirty_since_ms or (branch.newest_record_ms if has_unread else None)
+    return times

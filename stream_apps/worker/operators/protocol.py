@@ -1,0 +1,338 @@
+"""The interface of a stage's operators, and what flows through them.
+
+A stage calls the methods of each operator in this order::
+
+    from_step    once, when the worker is assigned the partition
+    restore      at most once, if the checkpoint has a state with the operator's name
+    process      for each batch, in the order of offsets            ┐
+    flush        between batches                                    ├ any number of times
+    state        between batches, for a checkpoint                  ┘
+
+Calls come from the worker's threads, apart from flushes without `Step.flushes_rows`, and never two at a time.
+They may use the processor for as long
+as a batch needs, but must not wait for a server: a rebalance waits for them. An exception stops the worker, and the partition
+continues from its checkpoint. There is no call at the end, because a process can be killed at any time.
+
+**State and output must be a function of the log up to an offset.** Clocks and the boundaries of batches may decide *when* a row
+is published, but never what a row with a given version contains. That is why output may be repeated after a crash, and why two
+workers may briefly run the same partition.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Self
+
+from numpy.typing import NDArray
+
+from fluvial.base.diagnostics.metrics import MetricSpec
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.columnar.records import I64, Column, Mask, RecordColumns, Spans
+from fluvial.base.transport.dead_letters import DeadLetter
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
+from fluvial.stream_apps.plan.digests import Fingerprint
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.worker.operators.batch import StageBatch
+from fluvial.stream_apps.worker.operators.flush import Flush
+from fluvial.stream_apps.worker.usage import PartitionUsage
+from fluvial.stream_apps.worker.validation import Rejection
+
+if TYPE_CHECKING:
+    from fluvial.pipelines.engine.windows import Aggregated
+    from fluvial.pipelines.operators.lookup.enrichment import Lookups
+    from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+    from fluvial.pipelines.repair.protocol import Repairs
+
+Arrays = Mapping[str, NDArray[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class Copies:
+    """Records for a rekeyed topic.
+
+    Attributes:
+        rekey: the declaration of the topic.
+        partition: the upstream partition.
+        generation: that of the worker.
+        columns: the records; empty if there are none. Fields without a column are null.
+        watermark: the time (epoch ms) to announce to every partition of the topic after the records, if there is one.
+    """
+
+    rekey: "PlannedRekey"
+    partition: int
+    generation: int
+    columns: Mapping[str, Column]
+    watermark: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class TopicColumns:
+    """Records for one of the `Step.output_topics`: their record keys, and a column for each field of its schema."""
+
+    topic: str
+    keys: Spans
+    columns: Mapping[str, Column]
+    # Without these, the keys decide.
+    partitions: Sequence[int] | None = None
+
+
+class CollectedRecords(ABC):
+    """Records for one topic, to which several operators add. Making columns of them once is cheaper."""
+
+    topic: str
+
+    @abstractmethod
+    def as_columns(self) -> TopicColumns:
+        """Return all records, after the last operator."""
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedColumns:
+    """Encoded records for one topic, as columns."""
+
+    topic: str
+    keys: Spans
+    values: Spans
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedRecords:
+    """A few encoded records, with headers or a given partition."""
+
+    topic: str
+    records: list[ProducerRecord]
+
+
+class ResultChanges(ABC):
+    """Upserts and deletions for a result topic, in a form that only their operator knows."""
+
+    @abstractmethod
+    def encode(
+        self, encoders: Mapping[str, Encoder], source_topic: str, failures: list[DeadLetter]
+    ) -> Iterator[EncodedColumns | EncodedRecords]:
+        """Yield the records in their order, and report the rows that cannot be published in ``failures``."""
+
+
+@dataclass(frozen=True, slots=True)
+class StageOutput:
+    """The output of a batch. Publish all of it before acknowledging the batch or writing a checkpoint that covers it."""
+
+    rows: list[tuple["PlannedPipeline", dict[str, Column]]] = field(default_factory=list)
+    late: list[tuple[Spans, dict[str, Column]]] = field(default_factory=list)
+    dead: list[DeadLetter] = field(default_factory=list)
+    rekeyed: list[Copies] = field(default_factory=list)
+    alerts: list[Mapping[str, Column]] = field(default_factory=list)
+    records: int = 0
+    # Rows to delete, as `encoding.encode_deletions` takes them.
+    deleted: list[tuple["PlannedPipeline", dict[str, Column]]] = field(default_factory=list)
+    # Records for any output topic, encoded with that topic's schema. A new operator usually needs only these.
+    plain: list[TopicColumns | CollectedRecords] = field(default_factory=list)
+    changes: list[ResultChanges] = field(default_factory=list)
+    # Increments of counters: the metric, its label values and the amount.
+    counts: list[tuple[MetricSpec, tuple[str, ...], int]] = field(default_factory=list)
+    # Records for the stage's own partition.
+    marks: list[ProducerRecord] = field(default_factory=list)
+    # Reports of rows for which an expression fails. Their records are valid, so the ledger does not count them.
+    failures: list[DeadLetter] = field(default_factory=list)
+
+
+def ignore_progress() -> None:
+    """Do nothing: outside a worker, nobody watches a stage."""
+
+
+@dataclass(slots=True)
+class Flow:
+    """A batch on its way through the operators of one branch.
+
+    Attributes:
+        records: the fetched records.
+        batch: the valid ones among them that the branch has not processed yet.
+        log_end: the end of the partition when they were fetched.
+        output: what the operators publish.
+        aggregated: what the pipeline's windows have made of the batch, for the operators after them.
+        rejections: the events that are invalid for the pipeline.
+        report_progress: call it between the parts of a long batch, or the worker counts as stalled. It raises an exception if
+            the worker has dropped the partition meanwhile.
+        computed: what the `Step.graph` has made of the batch for this branch.
+        slots: those of the records that its table has taken from packs. Rejections then have slots too.
+    """
+
+    records: RecordColumns
+    batch: StageBatch
+    log_end: int
+    output: StageOutput
+    aggregated: "Aggregated | None" = None
+    rejections: list[Rejection] = field(default_factory=list)
+    report_progress: Callable[[], None] = ignore_progress
+    computed: Any = None
+    slots: list[I64] = field(default_factory=list)
+
+    @property
+    def is_backlog(self) -> bool:
+        """Whether the partition already has records after these."""
+        return self.records.next_offset < self.log_end
+
+
+@dataclass(frozen=True, slots=True)
+class OperatorContext:
+    """Where an operator runs.
+
+    Attributes:
+        plan: that of the topic.
+        partition: the partition of the topic.
+        generation: that of the step's owner; with the offset, it is the version of a row.
+        upstream_partitions: how many partitions write to the topic, if workers do; otherwise 0.
+        deployment: the recorded rebuilds.
+        lookups: the lookup tables that the worker has loaded.
+        partitions: the number of partitions of the topics that workers read.
+        settings: those of the worker.
+        head: for a follower, the operator whose rows it reads.
+        usage: where views note what they cost.
+        predecessor: during a reload, the operator whose state it is about to get. That one never runs again.
+    """
+
+    plan: TopicPlan
+    partition: int
+    generation: int
+    upstream_partitions: int
+    deployment: DeploymentRecord
+    lookups: "Lookups | None"
+    partitions: Mapping[str, int]
+    settings: WorkerSettings
+    head: "Operator | None" = None
+    usage: PartitionUsage = field(default_factory=PartitionUsage)
+    predecessor: "Operator | None" = None
+
+
+class Operator(ABC):
+    """Executes one step of the plan in one partition. Only `from_step` and `process` are required.
+
+    Attributes:
+        name: that of the step.
+        fingerprint: a digest of all that gives the state its meaning, such as ``Fingerprint(digest_of(step))``. A worker
+            refuses a checkpoint with another one.
+        repairs: its invalidations: the keys and times whose published rows later records have made outdated. `process` adds
+            to them, and the repair service recomputes them from the log. None if `process` leaves no row outdated.
+        lag_metric: the gauge for the age of the oldest record that it has not read or published, if it has one.
+        dirty_since_ms: for that, Kafka's timestamp of the oldest processed record that its output does not cover yet.
+        has_temporary_files: whether a checkpoint would now upload much that it is about to discard.
+        erasures: how often an erasure has changed its state in this process. No earlier checkpoint may stay after that.
+        shares: the name of its `Step.source`, once it has given up its own copy of that state.
+    """
+
+    name: str
+    fingerprint: Fingerprint
+    repairs: "Repairs | None" = None
+    lag_metric: MetricSpec | None = None
+    dirty_since_ms: int | None = None
+    has_temporary_files = False
+    erasures: int = 0
+    shares: str | None = None
+
+    @classmethod
+    @abstractmethod
+    def from_step(cls, step: Any, context: OperatorContext) -> Self:
+        """Return an operator with an empty state, its ``name`` and its ``fingerprint``. ``step`` names this class."""
+
+    @abstractmethod
+    def process(self, flow: Flow) -> None:
+        """Update the state with ``flow.batch``, and add what is to be published to ``flow.output``.
+
+        The batch has each valid record once, in the order of offsets; it may be empty. An event that was sent twice is two
+        records. Only those whose ``kind`` is `batch.EVENT` have values in ``events``, the others
+        are ticks or filtered. Other operators get the same arrays, so do not change them. Report events that are invalid for
+        this operator in ``flow.rejections``: they become dead letters.
+        """
+
+    @property
+    def sends_for(self) -> list[tuple[str, int]]:
+        """The other views, with their generations, in whose names it sends records. It must read the same events as they."""
+        return []
+
+    def skip(self, offsets: int) -> None:
+        """Note that it never gets the next offsets: Kafka has deleted them, and the user has accepted that."""
+        return
+
+    def split(self, flow: Flow) -> Iterator[Flow]:
+        """Yield the parts in which this operator and its followers process a batch, if something must happen at an offset."""
+        yield flow
+
+    def flush(self, request: Flush, output: StageOutput) -> None:
+        """Add the dirty rows that are due to ``output``. They count as published from now on.
+
+        A checkpoint can be written while rows are dirty, so `restore` must find them dirty again.
+        """
+        return
+
+    def state(self, buffer: SnapshotBuffer) -> State:
+        """Return a copy of the state as named arrays; large ones should be allocated from ``buffer``.
+
+        The partition waits meanwhile. The copy is stored in the background, once Kafka has acknowledged all earlier output.
+        """
+        return {}
+
+    def summarize(self) -> dict[str, Any]:
+        """Return plain values for its component in a checkpoint's manifest, which commands read without loading the state."""
+        return {}
+
+    def share(self, source: "Operator") -> None:
+        """Use the state of its `Step.source` that another operator has, instead of an equal copy. This may precede `restore`."""
+        raise NotImplementedError(f"{self.name} has no source")
+
+    def check_libraries(self, stored_digest: str) -> None:
+        """Raise a `CheckpointError` if a stored fingerprint differs because another version of a library is installed."""
+        return
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned, in this release or an earlier one. Copy the arrays that will change."""
+        return
+
+    def state_bytes(self) -> int:
+        """Return the approximate size of `state`. Unlike the other methods, this is also called during `process`."""
+        return 0
+
+    def ledger(self) -> dict[str, int] | None:
+        """Return how many valid records had each outcome; None for no line in the ledger.
+
+        Each counts once, as ``ticks``, ``aggregated``, ``duplicates``, ``late`` or ``filtered``. The counts belong to the state.
+        """
+        return None
+
+    def list_counters(self) -> list[tuple[MetricSpec, tuple[str, ...]]]:
+        """Return the metrics and label values of its `StageOutput.counts`, so that these start at 0."""
+        return []
+
+    def gauges(self) -> Mapping[MetricSpec, float]:
+        """Return the values of metrics whose only label is the step's owner. Those of all partitions are added."""
+        return {}
+
+    @property
+    def newest_ms(self) -> int | None:
+        """The event time (epoch ms) that it has reached, if it keeps one."""
+        return None
+
+    def repeat(self, name: str) -> "Operator":
+        """Return an operator that computes the same rows from the start of the log without publishing them.
+
+        Only operators with followers need this; see `Follower.start_after`.
+        """
+        raise NotImplementedError(f"{self.name} cannot have followers")
+
+
+class Follower(Operator):
+    """An operator that reads the rows of another one, its head, from ``flow.aggregated``."""
+
+    @abstractmethod
+    def watches(self, key_ids: I64) -> Mask:
+        """Return for the final rows of which keys it waits. Workers close the windows of those that fall silent."""
+
+    @abstractmethod
+    def start_after(self, windows_state: Arrays) -> bool:
+        """Try to start without a state of its own, after the head was restored; False if it needs all the head's rows.
+
+        Raises:
+            CheckpointError: it can neither start here nor catch up.
+        """

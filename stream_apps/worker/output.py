@@ -1,0 +1,24 @@
+"""Publishes the encoded output of stages. It needs no worker, so that commands do without Faust."""
+
+from collections.abc import Sequence
+
+from fluvial.base.diagnostics.traces import TraceSpan
+from fluvial.base.transport.publisher import (
+    Delivery,
+    Publisher,
+    publish_traced,
+)
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords
+
+
+async def publish_output(
+    output: Sequence[EncodedColumns | EncodedRecords], publisher: Publisher, span: TraceSpan | None = None
+) -> list[Delivery]:
+    """Publish records; the returned deliveries complete when Kafka has acknowledged them. ``span`` goes into a header."""
+    deliveries = []
+    for part in output:
+        if isinstance(part, EncodedColumns):
+            deliveries += await publish_traced(publisher, part.topic, part.keys, part.values, span)
+        else:
+            deliveries.append(await publisher.publish_records(part.topic, part.records))
+    return deliveries

@@ -1,0 +1,272 @@
+"""What rebuilds mean for the stage of one partition: generations, and the records to skip."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
+from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets
+from fluvial.base.transport.gaps import MissingOffsetsError
+from fluvial.errors import CheckpointError
+from fluvial.stream_apps.checkpoints.keys import DIVISION
+from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX
+from fluvial.stream_apps.plan.digests import SELECT_OF
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.worker.first_offsets import FirstOffsets
+from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED, add_owners, repetition_name
+from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, StageBatch
+from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE_HISTORY, attach_sources
+
+# Followed by the name of a view: that of its former version, which runs while the view is rebuilt.
+FORMER_PREFIX = "former:"
+_NO_OFFSETS = np.zeros(0, np.int64)
+# Routed records are named by their offset in the table's topic times this, plus their partition.
+_ORIGIN_PARTITIONS = 1 << 16
+
+
+def seed_name(topic: str, number: int = 0) -> str:
+    """Return the name of the checkpoints in which `fluvial apply` hands the first state of rebuilds to the workers.
+
+    ``number`` is a `Rebuild.seed`. Pipelines, which begin with the topic's archive, have none.
+    """
+    return f"{topic}@{number}@archive" if number else f"{topic}@archive"
+
+
+def list_needed_seeds(deployment: DeploymentRecord, topic: str) -> set[str]:
+    """Return the names of a topic's seeds that unfinished rebuilds begin with."""
+    parts = [part for rebuild in deployment.rebuilds.values() if rebuild.is_unfinished for part in rebuild.by_topic()]
+    return {seed_name(topic, part.seed) for part in parts if part.topic == topic and (part.seed or part.archive)}
+
+
+def select_sql_components(snapshot: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the states of the tables and views in a checkpoint, without those of pipelines."""
+    descriptions = snapshot.get("declared", {})
+    return {
+        name: component
+        for name, component in snapshot["components"].items()
+        if name.startswith(TABLE_PREFIX)
+        or SELECT_OF + name in descriptions.get(name, {})
+        or not component.keys().isdisjoint((SHARES, SOURCE_HISTORY))
+    }
+
+
+def drop_moved_components(snapshot: Mapping[str, Any], deployment: DeploymentRecord) -> Mapping[str, Any]:
+    """Return a checkpoint without the tables and views that a resize has moved since. Pipelines stay in its topic."""
+    if snapshot.get(DIVISION, 0) >= deployment.division.number:
+        return snapshot
+    moved_names = select_sql_components(snapshot)
+    remaining = {
+        part: {name: value for name, value in snapshot.get(part, {}).items() if name not in moved_names}
+        for part in ("components", "ledger", "declared")
+    }
+    return {**snapshot, **remaining}
+
+
+def operator_owners(plan: TopicPlan) -> dict[str, str]:
+    """Return the pipeline or rekeyed topic whose rebuild replaces an operator's state, by the operator's name."""
+    owners: dict[str, str] = {}
+    for step in plan.steps:
+        owners |= dict.fromkeys((step.name, *step.exclusive_names), step.owner)
+        for follower in step.followers:
+            owners |= dict.fromkeys((follower.name, repetition_name(follower.name, step.name)), follower.owner)
+    return owners
+
+
+def view_generations(plans: Iterable[TopicPlan], deployment: DeploymentRecord) -> dict[str, int]:
+    """Return the generation of each view and stored table of some plans."""
+    return {name: deployment.generation(name) for plan in plans for name in plan.erasing_steps}
+
+
+class StageRebuilds:
+    """The rebuilds of the operators of one partition. Pipelines ignore the ``erased`` records, views their own."""
+
+    def __init__(
+        self,
+        plan: TopicPlan,
+        partition: int,
+        deployment: DeploymentRecord,
+        erased: ErasedOffsets = NOTHING_ERASED,
+        skipped_by_views: Mapping[str, ErasedOffsets] | None = None,
+        *,
+        first_offsets: FirstOffsets | None = None,
+    ) -> None:
+        self.deployment = deployment
+        self._place = f"{plan.topic}[{partition}]"
+        self._partition = partition
+        self._is_routed = plan.is_routed
+        self._erased = erased.get((plan.topic, partition), _NO_OFFSETS)
+        self._skipped_by_views = {
+            name: _list_skipped((skipped_by_views or {}).get(name, NOTHING_ERASED), plan, partition)
+            for name in plan.erasing_steps
+        }
+        self._has_sql_steps = bool(plan.erasing_steps)
+        self._owners = operator_owners(plan)
+        self._rereading: dict[str, Rebuild] = {
+            operator: rebuild
+            for operator, owner in self._owners.items()
+            if owner in deployment.rebuilds
+            for rebuild in deployment.rebuilds[owner].by_topic()
+            if rebuild.topic == plan.topic and partition < len(rebuild.end_offsets)
+        }
+        self._seeded = {self._owners[name]: one for name, one in self._rereading.items() if one.archive or one.seed}
+        for step in plan.steps:
+            of_table = self._rereading.get(step.source or "")
+            if of_table is not None and of_table.differs_from_log:
+                self._seeded.setdefault(step.name, of_table)
+            rebuild = self._rereading.get(step.name)
+            if rebuild is not None and rebuild.seed and step.source in self._skipped_by_views:
+                # Its first rows are the table's. Like the table, it removes erased ones when it reads their mark.
+                self._skipped_by_views[step.name] = self._skipped_by_views[step.source]
+        self._seeded = {owner: one for owner, one in self._seeded.items() if not owner.startswith(FORMER_PREFIX)}
+        self._first_offsets = {
+            owner: by_topic[plan.topic][partition]
+            for owner, by_topic in (first_offsets or {}).items()
+            if partition < len(by_topic.get(plan.topic, ()))
+        }
+        self._event_time = plan.event_time
+
+    def owner(self, operator: str) -> str:
+        """Return the `Step.owner` of an operator."""
+        return self._owners.get(operator, operator)
+
+    def generation(self, operator: str) -> int:
+        """Return the generation of an operator's state."""
+        return self.deployment.generation(self.owner(operator))
+
+    def first_offset(self, operator: str) -> int:
+        """Return where an operator without a state starts. It is the same for all workers, and so are its rows."""
+        rebuild = self._rereading.get(operator)
+        if rebuild is not None:
+            return rebuild.first_offsets[self._partition]
+        return self._first_offsets.get(self.owner(operator), 0)
+
+    def is_rereading(self, operator: str, offset: int) -> bool:
+        """Return whether an operator at this offset has yet to read records that its former generation had."""
+        rebuild = self._rereading.get(operator)
+        return rebuild is not None and offset < rebuild.end_offsets[self._partition]
+
+    def current_components(self, snapshot: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the states in a checkpoint, except those that a rebuild has replaced.
+
+        Raises:
+            CheckpointError: one is of a rebuild that the record lacks, so new rows would lose against the table's.
+        """
+        if not self._has_sql_steps:
+            snapshot = drop_moved_components(snapshot, self.deployment)
+        components = {}
+        for name, component in add_owners(attach_sources(snapshot["components"])).items():
+            stored = component.get("generation", snapshot["generation"])
+            former = FORMER_PREFIX + name.removeprefix(FORMER_PREFIX)
+            is_running = not component.get(IS_LEFT_OUT) and PAUSED not in component
+            if is_running and former in self._owners and stored == self.generation(former):
+                components[former] = {**component, "owner": former, "head": former}
+            if name == former:
+                continue
+            current = self.deployment.generation(self._owners.get(name, component["owner"]))
+            if stored > current and name in self._owners:
+                raise CheckpointError(
+                    f"{self._owners[name]} has generation {stored} in the checkpoint of {self._place}, "
+                    f"but {current} in the deployment that this worker has read",
+                    hint=f"start the worker again; if that does not help, {APPLY_HINT}",
+                )
+            if stored >= current:
+                components[name] = component
+        return components
+
+    def list_missing_seeds(self, snapshot: Mapping[str, Any] | None) -> list[str]:
+        """Return the seeds of the rebuilds of which a checkpoint has no state, the newest first."""
+        names = {seed_name(rebuild.topic, rebuild.seed) for rebuild in self._find_unseeded(snapshot).values()}
+        return sorted(names, reverse=True)
+
+    def list_seeds_since(self, earlier: "StageRebuilds") -> list[str]:
+        """Return the seeds of the unfinished rebuilds that an earlier stage of the partition does not run."""
+        running = {(owner, earlier.generation(name)) for name, owner in earlier._owners.items()}
+        rebuilds = [one for owner, one in self._seeded.items() if (owner, self.generation(owner)) not in running]
+        return sorted({seed_name(rebuild.topic, rebuild.seed) for rebuild in rebuilds if rebuild.is_unfinished})
+
+    def list_ended_operators(self, snapshot: Mapping[str, Any] | None) -> set[str]:
+        """Return the former versions of views of which a checkpoint has no state."""
+        names = {name for name in self._owners if name.startswith(FORMER_PREFIX)}
+        return names.difference(self.current_components(snapshot) if snapshot and names else ())
+
+    def with_seeds(
+        self, snapshot: Mapping[str, Any] | None, seeds: Sequence[Mapping[str, Any]]
+    ) -> Mapping[str, Any] | None:
+        """Return a checkpoint with the states of seeds that it lacks.
+
+        Raises:
+            MissingOffsetsError: a view or table would start without its first rows.
+        """
+        for seed in seeds:
+            components = self.current_components(seed) | (self.current_components(snapshot) if snapshot else {})
+            # Without a valid revision, even an idle partition gets a checkpoint. `fluvial apply` waits for that.
+            snapshot = {**(snapshot or seed), "components": components, "revision": -1}
+        if names := sorted(name for name, rebuild in self._find_unseeded(snapshot).items() if rebuild.seed):
+            hint = f"run `fluvial apply --rebuild {','.join(names)}`. Until then, views keep their rows"
+            raise MissingOffsetsError((), hint, names, f"its state of {self._place} is lost or damaged, or it is new")
+        return snapshot
+
+    def _find_unseeded(self, snapshot: Mapping[str, Any] | None) -> dict[str, Rebuild]:
+        stored = self.current_components(snapshot) if snapshot and self._seeded else {}
+        stored_owners = {self._owners.get(name) for name in stored}
+        return {owner: rebuild for owner, rebuild in self._seeded.items() if owner not in stored_owners}
+
+    def read_events_of(self, view: str, others: Iterable[tuple[str, int]]) -> None:
+        """Let a view read the erased records that some generations of other views read. The erasure's mark removes them."""
+        skipped = self._skipped_by_views
+        for other, generation in others:
+            if other in skipped and generation == self.generation(other):
+                skipped[view] = np.intersect1d(skipped[view], skipped[other])
+
+    def skip_same_events(self, table: str, view: str, first_offset: int, origin_offsets: Sequence[int] = ()) -> bool:
+        """Return whether a table and a view ignore the same erased records from an offset on, or from some origin offsets."""
+        of_table = self._skipped_by_views[table]
+        of_view = self._skipped_by_views[view]
+        if self._is_routed:
+            offsets, partitions = np.divmod(np.setxor1d(of_table, of_view), _ORIGIN_PARTITIONS)
+            return bool((offsets < np.take([*origin_offsets, 0], partitions, mode="clip")).all())
+        return np.array_equal(of_table[of_table >= first_offset], of_view[of_view >= first_offset])
+
+    def skip_old_events(self, operator: str, batch: StageBatch) -> StageBatch:
+        """Mark what a rebuild must not read again as filtered: erased records, and events before its horizon."""
+        if operator in self._skipped_by_views:
+            offsets = self._skipped_by_views[operator]
+            return _filter_erased(batch, offsets) if len(offsets) else batch
+        if not len(batch) or not self.is_rereading(operator, int(batch.offset[0])):
+            return batch
+        rebuild = self._rereading[operator]
+        is_old = batch.offset < rebuild.end_offsets[self._partition]
+        if rebuild.horizon is not None:
+            is_too_old = batch.events.longs(self._event_time).values < rebuild.horizon.skipped_before
+            batch = _filter_events(batch, is_old & is_too_old)
+        is_erased = is_old & (batch.kind == EVENT) & np.isin(batch.offset, self._erased)
+        if not is_erased.any():
+            return batch
+        # They still advance the partition's time (R46). If the windows of other keys closed at later offsets than before,
+        # a rollup that continues would take their rows for new ones (R47).
+        ticks = np.where(is_erased, batch.events.longs(self._event_time).values, batch.tick)
+        return replace(_filter_events(batch, is_erased), tick=ticks)
+
+
+def _list_skipped(erased: ErasedOffsets, plan: TopicPlan, partition: int) -> I64:
+    if not plan.is_routed:
+        return erased.get((plan.topic, partition), _NO_OFFSETS)
+    own = {number: offsets for (topic, number), offsets in erased.items() if topic == plan.origin_topic}
+    return np.concatenate([_NO_OFFSETS, *(offsets * _ORIGIN_PARTITIONS + number for number, offsets in own.items())])
+
+
+def _filter_erased(batch: StageBatch, erased: I64) -> StageBatch:
+    if (unpacked := batch.unpacked) is None:
+        return _filter_events(batch, np.isin(batch.offset, erased))
+    entries = unpacked.packed.entries
+    is_erased = np.isin(entries["offset"] * _ORIGIN_PARTITIONS + entries["partition"], erased)
+    events = _filter_erased(unpacked.batch, unpacked.packed.records.offset[is_erased])
+    return replace(batch, unpacked=replace(unpacked, batch=events))
+
+
+def _filter_events(batch: StageBatch, is_chosen: Mask) -> StageBatch:
+    is_skipped = is_chosen & (batch.kind == EVENT)
+    return replace(batch, kind=np.where(is_skipped, np.uint8(FILTERED), batch.kind)) if is_skipped.any() else batch

@@ -1,0 +1,41 @@
+"""A *seal* is a mark at which the workers of one group stop reading a partition, because a resize takes over its state.
+
+No worker processes a batch that has one, so it also fences workers that have lost their partitions without noticing. Checkpoints
+and commits stay before it. Therefore a resize is undone by *lifting* its seals, in the record of the deployment.
+"""
+
+from typing import NamedTuple
+
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.formats.record_batches import null_value_longs
+from fluvial.errors import CheckpointError
+
+# Followed by the name of the worker group. The value is the number of the seal, which grows with each attempt.
+SEAL_HEADER = "fluvial-seal."
+# In the checkpoint of a partition with tables or views: the seal at which it has stopped, or 0. Those of 0.4 lack it.
+SEAL = "seal"
+
+
+class Seal(NamedTuple):
+    """A seal in a partition."""
+
+    number: int
+    offset: int
+
+
+class SealedError(CheckpointError):
+    """A batch has a seal. Nothing of it was processed."""
+
+    def __init__(self, records: RecordColumns, seal: Seal) -> None:
+        super().__init__(
+            f"{records.topic}[{records.partition}] waits for a resize",
+            hint="if `fluvial apply` was interrupted, run it again",
+        )
+        self.seal = seal
+
+
+def find_seal(records: RecordColumns, group: str, lifted_seal: int) -> Seal | None:
+    """Return the first seal of a worker group that is in force."""
+    numbers = null_value_longs(records, SEAL_HEADER + group)
+    [rows] = (numbers.valid & (numbers.values > lifted_seal)).nonzero()
+    return Seal(int(numbers.values[rows[0]]), int(records.offset[rows[0]])) if len(rows) else None

@@ -1,0 +1,51 @@
+"""Writes checkpoints as soon as a short rebuild has caught up. `fluvial apply` waits for them."""
+
+import math
+
+from fluvial.base.transport.commit_notes import NO_CHECKPOINT
+from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.stream_apps.worker.context import WorkerContext
+from fluvial.stream_apps.worker.stage import PartitionStage
+from fluvial.stream_apps.worker.tasks.checkpoint_writer import AWAITED_SHARE, CheckpointWriter
+
+POLL_SECONDS = 0.1
+# For longer rebuilds, the timers of the writer are soon enough.
+SHORT_REBUILD_SECONDS = 10.0
+
+
+class EarlyCheckpoints:
+    """Watches a worker for a short time after a revision that begins a rebuild."""
+
+    def __init__(self, context: WorkerContext, writer: CheckpointWriter) -> None:
+        self._context = context
+        self._writer = writer
+        self._deadline = -math.inf
+        self._poll = context.tasks.add_trigger("early-checkpoints", POLL_SECONDS, self._write_if_idle, NO_CHECKPOINT)
+
+    def follow_revision(self, former: DeploymentRecord) -> None:
+        """Begin or end the watch, after the worker has reloaded its stages."""
+        factory = self._context.factory
+        rebuilds = _list_running_rebuilds(factory.deployment)
+        alert_names = {view.name for plan in factory.plans.values() for view in plan.views if view.declared.alert}
+        # The hand-over of alerts follows the last revision, and is awaited too.
+        is_awaited = rebuilds - _list_running_rebuilds(former) or any(name in alert_names for name, _ in rebuilds)
+        self._deadline = self._context.clients.clock() + SHORT_REBUILD_SECONDS if is_awaited else -math.inf
+        self._poll.fire()
+
+    async def _write_if_idle(self) -> None:
+        context = self._context
+        if context.clients.clock() >= self._deadline:
+            return
+        self._poll.fire()
+        states = context.list_states()
+        has_advanced = any(state.checkpointed != state.stage.next_offset for state in states)
+        if has_advanced and context.is_following and all(_is_idle(state.stage) for state in states):
+            await self._writer.write_if_due(AWAITED_SHARE)
+
+
+def _list_running_rebuilds(deployment: DeploymentRecord) -> set[tuple[str, int]]:
+    return {(name, rebuild.raised_by) for name, rebuild in deployment.rebuilds.items() if rebuild.status == "log"}
+
+
+def _is_idle(stage: PartitionStage) -> bool:
+    return not stage.is_backlog and all(branch.head.dirty_since_ms is None for branch in stage.branches)

@@ -1,0 +1,121 @@
+"""Which records are valid for every reader of a topic (rules R1 to R3 and R20)."""
+
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Protocol
+
+import numpy as np
+
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.columnar.records import EARLIEST_MS, I64, EventColumns, Longs, Mask, RecordColumns, RowError
+from fluvial.base.formats.packs import GUESSED_HEADER, TOO_LARGE, VALUE, open_packs
+from fluvial.base.formats.record_batches import TICK_HEADER, UPSTREAM_HEADER, header_values, null_value_longs
+from fluvial.base.formats.versions import MARK, PACK
+from fluvial.base.transport.format_header import require_known_records
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.worker.operators.batch import (
+    EVENT,
+    KEYED_TICK,
+    PARTITION_TICK,
+    StageBatch,
+    Unpacked,
+    take_batch,
+)
+
+AHEAD_OF_TIME = "AheadOfTime"
+
+
+@dataclass(frozen=True, slots=True)
+class Rejection:
+    """Events that are invalid for a pipeline: their offsets, and why."""
+
+    pipeline: str
+    offsets: I64
+    error_type: str
+    message: str
+
+
+class EventDecoder(Protocol):
+    """A decoder of a topic's events."""
+
+    def decode(self, records: RecordColumns) -> EventColumns: ...
+
+
+def decode_and_validate(
+    records: RecordColumns, decoder: EventDecoder, plan: TopicPlan, *, max_ahead_ms: int, upstream_partitions: int
+) -> tuple[StageBatch, list[RowError]]:
+    """Decode a batch, and return what `validate_records` does. For a task topic, the decoder is that of the table."""
+    validate = partial(validate_records, plan=plan, max_ahead_ms=max_ahead_ms, upstream_partitions=upstream_partitions)
+    if not plan.is_routed:
+        return validate(records, decoder.decode(records))
+    require_known_records(records, PACK, records.value.length >= 0)
+    packed, pack_errors = open_packs(records, plan.origin_topic)
+    events = decoder.decode(packed.records)
+    guesses = header_values(records, GUESSED_HEADER)
+    if guesses is not None and (guesses.length >= 0).any() and plan.tables and isinstance(decoder, Decoder):
+        from fluvial.stream_apps.views.routing.guesses import refuse_misrouted  # loads Arrow
+
+        events = refuse_misrouted(plan.tables[0].table, decoder, packed, events, records.offset[guesses.length >= 0])
+    if oversized_rows := np.flatnonzero(packed.entries["lengths"][:, VALUE] == TOO_LARGE).tolist():
+        message = "it is too large for a task topic, or for kafka.max_request_bytes"
+        oversized = [RowError(row, "decode", "RecordTooLarge", message) for row in oversized_rows]
+        events = replace(events, errors=(*oversized, *events.errors))
+    is_pack = records.value.length >= 0
+    is_pack[[error.row for error in pack_errors]] = False
+    packs = EventColumns({plan.event_time: Longs(records.timestamp, is_pack)}, is_pack, tuple(pack_errors))
+    batch, errors = validate(records, packs)
+    return replace(batch, unpacked=Unpacked(packed, *validate(packed.records, events))), errors
+
+
+def validate_records(
+    records: RecordColumns, events: EventColumns, plan: TopicPlan, *, max_ahead_ms: int, upstream_partitions: int
+) -> tuple[StageBatch, list[RowError]]:
+    """Return the valid ticks and events, and one error per other record, ascending. No pipeline has a say in this.
+
+    ``upstream_partitions`` > 0 means that the topic is rekeyed: its ticks name an upstream partition and have no key, and
+    its events are not compared with the broker's clock (that was done upstream).
+
+    Raises:
+        UnknownFormatError: a newer release has written a mark.
+    """
+    tick = null_value_longs(records, TICK_HEADER)
+    if np.count_nonzero(tick.valid):
+        require_known_records(records, MARK, tick.valid)
+    upstream = null_value_longs(records, UPSTREAM_HEADER)
+    errors = list(events.errors)
+    is_valid = events.ok | tick.valid
+
+    def refuse(rows: Mask, error_type: str, message: str) -> None:
+        if np.count_nonzero(rows):
+            errors.extend(RowError(row, "validate", error_type, message) for row in np.flatnonzero(rows).tolist())
+            is_valid[rows] = False
+
+    without_tick = (records.value.length < 0) & ~is_valid
+    refuse(without_tick, "NullValue", f"a null value without a {TICK_HEADER} header (epoch ms)")
+    time = events.longs(plan.event_time)
+    refuse(events.ok & ~time.valid, "MissingField", f"field {plan.event_time} is null")
+    message = f"field {plan.event_time} is before the year 1: a clock that was never set"
+    refuse(events.ok & (time.values < EARLIEST_MS), "BeforeYearOne", message)
+    if upstream_partitions:
+        # The partitions of the two sides of a join have the even and the odd numbers.
+        numbers = upstream_partitions * (1 if plan.join is None else 2)
+        is_named = upstream.valid & (upstream.values >= 0) & (upstream.values < numbers)
+        message = f"a tick of a rekeyed topic has no key and names one of {upstream_partitions} upstream partitions"
+        refuse(tick.valid & (~is_named | (records.key.length >= 0)), "BadTick", message)
+    else:
+        for row in np.flatnonzero(events.ok & (time.values > records.timestamp + max_ahead_ms)).tolist():
+            ahead_ms = int(time.values[row] - records.timestamp[row])
+            message = (
+                f"the event is {ahead_ms} ms ahead of its broker timestamp, more than the {max_ahead_ms} ms allowed"
+            )
+            errors.append(RowError(row, "validate", AHEAD_OF_TIME, message))
+            is_valid[row] = False
+    kind = np.full(len(records), EVENT, np.uint8)
+    ticks = np.flatnonzero(tick.valid)
+    kind[ticks] = np.where(records.key.length[ticks] >= 0, KEYED_TICK, PARTITION_TICK)
+    upstream.values[~upstream.valid] = -1
+    batch = StageBatch(kind, records.offset, tick.values, records.key, upstream.values, events)
+    if errors:
+        batch = take_batch(batch, np.flatnonzero(is_valid))
+    first_errors = {error.row: error for error in reversed(errors)}
+    return batch, [first_errors[row] for row in sorted(first_errors)]

@@ -1,0 +1,221 @@
+"""Every reader stops at a format that it does not know, and the reference page lists all formats."""
+
+import asyncio
+import gzip
+import re
+import sqlite3
+import subprocess
+import zlib
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from fluvial import Declaration
+from fluvial.base.archive import reader as archive_reader
+from fluvial.base.formats import versions
+from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.formats.columnar.records import EventColumns
+from fluvial.base.transport.deletions import is_deletion
+from fluvial.base.transport.deployment import open_worker_records, unpack_deployment
+from fluvial.base.transport.erased import erased_list
+from fluvial.base.transport.lease_topic import unpack_lease
+from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.web.keys import KeyFile
+from fluvial.client import outbox
+from fluvial.deployment.changes import services
+from fluvial.deployment.dead_letters.letters import parse_mark
+from fluvial.deployment.provision.tables import stored_table
+from fluvial.deployment.snapshots.folder import SnapshotFolder
+from fluvial.deployment.stores.marks import read_marks
+from fluvial.errors import FluvialError, UnknownFormatError
+from fluvial.operations.cluster import state as cluster_state
+from fluvial.pipelines.operators.alerts.corrections.messages import _read_messages
+from fluvial.producers.external import positions
+from fluvial.producers.feeds.connector import _unpack_cursor
+from fluvial.producers.gateway.mqtt import SubscriptionFile
+from fluvial.producers.gateway.sparkplug import BirthFile
+from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.checkpoints.format import Manifest, StoredArray, pack_manifest, unpack_manifest
+from fluvial.stream_apps.checkpoints.index import StoredRecord
+from fluvial.stream_apps.checkpoints.registration import require_same_storage
+from fluvial.stream_apps.checkpoints.table_lists import select_listed
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.views.freshness.positions import decode_positions, decode_table_digest
+from fluvial.stream_apps.views.messages.bundles import route_bundles
+from fluvial.stream_apps.views.messages.shuffle import Sender, decode_message
+from fluvial.stream_apps.views.saved.folder import ViewFolder
+from fluvial.stream_apps.views.storage.file_format import unpack_rows
+from fluvial.stream_apps.worker.validation import decode_and_validate
+from support.checkpoint_owners import Bucket
+from support.stages import Stages
+
+ROOT = Path(__file__).parents[4]
+PAGE = (ROOT / "docs/reference/formats.md").read_text()
+FORMATS = {one.name: one for one in vars(versions).values() if isinstance(one, versions.StoredFormat)}
+# It has none of the fields of today, so a reader must look at the number first.
+NEWER = b'{"format": 99, "version": 99}'
+TABLE = "CREATE TABLE orders (id BIGINT PRIMARY KEY, city VARCHAR);"
+
+
+def make_mark(header, value):
+    return columns_of("orders", 0, [PlainRecord(7, 0, b"k", None, [("fluvial-tick", b"0"), (header, value)])], 8)
+
+
+def process_mark():
+    Stages(Declaration.from_sql(TABLE)).new("orders").process(make_mark("fluvial-format", b"99"))
+
+
+def receive_pack():
+    records = columns_of("orders.fluvial-tasks.1", 0, [PlainRecord(7, 0, None, b"", [("fluvial-format", b"99")])], 8)
+    decode_and_validate(records, Mock(), Mock(is_routed=True), max_ahead_ms=0, upstream_partitions=0)
+
+
+def receive_bundle():
+    events = EventColumns({"format": longs(np.array([99]))}, np.ones(1, np.bool_), ())
+    route_bundles(Mock(batch=Mock(events=events, kind=np.zeros(1))))
+
+
+def open_storage_with(path, content=NEWER):
+    bucket = Bucket()
+    bucket.files[path] = content
+    return bucket.open()
+
+
+def list_snapshots():
+    storage = open_storage_with("group/1/snapshots/20260301-093000-123456.summary.gz", gzip.compress(NEWER))
+    SnapshotFolder(storage).list_summaries()
+
+
+def look_for_unused_files():
+    path = f"group/1/tables/t/partition=0/_lists/1-{zlib.crc32(NEWER):08x}.json"
+    select_listed(open_storage_with(path), [path])
+
+
+def write_parquet(metadata):
+    sink = pa.BufferOutputStream()
+    pq.write_table(pa.table({"n": [1]}, metadata=metadata), sink)
+    return sink.getvalue()
+
+
+def make_session(**fields):
+    """Return a session that answers each query with the same row."""
+    row = Mock(**fields)
+    return Mock(execute=Mock(return_value=Mock(one=lambda: row, __iter__=lambda _: iter([row]))))
+
+
+def read_layout(text):
+    stored_table(make_session(table_name="sales", comment=f"Rows of a view: {text}"), "keyspace", "sales")
+
+
+def read_manifest(values, arrays):
+    unpack_manifest(pack_manifest(Manifest(0, values, arrays)))
+
+
+READERS = [
+    ("checkpoint", lambda: read_manifest({"format": 99}, {})),
+    ("checkpoint", lambda: read_manifest({}, {"view": {"sums": StoredArray("<f2", (0,), False, ())}})),
+    (
+        "storage registration",
+        lambda: require_same_storage(None, lambda _: [StoredRecord(0, 0, b"@storage|by-1", NEWER)]),
+    ),
+    ("deployment record", lambda: unpack_deployment(NEWER, 0)),
+    ("deployment record", lambda: open_worker_records(Settings()).decode(NEWER)),
+    ("command lease", lambda: unpack_lease(NEWER, "workers.lease")),
+    ("erasure entry", lambda: erased_list(KafkaSettings()).decode(NEWER)),
+    ("dead letter mark", lambda: parse_mark(NEWER)),
+    ("feed cursor", lambda: _unpack_cursor(NEWER)),
+    ("mark", process_mark),
+    ("pack", receive_pack),
+    ("alert correction", lambda: list(_read_messages(make_mark("fluvial-alert-correction", NEWER), np.arange(1), 0))),
+    ("shuffle message", lambda: decode_message(bytes(32), Sender(1))),
+    ("shuffle message", receive_bundle),
+    ("result record", lambda: is_deletion(make_mark("fluvial-format", b"99"))),
+    ("commit metadata", lambda: decode_positions("views99:x")),
+    ("commit metadata", lambda: decode_table_digest("views99:x")),
+    ("storage folder", lambda: open_storage_with("group/1/_deployment").has_marker()),
+    ("snapshot", list_snapshots),
+    ("table list", look_for_unused_files),
+    ("row file", lambda: unpack_rows(write_parquet({"fluvial": NEWER}))),
+    ("row file", lambda: unpack_rows(pa.py_buffer(b"ARROW1"))),
+    ("view list", lambda: ViewFolder(open_storage_with(f"group/1/views/sales/{1:020}.json"), "sales")),
+    ("view layout", lambda: read_layout(NEWER.decode())),
+    ("view layout", lambda: read_layout('{"name": "sales", "tiers": 2}')),
+    ("sink mark", lambda: read_marks(make_session(topics="{}", written=NEWER), "keyspace", "sales")),
+]
+FILE_WRITERS = [
+    ("key file", NEWER, lambda path: KeyFile(path).revoke("pump")),
+    ("key file", b'{"version": 1, "keys": [{"networks": []}]}', lambda path: KeyFile(path).revoke("pump")),
+    ("MQTT state", NEWER, lambda path: SubscriptionFile(path).update(["a/#"])),
+    ("MQTT state", NEWER, BirthFile),
+]
+
+
+@pytest.mark.parametrize(("name", "read"), READERS)
+def test_reader_stops_at_a_newer_format(name, read):
+    with pytest.raises(UnknownFormatError, match=f"the {name} was written by a newer release.*upgrade fluvial"):
+        read()
+
+
+@pytest.mark.parametrize(("name", "content", "update"), FILE_WRITERS)
+def test_file_of_a_newer_format_is_not_rewritten(name, content, update, tmp_path):
+    path = tmp_path / "file.json"
+    path.write_bytes(content)
+    with pytest.raises(UnknownFormatError, match=f"file.json: the {name} was written by a newer release"):
+        update(path)
+    assert path.read_bytes() == content
+
+
+def test_running_service_does_not_ignore_a_newer_deployment_record(monkeypatch):
+    monkeypatch.setattr(services.KafkaAdmin, "connect", Mock(return_value=AsyncMock()))
+    monkeypatch.setattr(services, "_follow_revisions", lambda *_: unpack_deployment(NEWER, 0))
+    with pytest.raises(UnknownFormatError):
+        asyncio.run(asyncio.wait_for(services.wait_for_revision(Settings(), 0), 30))
+
+
+def test_all_formats_are_tried():
+    assert {name for name, *_ in READERS + FILE_WRITERS} == FORMATS.keys()
+
+
+def test_newer_archive_file_is_not_called_damaged():
+    content = write_parquet({archive_reader._PREFIX + "format": "99"})
+    with pytest.raises(FluvialError, match=r"has format 99.*upgrade fluvial"):
+        archive_reader.open_file(Mock(local=pa.BufferReader(content)), "orders", 0)
+
+
+def test_newer_copier_position_is_refused():
+    with pytest.raises(FluvialError, match="has version 99"):
+        positions._parse(NEWER, "positions")
+
+
+def test_newer_client_buffer_is_refused(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "buffer")) as database:
+        database.execute("PRAGMA user_version = 99")
+    with pytest.raises(FluvialError, match="buffer of version 99"):
+        outbox.Outbox(tmp_path / "buffer", most=1, when_full="refuse", sequence_field=None, durability="process")
+
+
+def test_page_has_the_newest_version_of_each_format():
+    sql = TABLE + "CREATE MATERIALIZED VIEW means AS SELECT city, avg(id) AS mean FROM orders GROUP BY city;"
+    [view] = Catalog([Declaration.from_sql(sql)]).views
+    newest_versions = {name: stored_format.newest for name, stored_format in FORMATS.items()} | {
+        "view plan": view.version,
+        "copier position": positions.VERSION,
+        "archive file": max(map(int, archive_reader.FORMATS.values())),
+        "client buffer": outbox.VERSION,
+        "cluster state": cluster_state.FORMAT_VERSION,
+    }
+    rows = re.findall(r"^\| ([\w ]+) \| (\d+) \|", PAGE.partition("## Commits")[0], re.MULTILINE)
+    assert {name: int(version) for name, version in rows} == newest_versions
+
+
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this copy lacks the git history")
+def test_commits_on_the_page_exist():
+    history = subprocess.check_output(["git", "rev-list", "HEAD"], cwd=ROOT, text=True)
+    commits = set(re.findall(r"\b[0-9a-f]{8}\b", PAGE))
+    assert commits
+    assert commits - {commit[:8] for commit in history.split()} == set()

@@ -1,0 +1,58 @@
+"""What an import is told about events that are older than the retention."""
+
+from unittest import mock
+
+import numpy as np
+
+from fluvial import Count, Declaration, Pipeline, Tumbling
+from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.errors import CheckpointError
+from fluvial.operations.imports.horizon_check import HorizonCheck
+from fluvial.stream_apps.plan.graph import Catalog
+from support.table_rows import records_of
+
+TABLE = Declaration.from_sql(
+    "CREATE TABLE readings (meter VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL) "
+    "WITH (key = 'meter', time = 'event_time', retention = '1 day')"
+)
+KEYS = records_of([b""] * 8, [b"m%d" % number for number in range(8)]).key
+
+
+def check_events(time_ms, *answers, declarations=(TABLE,)):
+    """Return the rejected rows and the notes. ``answers`` are the horizons before and after publishing."""
+    catalog = Catalog(declarations)
+    check = HorizonCheck(catalog, catalog.tables["readings"], None, mock.Mock(side_effect=answers))
+    rejections = check.rejections(KEYS, KEYS, {"event_time": longs(np.full(len(KEYS), time_ms))})
+    return [row for row, _ in rejections], " ".join(check.list_notes())
+
+
+def test_each_event_is_compared_with_the_horizon_of_its_partition():
+    in_second_partition = np.flatnonzero(partition_for(KEYS, 2)).tolist()
+    assert 0 < len(in_second_partition) < len(KEYS)
+    assert check_events(1000, [1000, 1001], [1000, 1001]) == (in_second_partition, "")
+
+
+def test_first_import_counts_in_full():
+    assert check_events(-5, [0, 0], [0, 0]) == ([], "")
+
+
+def test_horizon_that_overtakes_an_import_is_reported():
+    rejected_rows, notes = check_events(1000, [0, 0], [2000, 2000])
+    assert rejected_rows == []
+    assert "has moved to 1970-01-01T00:00:02" in notes
+
+
+def test_unreadable_horizon_is_reported_for_old_events_only():
+    error = CheckpointError("no permission")
+    assert "horizon cannot be read: no permission" in check_events(1000, error, error)[1]
+    assert check_events(1 << 50, error) == ([], "")
+
+
+def test_pipelines_still_get_expired_events():
+    pipeline = Pipeline(
+        source="readings", key="meter", window=Tumbling(60_000), aggregates={"n": Count()}, table="minutes"
+    )
+    rejected_rows, notes = check_events(1000, [2000], declarations=(TABLE, Declaration([pipeline])))
+    assert rejected_rows == []
+    assert "refuse 8 expired events" in notes
