@@ -23,7 +23,6 @@ CURRENT_MODULES = {
     "fluvial.diagnostics": "fluvial.base.diagnostics",
     "fluvial.formats": "fluvial.base.formats",
     "fluvial.formats.avro.registry": "fluvial.base.transport.registry",
-    "fluvial.formats.avro.registry_import": "fluvial.base.transport.registry_import",
     "fluvial.kernel_cache": "fluvial.base.compiling.kernel_cache",
     "fluvial.metrics": "fluvial.base.diagnostics.metrics",
     "fluvial.operations.audit.ledger": "fluvial.deployment.ledger.balance",

@@ -21,7 +21,6 @@ from fluvial.base.diagnostics.logs import is_server_unavailable
 from fluvial.base.diagnostics.running_code import hanging_call_listeners
 from fluvial.base.transport.client_pool import CLIENT_POOL, TOPIC_POOL
 from fluvial.cli.console import print_error
-from fluvial.cli.dataclass_cache import cache_dataclass_methods
 from fluvial.cli.forced_exit import schedule_exit
 from fluvial.cli.garbage import postpone_collections
 from fluvial.cli.options import is_file_name
@@ -207,7 +206,6 @@ def main(arguments: list[str] | None = None) -> None:
         postpone_collections(own_command)
     if own_command:
         own_process.started_ns = time.time_ns()
-        cache_dataclass_methods()
         hanging_call_listeners.append(schedule_exit)
     name = arguments[0] if arguments else own_command
     if name in ("worker", "run", "copier", "sink", "plan", "apply", "erase", "storage"):

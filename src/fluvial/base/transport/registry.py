@@ -8,9 +8,11 @@ from typing import Any
 from urllib.parse import quote
 from uuid import UUID
 
+from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
+from confluent_kafka.schema_registry.error import SchemaRegistryError
+
 from fluvial.base.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
 from fluvial.base.transport.fencing import require_lease
-from fluvial.base.transport.registry_import import Schema, SchemaRegistryClient, SchemaRegistryError
 from fluvial.base.transport.registry_outages import CURRENT_OUTAGES, RegistryOutages
 from fluvial.errors import LeaseLostError, SchemaError, SettingsError
 from fluvial.secret_texts import mask_credentials
