@@ -20,12 +20,13 @@ FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
 DATA = {
     *(
         f"fluvial.stream_apps.declare.{name}"
-        for name in ("calendars", "defaults", "durations", "external", "tables", "topics")
+        for name in ("calendars", "defaults", "external", "tables", "topics")
     ),
     *(
         f"fluvial.{PIPELINES}.declare.{name}"
         for name in ("alert_rules", "functions", "joins", "lookups", "pipelines", "tables", "windows")
     ),
+    "fluvial.base.formats.durations",
     f"fluvial.{PIPELINES}.plan.planned",
     "fluvial.operations.audit.options",
 }
