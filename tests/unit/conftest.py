@@ -6,6 +6,8 @@ from collections.abc import Iterator
 import pytest
 import structlog
 
+from fluvial.secret_texts import FOUND_SECRETS
+
 
 @pytest.fixture(autouse=True)
 def servers_answer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -17,7 +19,7 @@ def servers_answer(monkeypatch: pytest.MonkeyPatch) -> None:
 def logging_as_before(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Undo what commands set up for their whole process."""
     monkeypatch.setenv("GRPC_VERBOSITY", "ERROR")
-    monkeypatch.setattr("fluvial.base.diagnostics.logs.FOUND_SECRETS", set())
+    FOUND_SECRETS.clear()
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield

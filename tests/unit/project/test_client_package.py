@@ -61,7 +61,7 @@ async def test_client_sends_events_alone_and_together_with_fluvial(wheel: Path, 
     for site in (alone, together):
         with ZipFile(wheel) as packed:
             packed.extractall(site)
-    for name in ("__init__.py", "errors.py", "paths.py"):
+    for name in ("__init__.py", "errors.py", "paths.py", "version.py"):
         shutil.copy(ROOT / "src" / "fluvial" / name, together / "fluvial")
     for name in ("client", "_released"):
         shutil.copytree(ROOT / "src" / "fluvial" / name, together / "fluvial" / name, dirs_exist_ok=True)

@@ -10,7 +10,7 @@ import pytest
 from fluvial.base.diagnostics import failpoints
 from fluvial.errors import SettingsError
 
-ROOT = Path(failpoints.__file__).parents[1]
+ROOT = Path(failpoints.__file__).parents[2]
 SINK = "sink.between-write-and-commit"
 
 
