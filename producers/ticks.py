@@ -68,7 +68,7 @@ def partition_tick(partition: int, instant: int) -> ProducerRecord:
 TIME_PROBE: ProducerRecord = keyed_tick(b"", EARLIEST_MS)
 
 
-class BrokerClock:
+class TopicClock:
     """The timestamp that a topic's next records will get (epoch ms). It is never ahead of the broker's clock.
 
     If producers set the timestamps, this is the clock of this machine.
@@ -92,13 +92,13 @@ class BrokerClock:
         return self._wall_ms() if self._offset_ms is None else self._offset_ms + self._steady_ms()
 
 
-async def broker_clock(publisher: Publisher, topic: str) -> BrokerClock:
+async def broker_clock(publisher: Publisher, topic: str) -> TopicClock:
     """Publish a tick that closes no window, and return the clock of the topic's records.
 
     Raises:
         PublishError: Kafka did not acknowledge the tick.
     """
-    clock = BrokerClock()
+    clock = TopicClock()
     delivery = await publisher.publish_records(topic, [TIME_PROBE])
     await delivery
     clock.set(delivery.broker_ms)
@@ -302,7 +302,7 @@ class Ticker:
         self._tick_seconds = tick_seconds
         self._now_ms = now_ms
         self._delay_ms = delay_ms
-        self._kafka_clock = BrokerClock()
+        self._kafka_clock = TopicClock()
         self._requested_time = self._warned = False
         self._last: int | None = None
         self._ticks = LabelledCounter(metrics.TICKS)

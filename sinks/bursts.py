@@ -21,7 +21,7 @@ from cassandra.protocol import BatchMessage, ErrorMessage, PreparedQueryNotFound
 from cassandra.query import BatchType
 from cassandra.segment import Segment
 
-from fluvial.sinks.packed_batches import KIND_AND_COUNT
+from fluvial.sinks.encoded_batches import KIND_AND_COUNT
 
 # Version, flags, stream, opcode and length of a frame; kind and number of statements of a batch.
 _START = struct.Struct(">BBhBiBH")
@@ -73,7 +73,7 @@ class BurstSender:
             connection._requests[stream] = receive, _decode_response, None
             frames.setdefault(connection, []).append(self._encode(request, stream))
         for connection, its_frames in frames.items():
-            connection.push(_pack_frames(connection, its_frames))
+            connection.push(_encode_frames(connection, its_frames))
         asyncio.get_running_loop().call_later(self._timeout_seconds, _time_out, unanswered)
 
     def _borrow_stream(self, request: BatchRequest) -> tuple[Any, Any, int] | None:
@@ -150,7 +150,7 @@ def _orphan_stream(connection: Any, stream: int) -> bool:
     return True
 
 
-def _pack_frames(connection: Any, frames: Sequence[bytes]) -> bytes:
+def _encode_frames(connection: Any, frames: Sequence[bytes]) -> bytes:
     """Return frames as they are sent: from version 5 of the protocol on, in segments with checksums."""
     if not connection._is_checksumming_enabled:
         return b"".join(frames)

@@ -20,6 +20,7 @@ from fluvial.base.diagnostics.metrics import ArrayHistogram
 from fluvial.base.formats.columnar.records import RowError
 from fluvial.errors import SinkError
 from fluvial.sinks.bursts import BatchRequest, BurstSender
+from fluvial.sinks.encoded_batches import EncodedBatch, EncodedBatchProtocol, EncodedBatchRows
 from fluvial.sinks.flow_control import (
     AdaptiveLimit,
     Backoff,
@@ -29,7 +30,6 @@ from fluvial.sinks.flow_control import (
     correction_for,
     describe_failure,
 )
-from fluvial.sinks.packed_batches import PackedBatch, PackedProtocol, PackedRows
 from fluvial.sinks.rows import InsertPlan, RowBatches
 
 log = logging.getLogger(__name__)
@@ -155,7 +155,7 @@ class CassandraWriter:
         rng: random.Random | None = None,
     ) -> None:
         """Use a session of `fluvial.base.cassandra.connect` for writing, and set its protocol handler."""
-        session.client_protocol_handler = PackedProtocol
+        session.client_protocol_handler = EncodedBatchProtocol
         self._session = session
         self._timeout = timeout_seconds
         # Simulated sessions have no connections.
@@ -307,7 +307,9 @@ class CassandraWriter:
         return BatchRequest(part.job.batches.plan.keyspace, part.routing, statements, part.body, answered)
 
     def _execute(self, request: BatchRequest) -> None:
-        statement = PackedBatch(request.keyspace, request.routing_key, PackedRows(request.statements, request.body))
+        statement = EncodedBatch(
+            request.keyspace, request.routing_key, EncodedBatchRows(request.statements, request.body)
+        )
         try:
             future = self._session.execute_async(statement, timeout=self._timeout)
         except Exception as e:  # noqa: BLE001 — classified like every other failure

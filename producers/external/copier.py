@@ -30,8 +30,8 @@ from fluvial.producers.external.bad_input import SourceLimit
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
-from fluvial.producers.external.positions import Position, read_position
-from fluvial.producers.external.progress import Completeness, CopyCounts, offsets_between
+from fluvial.producers.external.positions import CopyPosition, read_position
+from fluvial.producers.external.progress import CopyCounts, SourceWatermark, offsets_between
 from fluvial.producers.external.resuming import continue_history, resume
 from fluvial.producers.external.start_time import find_start_offsets
 from fluvial.producers.external.tasks import cancel_all, first_of
@@ -70,9 +70,9 @@ class _Session:
     reader: LogReader
     election: Election
     shapes: Mapping[str, TopicShape]
-    position: Position
+    position: CopyPosition
     order: TimeOrder
-    progress: Completeness
+    progress: SourceWatermark
 
 
 class _Converted(NamedTuple):
@@ -97,7 +97,7 @@ class Copier:
         """``accepted`` are the gaps in the source that may be skipped."""
         self.topic, self.source = converter.topic.name, converter.source.topic
         self.counts = CopyCounts(converter, _now_ms)
-        self.progress: Completeness | None = None
+        self.progress: SourceWatermark | None = None
         self._kafka, self._worker = settings.kafka, settings.worker
         self._converter = converter
         self._declared = CopyDeclaration.of(converter.topic, converter.schema)
@@ -158,7 +158,7 @@ class Copier:
                     await self._read_own_position()
                     self._suspension = None
 
-    async def _read_own_position(self) -> Position | None:
+    async def _read_own_position(self) -> CopyPosition | None:
         """Return the stored position, or raise `CopySuspendedError` if this copier must not continue it."""
         stored = await read_position(self._kafka, self.topic)
         if stored is not None and (reason := stored.history.standby_reason(self._declared)):
@@ -241,7 +241,7 @@ class Copier:
             # Only now is the last transaction of the predecessor committed or aborted.
             stored = await self._read_own_position()
             firsts, ends = await self._bounds(reader, shapes)
-            current = Position(self.source, shapes[self.source].id, shapes[self.topic].id, firsts)
+            current = CopyPosition(self.source, shapes[self.source].id, shapes[self.topic].id, firsts)
             source = self._converter.source
             start_offsets = await asyncio.to_thread(find_start_offsets, self._admin, source, ends)
             position = resume(stored, current, ends, source.start, self._accepted, start_offsets)
@@ -252,7 +252,7 @@ class Copier:
             reader.start({(self.source, partition): offset for partition, offset in position.offsets.items()})
             await self.limit.begin(position.offsets)
             order = TimeOrder(position.offsets, ends)
-            session = _Session(publisher, reader, election, shapes, position, order, Completeness(_now_ms))
+            session = _Session(publisher, reader, election, shapes, position, order, SourceWatermark(_now_ms))
             # A changed history is stored with the first records that it concerns.
             if stored is None or not stored.history.declarations or replace(position, history=stored.history) != stored:
                 await self._commit(session, Portion(None, (), position.offsets))
@@ -352,7 +352,7 @@ class Copier:
     async def _tick(self, session: _Session) -> None:
         if not self._writes_ticks:
             await asyncio.Event().wait()
-        while session.progress.copied_until_ms is None:  # noqa: ASYNC110 — `Completeness` is pure
+        while session.progress.copied_until_ms is None:  # noqa: ASYNC110 — `SourceWatermark` is pure
             await asyncio.sleep(COMMIT_SECONDS)
         async with Publisher(self._kafka) as publisher:
             partitions = {self.topic: session.shapes[self.topic].partitions}

@@ -19,7 +19,7 @@ from fluvial.producers.external.json_format import JsonFormat, JsonScanner
 from fluvial.producers.external.json_schemas import is_envelope, without_envelope
 from fluvial.producers.external.logical_types import decode_paths
 from fluvial.producers.external.renames import find_renames
-from fluvial.producers.external.row_images import Change, Document
+from fluvial.producers.external.row_images import Document, RowChange
 from fluvial.producers.external.tombstones import as_key_fields, find_tombstones, place_key, read_keys
 from fluvial.producers.external.upserts import UpsertReader, may_be_special
 from fluvial.producers.files.record_paths import explode
@@ -60,7 +60,7 @@ class DocumentReader:
         keys = dict(zip(keyed_rows.tolist(), read_keys(records, keyed_rows, self._format), strict=True))
         documents: list[Document] = []
         rows: list[int] = []
-        encoded: list[Change] = []
+        encoded: list[RowChange] = []
         for row, value in enumerate(values):
             if value is None and not is_tombstone[row]:
                 continue
@@ -72,7 +72,7 @@ class DocumentReader:
             documents += parts
             rows += [row] * len(parts)
             if self._has_encodings_of_debezium(value):
-                encoded += [Change(row, part, _has_schema(records, row, value)) for part in parts]
+                encoded += [RowChange(row, part, _has_schema(records, row, value)) for part in parts]
         renames = find_renames(records, rows, documents, self.columns.encodings) if self.mapping.is_changing else []
         errors += {error.row: error for error in (*self.columns.decode(encoded), *renames)}.values()
         cells = cells_of_documents(documents, self.mapping.paths)

@@ -16,7 +16,7 @@ from fluvial.base.formats.columnar.records import RowError
 from fluvial.producers.external.absent_values import DeclaredDefault
 from fluvial.producers.external.fields import INVALID_FIELD, VALIDATE, FieldMapping
 from fluvial.producers.external.logical_types import DECIMAL, TEXT, EncodedTime, LogicalType, decode_decimal
-from fluvial.producers.external.row_images import Change
+from fluvial.producers.external.row_images import RowChange
 from fluvial.stream_apps.declare.external import External
 
 _BASE64 = re.compile(r"([A-Za-z0-9+/]{4})*[A-Za-z0-9+/]{2}([A-Za-z0-9+/]{2}|[A-Za-z0-9+/]=|==)")
@@ -57,7 +57,7 @@ class ColumnDecoder:
             and field.kind in ("typed", "time")
         }
 
-    def decode(self, changes: Sequence[Change]) -> list[RowError]:
+    def decode(self, changes: Sequence[RowChange]) -> list[RowError]:
         """Replace the values in the documents of some changes, and return the first error of each record."""
         errors: dict[int, RowError] = {}
         for path, sql_type in self._types.items():
@@ -80,7 +80,7 @@ class ColumnDecoder:
     def _is_null(self, value: Any) -> bool:
         return value is None or (bool(self._source.nulls) and str(value) in self._source.nulls)
 
-    def _decode_value(self, value: Any, sql_type: SqlType, encoding: str | None, change: Change) -> Any:
+    def _decode_value(self, value: Any, sql_type: SqlType, encoding: str | None, change: RowChange) -> Any:
         if isinstance(value, list) and sql_type.carrier == "array":
             return [self._decode_value(item, sql_type.item, encoding, change) for item in value]
         is_time = sql_type.name in (*TIMESTAMPS, "DATE", "TIME")

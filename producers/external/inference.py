@@ -37,9 +37,9 @@ from fluvial.producers.inference.grains import are_dates, name_zone
 from fluvial.producers.inference.proposals import (
     UTC_DAYS_NOTE,
     EventTimes,
-    Extent,
     FirstView,
     Proposal,
+    TableCoverage,
     propose_for_events,
     propose_for_rows,
 )
@@ -212,9 +212,9 @@ def _propose(fields: Sequence[InferredField], time: InferredField, timestamps: S
     # Only the copier understands some logical types, so Kafka's timestamps stand in for such times.
     if time.path == TIMESTAMP or not has_time.any():
         arrivals = EventTimes(time.name, np.array(timestamps, np.int64), is_arrival=True)
-        return propose_for_events(columns, arrivals, Extent.NEWEST)
+        return propose_for_events(columns, arrivals, TableCoverage.NEWEST)
     timed_columns = [column.select(has_time) for column in columns]
-    return propose_for_events(timed_columns, EventTimes(time.name, times_ms[has_time]), Extent.NEWEST)
+    return propose_for_events(timed_columns, EventTimes(time.name, times_ms[has_time]), TableCoverage.NEWEST)
 
 
 def _count_changes(

@@ -13,7 +13,7 @@ from typing import Any, Literal, Self
 
 import numpy as np
 
-from fluvial.producers.files.record_paths import Steps, resolve_path
+from fluvial.producers.files.record_paths import PathParts, resolve_path
 
 TimeKind = Literal["instant", "wall clock", "date", "time of day"]
 
@@ -172,7 +172,7 @@ def decode_paths(document: Any, types: Mapping[str, LogicalType]) -> Any:
     return document
 
 
-def _decode_at(value: Any, steps: Steps, logical_type: LogicalType) -> Any:
+def _decode_at(value: Any, steps: PathParts, logical_type: LogicalType) -> Any:
     if not steps:
         return list(map(logical_type.decode, value)) if isinstance(value, list) else logical_type.decode(value)
     step = steps[0]

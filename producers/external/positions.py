@@ -21,7 +21,7 @@ VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class CopyPosition:
     """The next offset to copy in each partition of ``source``. The ids tell topics from later ones of the same name.
 
     ``skipped`` counts the offsets of accepted gaps, which the copy lacks. ``encodings`` are those of its `Converter`.
@@ -42,7 +42,7 @@ class Position:
         return ProducerRecord(b"position", _pack(self), partition=0)
 
 
-async def read_position(kafka: KafkaSettings, topic: str) -> Position | None:
+async def read_position(kafka: KafkaSettings, topic: str) -> CopyPosition | None:
     """Return the last committed position of an event topic; None if nothing was copied yet.
 
     Raises:
@@ -53,28 +53,28 @@ async def read_position(kafka: KafkaSettings, topic: str) -> Position | None:
     return await ControlTopic(kafka, name, _pack, partial(_parse, topic=name)).read_last()
 
 
-def read_positions(kafka: KafkaSettings, topics: Collection[str]) -> dict[str, Position]:
+def read_positions(kafka: KafkaSettings, topics: Collection[str]) -> dict[str, CopyPosition]:
     """Return the positions of those event topics that have one. Blocking; see `read_position`."""
     existing = KafkaAdmin.connect(kafka).find_partition_counts(set(map(position_topic, topics))) if topics else {}
     found = {topic: asyncio.run(read_position(kafka, topic)) for topic in topics if position_topic(topic) in existing}
     return {topic: position for topic, position in found.items() if position is not None}
 
 
-def _pack(position: Position) -> bytes:
+def _pack(position: CopyPosition) -> bytes:
     fields = asdict(position)
     if not position.vanished_fields:
         del fields["vanished_fields"]
     return json.dumps({"version": VERSION, **fields}).encode()
 
 
-def _parse(value: bytes, topic: str) -> Position:
+def _parse(value: bytes, topic: str) -> CopyPosition:
     try:
         stored = json.loads(value)
         if stored["version"] != VERSION:
             raise ValueError(f"it has version {stored['version']}")
         offsets = {int(partition): int(offset) for partition, offset in stored["offsets"].items()}
         history = CopyHistory.parse(stored["history"]) if "history" in stored else CopyHistory(is_assumed=True)
-        return Position(
+        return CopyPosition(
             stored["source"],
             stored["source_id"],
             stored["topic_id"],

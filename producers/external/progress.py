@@ -22,7 +22,7 @@ WARNING_MS = 60_000
 SAMPLE_RECORDS = 1_000
 
 
-class Completeness:
+class SourceWatermark:
     """The time before which no more events are expected. Ticks announce it; all times are epoch ms."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
@@ -122,7 +122,7 @@ class CopyCounts:
         self.dead_letters += len(portion.letters)
 
 
-def copier_metrics(counts: Sequence[CopyCounts], active: Mapping[str, Completeness]) -> Iterator[MetricFamily]:
+def copier_metrics(counts: Sequence[CopyCounts], active: Mapping[str, SourceWatermark]) -> Iterator[MetricFamily]:
     """Return the metrics of some copiers; ``active`` has the progress of those that do not stand by, by topic."""
     yield MetricFamily(metrics.COPIER_EVENTS, {(c.topic,): c.events for c in counts})
     yield MetricFamily(metrics.COPIER_DEAD_LETTERS, {(c.topic,): c.dead_letters for c in counts})

@@ -7,7 +7,7 @@ from dataclasses import replace
 from fluvial.base.transport.gaps import AcceptedGaps, Gap
 from fluvial.errors import FluvialError
 from fluvial.producers.external.history import CopyDeclaration, CopyHistory
-from fluvial.producers.external.positions import Position
+from fluvial.producers.external.positions import CopyPosition
 
 log = logging.getLogger(__name__)
 
@@ -17,13 +17,13 @@ class SourceLostError(FluvialError):
 
 
 def resume(
-    stored: Position | None,
-    current: Position,
+    stored: CopyPosition | None,
+    current: CopyPosition,
     ends: Mapping[int, int],
     start: str,
     accepted: AcceptedGaps,
     start_offsets: Mapping[int, int] | None = None,
-) -> Position:
+) -> CopyPosition:
     """Return the position from which to copy.
 
     ``current`` has the topics as they are now, and the first offset of each partition; ``ends`` has their ends.
@@ -59,7 +59,7 @@ def resume(
     return position
 
 
-def continue_history(stored: Position | None, resumed: Position, declared: CopyDeclaration) -> CopyHistory:
+def continue_history(stored: CopyPosition | None, resumed: CopyPosition, declared: CopyDeclaration) -> CopyHistory:
     """Return the history of a copy that a copier with this declaration continues from the ``resumed`` position."""
     if stored is None:
         return CopyHistory().restarted(declared, resumed.offsets)
@@ -77,7 +77,7 @@ def continue_history(stored: Position | None, resumed: Position, declared: CopyD
 
 
 def _require_new_source_accepted(
-    stored: Position, current: Position, ends: Mapping[int, int], accepted: AcceptedGaps
+    stored: CopyPosition, current: CopyPosition, ends: Mapping[int, int], accepted: AcceptedGaps
 ) -> None:
     """The new topic may be a mirror of the old one, whose records would then count twice."""
     gaps = [Gap(current.source, p, stored.offsets.get(p, 0), first, ends[p]) for p, first in current.offsets.items()]

@@ -18,7 +18,7 @@ LAYOUT = "$layout"
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class RowChange:
     """The values by path for one event, and the ``row`` of its record. ``has_schema``: logical types are decoded."""
 
     row: int

@@ -40,7 +40,7 @@ class FeedCursors:
     """Stores the latest cursor of each feed, by the feed's name."""
 
     def __init__(self, kafka: KafkaSettings, publisher: Publisher) -> None:
-        self._topic = ControlTopic(kafka, kafka.topic(CURSORS_TOPIC), _pack_cursor, _unpack_cursor, is_required=True)
+        self._topic = ControlTopic(kafka, kafka.topic(CURSORS_TOPIC), _encode_cursor, _decode_cursor, is_required=True)
         self._publisher = publisher
 
     async def write(self, name: str, cursor: str) -> None:
@@ -61,11 +61,11 @@ class FeedCursors:
         return await asyncio.to_thread(self._topic.read_newest, name)
 
 
-def _pack_cursor(cursor: str) -> bytes:
+def _encode_cursor(cursor: str) -> bytes:
     return json.dumps({"cursor": cursor, "written": datetime.now(UTC).isoformat(timespec="milliseconds")}).encode()
 
 
-def _unpack_cursor(value: bytes) -> str:
+def _decode_cursor(value: bytes) -> str:
     return str(FEED_CURSOR.parse(value, CURSORS_TOPIC)["cursor"])
 
 

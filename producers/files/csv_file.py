@@ -27,7 +27,7 @@ from fluvial.producers.files.source_files import (
     comparable_name,
     truncated_chunk,
 )
-from fluvial.producers.files.text_files import BlockReader, TextBlocks
+from fluvial.producers.files.text_files import TextBlockReader, TextBlocks
 
 BLOCK_BYTES = 4 << 20
 MAX_ROW_BYTES = 1 << 20
@@ -65,7 +65,7 @@ class CsvFile:
         """
         self.file = file
         self._path = file.path
-        self._blocks = blocks or partial(BlockReader, file, encoding=encoding)
+        self._blocks = blocks or partial(TextBlockReader, file, encoding=encoding)
         self._notes = notes
         beginning = next(iter(self._blocks(SAMPLE_BYTES)), b"") if delimiter in (None, " ") else b""
         if _is_aligned(beginning):

@@ -17,7 +17,7 @@ from fluvial.producers.files.parquet_file import ParquetFile, read_arrow_records
 from fluvial.producers.files.record_file import RecordFile
 from fluvial.producers.files.sensor_columns import SensorColumns
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
-from fluvial.producers.files.text_files import BlockReader, looks_western
+from fluvial.producers.files.text_files import TextBlockReader, looks_western
 
 Format = Literal["csv", "ndjson", "parquet", "spreadsheet", "avro", "arrow", "line-protocol", "html", "senml"]
 RECORD_FORMATS = ("ndjson", "avro", "parquet", "arrow")
@@ -50,7 +50,7 @@ _CONTROL_CHARACTER = re.compile(rb"[\x01-\x08\x0e-\x19]")
 
 
 @dataclass(frozen=True, slots=True)
-class ReadOptions:
+class FileOptions:
     """How to read the files of an import. What is None is detected.
 
     Attributes:
@@ -80,7 +80,7 @@ class ReadOptions:
     point_rows: RowBuilder | None = None
 
 
-def open_sources(files: Sequence[InputFile], options: ReadOptions) -> list[SourceFile]:
+def open_sources(files: Sequence[InputFile], options: FileOptions) -> list[SourceFile]:
     """Open files, with the columns of `derived_columns`.
 
     Raises:
@@ -97,7 +97,7 @@ def open_sources(files: Sequence[InputFile], options: ReadOptions) -> list[Sourc
     return [PathColumns(source) for source in sources]
 
 
-def open_reader(file: InputFile, options: ReadOptions) -> SourceFile:
+def open_reader(file: InputFile, options: FileOptions) -> SourceFile:
     """Return the reader of a file's format.
 
     Raises:
@@ -119,7 +119,7 @@ def open_reader(file: InputFile, options: ReadOptions) -> SourceFile:
     return _open_text(file, kind, options)
 
 
-def open_records(file: InputFile, options: ReadOptions) -> RecordFile:
+def open_records(file: InputFile, options: FileOptions) -> RecordFile:
     """Return the records of a file in one of the `RECORD_FORMATS`."""
     kind = options.kind or detect_format(file, options.encoding)
     if kind == "ndjson":
@@ -130,14 +130,14 @@ def open_records(file: InputFile, options: ReadOptions) -> RecordFile:
     return RecordFile(file, partial(read, file), exploded=options.explode)
 
 
-def _text_encoding(file: InputFile, options: ReadOptions) -> tuple[str | None, list[str]]:
+def _text_encoding(file: InputFile, options: FileOptions) -> tuple[str | None, list[str]]:
     """Return the encoding of a text without a byte-order mark, and a note if it is inferred."""
     if options.encoding is None and looks_western(file):
         return "cp1252", [WESTERN_NOTE]
     return options.encoding, []
 
 
-def _open_text(file: InputFile, kind: Format, options: ReadOptions) -> SourceFile:
+def _open_text(file: InputFile, kind: Format, options: FileOptions) -> SourceFile:
     encoding, notes = _text_encoding(file, options)
     if kind == "line-protocol":
         from fluvial.producers.files.line_protocol import read_line_protocol, text_field_notes  # loads the gateway
@@ -207,4 +207,4 @@ def detect_format(file: InputFile, encoding: str | None = None) -> Format:
 
 
 def _text_sample(file: InputFile, encoding: str | None) -> bytes:
-    return next(iter(BlockReader(file, _SAMPLE_BYTES, encoding)), b"")
+    return next(iter(TextBlockReader(file, _SAMPLE_BYTES, encoding)), b"")

@@ -30,7 +30,7 @@ _FIGURES = {" n": "sum", " first": "min", " last": "max", " low": "min", " high"
 
 
 @dataclass(frozen=True, slots=True)
-class Series:
+class ImportedSeries:
     """The events with the same ``names``: record key, metric and unit, as far as the event has them.
 
     ``first`` and ``last`` are event times in the unit of the field, ``low`` and ``high`` the extreme values, if events have
@@ -76,7 +76,7 @@ class SeriesCounter:
             self._parts = [_grouped(pa.concat_tables(self._parts))]
             self._limit = max(_COMPACT_ROWS, 2 * len(self._parts[0]))
 
-    def result(self) -> list[Series]:
+    def result(self) -> list[ImportedSeries]:
         """Return all series, sorted by their names."""
         if not self._parts:
             return []
@@ -84,7 +84,7 @@ class SeriesCounter:
         for row in _grouped(pa.concat_tables(self._parts)).to_pylist():
             figures = [row.pop(name) for name in _FIGURES]
             names = tuple("" if v is None else v.decode(errors="replace") for v in row.values())
-            found.append(Series(names, *figures))
+            found.append(ImportedSeries(names, *figures))
         return sorted(found, key=lambda s: s.names)
 
 

@@ -17,7 +17,7 @@ from fluvial.producers.files.record_file import RecordBatch, truncated_batch
 from fluvial.producers.files.record_paths import Record
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.source_files import NOT_UTF8
-from fluvial.producers.files.text_files import BlockReader, TextBlocks
+from fluvial.producers.files.text_files import TextBlockReader, TextBlocks
 from fluvial.producers.files.typed_json import TYPED_VALUE, plain_value
 
 MAX_LINE_BYTES = 64 << 20
@@ -39,14 +39,14 @@ class JsonRecords:
         self._file = file
         self._encoding = encoding
         self.notes: list[str] = []
-        beginning = next(iter(BlockReader(file, _BEGINNING_BYTES, encoding)), b"")
+        beginning = next(iter(TextBlockReader(file, _BEGINNING_BYTES, encoding)), b"")
         prefix = SCRIPT_PREFIX.match(beginning)
         self._prefix = prefix[0] if prefix else b""
         self._by_line = not (prefix or _is_array(beginning) or _is_spread(beginning))
         self._typed = TYPED_VALUE.search(beginning) is not None
         self._table: list[Record] | None = None
         if _TABLE.match(beginning) and file.size <= MAX_LINE_BYTES:
-            self._table = _table_rows(b"".join(BlockReader(file, 1 << 20, encoding)))
+            self._table = _table_rows(b"".join(TextBlockReader(file, 1 << 20, encoding)))
         if self._table:
             self.notes.append("one JSON object with a table, whose rows are read")
         elif prefix:
@@ -59,7 +59,7 @@ class JsonRecords:
     def __call__(self, size: int) -> Iterator[RecordBatch]:
         """Yield batches of about ``size`` bytes. A record that is incomplete because the file is damaged is omitted."""
         blocks: TextBlocks = (
-            _Rows(self._table, self._file.size) if self._table else BlockReader(self._file, size, self._encoding)
+            _Rows(self._table, self._file.size) if self._table else TextBlockReader(self._file, size, self._encoding)
         )
         split = _split_lines if self._by_line or self._table else _split_values
         rest, line = b"", 1 + self._prefix.count(b"\n")

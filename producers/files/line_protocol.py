@@ -14,7 +14,7 @@ from fluvial.producers.files.record_file import RecordBatch, truncated_batch
 from fluvial.producers.files.record_paths import Record
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.source_files import NOT_UTF8
-from fluvial.producers.files.text_files import BlockReader
+from fluvial.producers.files.text_files import TextBlockReader
 from fluvial.producers.gateway.line_protocol import ParsedLine, Point, parse_points, to_readings, to_rows
 from fluvial.producers.gateway.notices import shorten
 
@@ -41,7 +41,7 @@ def read_line_protocol(
     file: InputFile, encoding: str | None, rows: RowBuilder | None, size: int
 ) -> Iterator[RecordBatch]:
     """Yield one of the ``rows`` for each point; without these, a sensor reading for each numeric field."""
-    blocks = BlockReader(file, size, encoding)
+    blocks = TextBlockReader(file, size, encoding)
     rest, lines_before = b"", 0
     for block in blocks:
         text, line_end, rest = (rest + block).rpartition(b"\n")

@@ -18,8 +18,8 @@ from fluvial.producers.convert.values import is_quoted_number, mixed_array
 from fluvial.producers.convert.written_values import Exactness, WrittenBytes, WrittenNumber
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.record_paths import (
+    PathParts,
     Record,
-    Steps,
     UnequalListsError,
     explode,
     find_filled_paths,
@@ -88,7 +88,7 @@ class RecordFile:
         self._read = read
         self._notes = tuple(notes)
         self._exploded = exploded
-        self._resolved: dict[str, Steps] = {}
+        self._resolved: dict[str, PathParts] = {}
         self._available: list[str] | None = None
 
     def missing(self, columns: Sequence[str]) -> list[str]:
@@ -245,11 +245,11 @@ def _explode_batch(batch: RecordBatch, paths: Sequence[str]) -> RecordBatch:
     )
 
 
-def _cells(records: Sequence[Record], steps: Steps) -> pa.Array:
+def _cells(records: Sequence[Record], steps: PathParts) -> pa.Array:
     return arrow_of(_values(records, steps))
 
 
-def _values(records: Sequence[Record], steps: Steps) -> list[Any]:
+def _values(records: Sequence[Record], steps: PathParts) -> list[Any]:
     if len(steps) == 1:
         (key,) = steps
         return [record.get(key) for record in records]

@@ -10,10 +10,10 @@ from fluvial.producers.convert.written_values import WrittenNumber
 MAX_DEPTH = 64
 _FEW_KEYS = 100
 Record = dict[str, Any]
-Steps = tuple[str, ...]
+PathParts = tuple[str, ...]
 
 
-def resolve_path(value: Any, column: str) -> Steps | None:
+def resolve_path(value: Any, column: str) -> PathParts | None:
     """Return the steps to a column's value in a record, or None if the record does not have it."""
     if _has(value, column):
         return (column,)
@@ -36,7 +36,7 @@ def _has(value: Any, step: str) -> bool:
     return isinstance(value, list) and int(step) < len(value)
 
 
-def value_at(value: Any, steps: Steps) -> Any:
+def value_at(value: Any, steps: PathParts) -> Any:
     """Return the value after some steps, or None if there is none. Below a list, return the values of all items."""
     at = value
     for s in steps:
@@ -46,7 +46,7 @@ def value_at(value: Any, steps: Steps) -> Any:
     return at
 
 
-def _values_in_lists(value: Any, steps: Steps) -> Any:
+def _values_in_lists(value: Any, steps: PathParts) -> Any:
     for i, s in enumerate(steps):
         if isinstance(value, dict):
             value = value.get(s)
@@ -89,7 +89,7 @@ def paths_of(record: dict[str, Any], depth: int = 0) -> Iterator[str]:
             yield key
 
 
-def find_filled_paths(records: Sequence[Record], skipped: Collection[str], steps: Steps = ()) -> Iterator[str]:
+def find_filled_paths(records: Sequence[Record], skipped: Collection[str], steps: PathParts = ()) -> Iterator[str]:
     """Yield the paths at which any record has a value, except at and below the ``skipped`` ones."""
     keys = {key for key in set().union(*records) if ".".join((*steps, key)) not in skipped}
     for key, values in sorted(_collect_values(records, keys).items()):
@@ -124,7 +124,7 @@ def explode(record: Record, paths: Sequence[str]) -> list[Record]:
     Raises:
         UnequalListsError: the lists have different lengths.
     """
-    lists: dict[Steps, list[Any]] = {}
+    lists: dict[PathParts, list[Any]] = {}
     for path in paths:
         steps = () if path == "." else resolve_path(record, path)
         if steps is not None:
@@ -141,7 +141,7 @@ def explode(record: Record, paths: Sequence[str]) -> list[Record]:
     return rows or [record]
 
 
-def _lists_at(value: Any, steps: Steps) -> dict[Steps, list[Any]]:
+def _lists_at(value: Any, steps: PathParts) -> dict[PathParts, list[Any]]:
     if isinstance(value, list):
         return {steps: value}
     if not isinstance(value, dict):
@@ -157,7 +157,7 @@ def _by_position(item: Any) -> Any:
     return {str(i): inner for i, inner in enumerate(item)} if isinstance(item, list) else item
 
 
-def _replace_at(value: Any, steps: Steps, replacement: Any) -> Any:
+def _replace_at(value: Any, steps: PathParts, replacement: Any) -> Any:
     if not steps:
         return replacement
     value = _by_position(value)

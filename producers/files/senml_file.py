@@ -16,7 +16,7 @@ from fluvial.producers.files.json_objects import split_objects
 from fluvial.producers.files.record_file import RecordBatch, truncated_batch
 from fluvial.producers.files.record_paths import Record
 from fluvial.producers.files.rejections import RejectedLine
-from fluvial.producers.files.text_files import BlockReader
+from fluvial.producers.files.text_files import TextBlockReader
 from fluvial.producers.gateway.senml import LABELS, RELATIVE_BELOW, SenmlError, parse_senml_records
 
 _BASE_FIELDS = frozenset(name for label, name in LABELS.items() if label < 0)
@@ -42,7 +42,7 @@ def is_senml(beginning: bytes) -> bool:
 
 def read_senml(file: InputFile, encoding: str | None, size: int) -> Iterator[RecordBatch]:
     """Yield the records with a value, each with its own fields and those of a sensor reading."""
-    blocks = BlockReader(file, size, encoding)
+    blocks = TextBlockReader(file, size, encoding)
     parser = _PackParser()
     for block in blocks:
         batch = parser.parse(block, blocks.position)

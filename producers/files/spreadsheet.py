@@ -13,7 +13,7 @@ from fluvial.producers.convert.values import DecimalSeparator
 from fluvial.producers.files.csv_file import CsvFile
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.source_files import ImportFileError
-from fluvial.producers.files.text_files import BlockReader, encoding_hint
+from fluvial.producers.files.text_files import TextBlockReader, encoding_hint
 
 # Spreadsheets store 15 digits. Longer numbers stay in scientific notation, so that none is invented.
 _EXACT = 10**15
@@ -71,7 +71,7 @@ def open_html_table(file: InputFile, encoding: str | None, header_line: int | No
     Raises:
         ImportFileError: the file has no table, or is not in its encoding.
     """
-    blocks, parser = BlockReader(file, 1 << 20, encoding), _TableParser()
+    blocks, parser = TextBlockReader(file, 1 << 20, encoding), _TableParser()
     try:
         parser.feed(b"".join(blocks).decode())
     except UnicodeDecodeError:
@@ -136,7 +136,7 @@ class _TableParser(HTMLParser):
 
 
 class _SheetBlocks:
-    """The rows of a sheet as blocks of CSV text, like those of a `BlockReader`."""
+    """The rows of a sheet as blocks of CSV text, like those of a `TextBlockReader`."""
 
     def __init__(
         self, rows: Callable[[], Iterable[Sequence[Any]]], height: int, size: int, file_size: int, decimal: str

@@ -131,7 +131,7 @@ class TextBlocks(Protocol):
     def __iter__(self) -> Iterator[bytes]: ...
 
 
-class BlockReader:
+class TextBlockReader:
     """Reads a text file in blocks of UTF-8. ``position`` counts the stored bytes."""
 
     def __init__(self, file: InputFile, size: int, encoding: str | None = None) -> None:

@@ -27,7 +27,7 @@ from fluvial.producers.gateway.ingest import (
     BatchCheck,
     BatchRejectedError,
     ReserveMore,
-    UnknownFormatError,
+    UnknownMediaTypeError,
     log_error,
 )
 from fluvial.producers.gateway.senml import parse_senml_records
@@ -118,7 +118,7 @@ def decompress_body(body: bytes, encoding: str, limit: int) -> bytes:
                 with pa.CompressedInputStream(pa.BufferReader(body), "zstd") as stream:
                     out = stream.read(limit + 1)
             case other:
-                raise UnknownFormatError("invalid", f"unknown Content-Encoding {other}", hint="use gzip or zstd")
+                raise UnknownMediaTypeError("invalid", f"unknown Content-Encoding {other}", hint="use gzip or zstd")
     except (OSError, zlib.error, EOFError) as e:
         raise BatchRejectedError(
             "invalid", f"the body is not valid {encoding}: {e}", hint="compress it again"
@@ -165,7 +165,7 @@ def parse_body(body: bytes, content_type: str, validator: EventValidator | None 
     parser = PARSERS.get(kind)
     if parser is None:
         problem = f"unknown Content-Type {kind}" if kind else "Content-Type is missing"
-        raise UnknownFormatError("invalid", problem, hint=f"use one of {', '.join(PARSERS)}")
+        raise UnknownMediaTypeError("invalid", problem, hint=f"use one of {', '.join(PARSERS)}")
     return _parse_json(body, validator) if parser is _parse_json else parser(body)
 
 

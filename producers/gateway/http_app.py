@@ -50,7 +50,7 @@ from fluvial.producers.gateway.ingest import (
     IngestService,
     RejectionKind,
     ReserveMore,
-    UnknownFormatError,
+    UnknownMediaTypeError,
     build_request_id,
 )
 from fluvial.producers.gateway.metrics import BridgeCounts, ingest_metrics
@@ -307,7 +307,7 @@ def failure_response(status: int, message: str) -> JSONResponse:
 
 def rejection_response(e: BatchRejectedError) -> JSONResponse:
     """Return the problem details of a rejected batch."""
-    if isinstance(e, UnknownFormatError):
+    if isinstance(e, UnknownMediaTypeError):
         return problem_response(415, "unknown-format", str(e))
     if isinstance(e, IdempotencyConflictError):
         return problem_response(422, e.kind, str(e), accepted=0, rejected=[])

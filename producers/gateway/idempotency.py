@@ -52,7 +52,7 @@ class RequestId:
 
 
 @dataclass(frozen=True, slots=True)
-class EncodedColumns:
+class KeysAndValues:
     """The keys and values of many records."""
 
     keys: Spans
@@ -63,7 +63,7 @@ class EncodedColumns:
 
 
 # For a few records, columns would cost more than they save.
-Records = EncodedColumns | list[Record]
+Records = KeysAndValues | list[Record]
 
 
 def _measure_memory(records: Records) -> int:

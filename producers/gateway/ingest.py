@@ -32,7 +32,7 @@ from fluvial.errors import FluvialError, PublishError
 from fluvial.producers.gateway.combining import CheckedEvents, EventList, RequestCombiner
 from fluvial.producers.gateway.device_times import LiveMessages
 from fluvial.producers.gateway.idempotency import (
-    EncodedColumns,
+    KeysAndValues,
     Records,
     RequestId,
     ResponseStore,
@@ -79,7 +79,7 @@ class BatchRejectedError(FluvialError):
         self.retry_after_seconds = retry_after_seconds
 
 
-class UnknownFormatError(BatchRejectedError):
+class UnknownMediaTypeError(BatchRejectedError):
     """The body has an unknown content type or encoding."""
 
 
@@ -386,7 +386,7 @@ class IngestService:
             if combined is not None and (checked := await combined) is not None:
                 return checked
         alone = await self._check_alone(batch, validator)
-        return alone.list_records() if is_small else EncodedColumns(alone.keys, alone.values), alone.rejected
+        return alone.list_records() if is_small else KeysAndValues(alone.keys, alone.values), alone.rejected
 
     async def _check_alone(self, batch: _Batch, validator: EventValidator) -> ValidatedBatch:
         is_medium = batch.size is not None and batch.size <= MEDIUM_BATCH_BYTES and batch.events <= MEDIUM_BATCH_EVENTS
@@ -428,7 +428,7 @@ class IngestService:
         except PublishError as e:
             raise UnacknowledgedError(e.message, _find_remainder(_as_columns(records), [e])) from e
 
-    async def _publish_columns(self, topic: str, records: EncodedColumns, span: TraceSpan | None) -> None:
+    async def _publish_columns(self, topic: str, records: KeysAndValues, span: TraceSpan | None) -> None:
         errors: list[BaseException] = []
         try:
             if span is None:
@@ -458,14 +458,14 @@ def _replay(response: StoredResponse) -> IngestResult:
     return IngestResult(response.accepted, decompress_rejections(response.rejections), is_replayed=True)
 
 
-def _as_columns(records: Records) -> EncodedColumns:
-    if isinstance(records, EncodedColumns):
+def _as_columns(records: Records) -> KeysAndValues:
+    if isinstance(records, KeysAndValues):
         return records
     keys, values = zip(*records, strict=True)
-    return EncodedColumns(spans_from_strings(keys), spans_from_strings(values))
+    return KeysAndValues(spans_from_strings(keys), spans_from_strings(values))
 
 
-def _find_remainder(records: EncodedColumns, errors: Sequence[BaseException]) -> EncodedColumns | None:
+def _find_remainder(records: KeysAndValues, errors: Sequence[BaseException]) -> KeysAndValues | None:
     """Return the records that have failed with these errors, or None unless it is known that Kafka has others."""
     failed_hashes: Counter[int] = Counter()
     for error in errors:
@@ -482,7 +482,7 @@ def _find_remainder(records: EncodedColumns, errors: Sequence[BaseException]) ->
             has_failed[row] = True
     if failed_hashes.total():
         return None
-    return EncodedColumns(records.keys.take(has_failed), records.values.take(has_failed))
+    return KeysAndValues(records.keys.take(has_failed), records.values.take(has_failed))
 
 
 def _check_deadline(deadline: float | None) -> None:

@@ -41,7 +41,7 @@ from fluvial.producers.inference.series import has_regular_steps
 UTC_DAYS_NOTE = "The days of the view are those of UTC. For local days, run `fluvial infer` with --timezone."
 
 
-class Extent(Enum):
+class TableCoverage(Enum):
     """How much of a table the rows are."""
 
     #: A file.
@@ -51,7 +51,7 @@ class Extent(Enum):
 
 
 # The view of a topic may be a pipeline, in which an event with a null key is a dead letter.
-_MIN_FILLED_SHARES = {Extent.WHOLE: MIN_FILLED_SHARE, Extent.NEWEST: 0.98}
+_MIN_FILLED_SHARES = {TableCoverage.WHOLE: MIN_FILLED_SHARE, TableCoverage.NEWEST: 0.98}
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class Proposal:
     view: FirstView
 
 
-def propose_for_events(columns: Sequence[SampledColumn], times: EventTimes, extent: Extent) -> Proposal:
+def propose_for_events(columns: Sequence[SampledColumn], times: EventTimes, extent: TableCoverage) -> Proposal:
     """Return a proposal for at least one event. ``columns`` are all but their time."""
     times_ms = times.milliseconds
     labels = [label for label in list_labels(columns) if label.filled_share >= _MIN_FILLED_SHARES[extent]]
@@ -119,11 +119,11 @@ def propose_for_events(columns: Sequence[SampledColumn], times: EventTimes, exte
         series = [*(label for label in _without(labels, series) if not label.varies), *series]
 
     # The serial numbers of tested parts name devices too, but a view by them would be a copy of the file.
-    shows_recurrence = extent is Extent.WHOLE and len(times_ms) >= MIN_ROWS
+    shows_recurrence = extent is TableCoverage.WHOLE and len(times_ms) >= MIN_ROWS
     is_by_series = (recurs(sources[0]) or not shows_recurrence) if sources else is_scheduled
     groups = series if is_by_series else _list_groups(labels, main_column)
     measure = describe_measure(main_column, columns, groups, times_ms) if main_column else None
-    grain = choose_grain(times_ms, groups, FILE_GRAINS if extent is Extent.WHOLE else TOPIC_GRAINS)
+    grain = choose_grain(times_ms, groups, FILE_GRAINS if extent is TableCoverage.WHOLE else TOPIC_GRAINS)
     view = FirstView(tuple(group.name for group in groups), measure, times.name, grain)
 
     is_sensor = bool(sources) and _is_measured_by_sensor(main_column, measure) and not are_dates(times_ms)

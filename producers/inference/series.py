@@ -16,7 +16,7 @@ _MIN_REGULAR_SHARE = 0.8
 
 
 @dataclass(frozen=True, slots=True)
-class Steps:
+class Increments:
     """For each step: the number of its series, the time that it takes, and the change of the value."""
 
     series: I64
@@ -24,13 +24,13 @@ class Steps:
     differences: F64
 
 
-def list_steps(values: F64, labels: Sequence[SampledColumn], times_ms: I64) -> Steps:
+def list_steps(values: F64, labels: Sequence[SampledColumn], times_ms: I64) -> Increments:
     """Return the steps between consecutive values with the same labels. NaN is skipped."""
     series = number_groups([label.codes for label in labels], len(values))
     rows = np.flatnonzero(~np.isnan(values))
     rows = rows[np.lexsort((times_ms[rows], series[rows]))]
     continues = np.diff(series[rows]) == 0
-    return Steps(series[rows][1:][continues], np.diff(times_ms[rows])[continues], np.diff(values[rows])[continues])
+    return Increments(series[rows][1:][continues], np.diff(times_ms[rows])[continues], np.diff(values[rows])[continues])
 
 
 def has_regular_steps(labels: Sequence[SampledColumn], times_ms: I64) -> bool:

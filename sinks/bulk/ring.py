@@ -17,7 +17,7 @@ _FORMER_NODE = ("LEFT", "removed")
 _SELECT_GOSSIP = "SELECT address, port, host_id, status_with_port, release_version FROM system_views.gossip_info"
 
 
-class Node(NamedTuple):
+class RingNode(NamedTuple):
     """The address and the storage port at which other nodes reach a node."""
 
     address: str
@@ -32,10 +32,10 @@ class Ring:
     """The token ranges of a keyspace: range i ends at ``last_tokens[i]``, and the first one wraps around."""
 
     last_tokens: tuple[int, ...]
-    replicas: tuple[frozenset[Node], ...]
+    replicas: tuple[frozenset[RingNode], ...]
 
     @property
-    def nodes(self) -> frozenset[Node]:
+    def nodes(self) -> frozenset[RingNode]:
         """The nodes that have any range."""
         return frozenset().union(*self.replicas)
 
@@ -44,7 +44,7 @@ class Ring:
         """The fraction of all rows that an average node has."""
         return len(self.replicas[0]) / len(self.nodes)
 
-    def assign(self, tokens: I64) -> dict[Node, Mask]:
+    def assign(self, tokens: I64) -> dict[RingNode, Mask]:
         """Return the nodes that are a replica of some of the tokens, and of which."""
         ranges = np.searchsorted(self.last_tokens, tokens) % len(self.last_tokens)
         masks = {node: np.array([node in replicas for replicas in self.replicas])[ranges] for node in self.nodes}
@@ -63,7 +63,7 @@ def read_ring(session: Any, keyspace: str) -> Ring:
     node_by_id = {}
     owner_by_token = {}
     for gossip in session.execute(prepare_cached(session, _SELECT_GOSSIP)):
-        node = Node(gossip.address, gossip.port)
+        node = RingNode(gossip.address, gossip.port)
         status, _, one_token = (gossip.status_with_port or "unknown").partition(",")
         if status in _FORMER_NODE:
             continue

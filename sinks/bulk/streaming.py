@@ -22,7 +22,7 @@ from enum import Enum
 
 import lz4.block
 
-from fluvial.sinks.bulk.ring import Node
+from fluvial.sinks.bulk.ring import RingNode
 from fluvial.sinks.bulk.schema import NotLoadedError
 from fluvial.sinks.bulk.sstable import FORMAT, VERSION, SSTable
 
@@ -46,7 +46,7 @@ class _Message(Enum):
     INIT = b"\x0a"
 
 
-async def stream_sstable(node: Node, table_id: uuid.UUID, sstable: SSTable, timeout_seconds: float) -> None:
+async def stream_sstable(node: RingNode, table_id: uuid.UUID, sstable: SSTable, timeout_seconds: float) -> None:
     """Send a file to a node, and return when it is stored.
 
     Raises:

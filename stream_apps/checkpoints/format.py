@@ -105,7 +105,7 @@ def find_required_format(states: Iterable[Mapping[str, Any]]) -> int:
     return max((int(state.get(FORMAT_FIELD, FORMAT)) for state in states), default=FORMAT)
 
 
-def pack_manifest(m: Manifest) -> bytes:
+def encode_manifest(m: Manifest) -> bytes:
     """Return a manifest as bytes."""
     # JSON stores a `StoredArray` and a `StoredBlock` as the list of its fields.
     components = {name: dict(arrays) for name, arrays in m.arrays.items()}
@@ -148,8 +148,8 @@ def _read_body(data: bytes, location: str) -> bytes:
     return bytes(cramjam.zstd.decompress(body))
 
 
-def unpack_manifest(data: bytes, location: str = "the checkpoint topic") -> Manifest:
-    """Return the manifest that `pack_manifest` wrote.
+def decode_manifest(data: bytes, location: str = "the checkpoint topic") -> Manifest:
+    """Return the manifest that `encode_manifest` wrote.
 
     Raises:
         UnknownFormatError: a newer release has written it.
@@ -174,7 +174,7 @@ def unpack_manifest(data: bytes, location: str = "the checkpoint topic") -> Mani
     return Manifest(next_offset, values, arrays)
 
 
-def pack_block(block: NDArray[Any], shuffled: bool) -> bytes:
+def compress_block(block: NDArray[Any], shuffled: bool) -> bytes:
     """Compress a block of an array."""
     flat = np.ascontiguousarray(block)
     if shuffled and flat.size:
@@ -184,8 +184,8 @@ def pack_block(block: NDArray[Any], shuffled: bool) -> bytes:
     return bytes(cramjam.zstd.compress(data, level=1))
 
 
-def unpack_block(data: bytes, out: NDArray[Any], shuffled: bool) -> None:
-    """Decompress a block from `pack_block` into ``out`` (contiguous).
+def decompress_block(data: bytes, out: NDArray[Any], shuffled: bool) -> None:
+    """Decompress a block from `compress_block` into ``out`` (contiguous).
 
     Raises:
         CheckpointError: the bytes are damaged or have another length.

@@ -6,12 +6,12 @@ from typing import Any
 from fluvial.base.formats.versions import FORMAT_FIELD
 from fluvial.stream_apps.checkpoints.snapshots import part_of, with_prefix
 
-# In a component with frozen states: their horizon, and from when each is complete, by the digest of its step.
+# In a component with frozen states: their horizon, and from when each is complete, by the digest of its node.
 FROZEN_AT = "frozen_at"
-FROZEN_STEPS = "frozen_steps"
+FROZEN_NODES = "frozen_steps"
 # The digests of those that began after events had expired, and in which no time tells the complete rows from the others.
-LATE_STEPS = "late_steps"
-# By digest: what each holds, as the JSON of a `StepContents`, unless only an equal step can use it.
+LATE_NODES = "late_steps"
+# By digest: what each holds, as the JSON of a `FrozenContents`, unless only an equal node can use it.
 FROZEN_CONTENTS = "frozen_contents"
 # By digest, if some of the values there lack events: for each, the time before which it does, or 0.
 FROZEN_LACKS = "frozen_lacks"
@@ -29,7 +29,7 @@ Component = Mapping[str, Any]
 
 
 def select_frozen_state(arrays: Mapping[str, Any], digest: str) -> dict[str, Any]:
-    """Return the frozen state of a step from the arrays of a component, whichever of its parts has it."""
+    """Return the frozen state of a node from the arrays of a component, whichever of its parts has it."""
     prefix = next(name.partition(digest)[0] for name in arrays if f".{digest}." in name)
     return part_of(prefix + digest, arrays)
 
@@ -53,8 +53,8 @@ def summarize_frozen(horizon_ms: int, states: Mapping[str, Mapping[str, Any]]) -
     """Return the plain values of a component with some frozen states, which are by digest."""
     return {
         FROZEN_AT: horizon_ms,
-        FROZEN_STEPS: {digest: read_complete_from(state) for digest, state in states.items()},
-        LATE_STEPS: [digest for digest, state in states.items() if BEGAN_LATE in state],
+        FROZEN_NODES: {digest: read_complete_from(state) for digest, state in states.items()},
+        LATE_NODES: [digest for digest, state in states.items() if BEGAN_LATE in state],
         FROZEN_CONTENTS: {
             digest: one[CONTENTS].tobytes().decode() for digest, one in states.items() if CONTENTS in one
         },
@@ -64,14 +64,14 @@ def summarize_frozen(horizon_ms: int, states: Mapping[str, Mapping[str, Any]]) -
 
 def has_later_columns(component: Component) -> bool:
     """Return whether some columns of a view have begun after others, and lack the events that had expired by then."""
-    return bool(component.get(FROZEN_LACKS)) or 0 < len(component.get(LATE_STEPS, ())) < len(
-        component.get(FROZEN_STEPS, ())
+    return bool(component.get(FROZEN_LACKS)) or 0 < len(component.get(LATE_NODES, ())) < len(
+        component.get(FROZEN_NODES, ())
     )
 
 
 def with_frozen_states(table: Component, components: Mapping[str, Component]) -> Component:
-    """Return the component of a table with one frozen state for each first step in its snapshot. No array is copied."""
-    holders = {name: component for name, component in components.items() if component.get(FROZEN_STEPS)}
+    """Return the component of a table with one frozen state for each first stateful node in its snapshot. No array is copied."""
+    holders = {name: component for name, component in components.items() if component.get(FROZEN_NODES)}
     if not holders:
         return table
     horizon_ms = table["history"].get("horizon_ms", 0)
@@ -80,11 +80,11 @@ def with_frozen_states(table: Component, components: Mapping[str, Component]) ->
     current.sort(key=lambda holder: -holder["next_offset"])
     arrays = {name: part for name, part in table["arrays"].items() if not name.startswith(f"{FROZEN}.")}
     states = {}
-    for digest in sorted({digest for holder in current for digest in holder[FROZEN_STEPS]}):
-        copies = [select_frozen_state(holder["arrays"], digest) for holder in current if digest in holder[FROZEN_STEPS]]
+    for digest in sorted({digest for holder in current for digest in holder[FROZEN_NODES]}):
+        copies = [select_frozen_state(holder["arrays"], digest) for holder in current if digest in holder[FROZEN_NODES]]
         states[digest] = min(copies, key=_rank_state)
         arrays |= with_prefix(f"{FROZEN}.{digest}", states[digest])
     if versions := [holder[FORMAT_FIELD] for holder in (table, *current) if FORMAT_FIELD in holder]:
         table = {**table, FORMAT_FIELD: max(versions)}
-    unlisted_views = sorted(name for name, holder in holders.items() if holder[FROZEN_STEPS].keys() - states.keys())
+    unlisted_views = sorted(name for name, holder in holders.items() if holder[FROZEN_NODES].keys() - states.keys())
     return {**table, "arrays": arrays, **summarize_frozen(horizon_ms, states), UNLISTED_VIEWS: unlisted_views}

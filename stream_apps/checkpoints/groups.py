@@ -16,7 +16,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.stream_apps.checkpoints.links import pack_link
+from fluvial.stream_apps.checkpoints.links import encode_link
 from fluvial.stream_apps.checkpoints.snapshots import FileSource, Immutable, SegmentGroup, StoredFile
 
 GROUPS = "_groups"
@@ -101,7 +101,7 @@ class StoredGroup:
     @cached_property
     def link_value(self) -> bytes:
         """The value of its link."""
-        return pack_link(self.linked_names)
+        return encode_link(self.linked_names)
 
 
 def locate_group(name: str) -> str:

@@ -1,7 +1,7 @@
 """Follow which keys the checkpoint topic has, reading only new records.
 
 Kafka removes the tombstones of this topic after a minute, so a reader can miss a deletion. It never misses a key or its newest
-value. Where a missed deletion would do harm, use `KeyIndex.read_exactly`.
+value. Where a missed deletion would do harm, use `RecordKeyIndex.read_exactly`.
 """
 
 import asyncio
@@ -75,7 +75,7 @@ class _PartitionIndex:
         self.known_manifests = manifests
 
 
-class KeyIndex:
+class RecordKeyIndex:
     """The keys of the checkpoint topic. Reads include all that was acknowledged before the call, or raise `CheckpointError`."""
 
     def __init__(self, read: ReadTopic) -> None:

@@ -13,7 +13,7 @@ import numpy as np
 
 from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import CheckpointError, LostFileError, StorageUnavailableError
-from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
+from fluvial.stream_apps.checkpoints.format import compress_block, decompress_block
 from fluvial.stream_apps.checkpoints.index import ReadTopic, write_keys
 from fluvial.stream_apps.checkpoints.keys import entry_key
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
@@ -134,13 +134,13 @@ def _list_piece_keys(name: str) -> list[bytes]:
 def _cut(content: bytes) -> list[bytes]:
     array = np.frombuffer(content, np.uint8)
     begins = range(0, len(array), PIECE_BYTES)
-    return [pack_block(array[begin : begin + PIECE_BYTES], shuffled=False) for begin in begins]
+    return [compress_block(array[begin : begin + PIECE_BYTES], shuffled=False) for begin in begins]
 
 
 def _join(pieces: Sequence[bytes], size: int) -> bytes:
     content = np.empty(size, np.uint8)
     for begin, piece in zip(range(0, size, PIECE_BYTES), pieces, strict=True):
-        unpack_block(piece, content[begin : begin + PIECE_BYTES], shuffled=False)
+        decompress_block(piece, content[begin : begin + PIECE_BYTES], shuffled=False)
     return content.tobytes()
 
 

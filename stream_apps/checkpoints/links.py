@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import filterfalse
 
 from fluvial.errors import CheckpointError
-from fluvial.stream_apps.checkpoints.format import unpack_manifest
+from fluvial.stream_apps.checkpoints.format import decode_manifest
 from fluvial.stream_apps.checkpoints.index import RecordsByKey, StoredRecord
 
 # The manifest value with the numbers of its links.
@@ -36,7 +36,7 @@ def released_link_key(owner: str, name: str) -> bytes:
     return owner.encode() + _LINK + name.encode()
 
 
-def pack_link(names: Iterable[str]) -> bytes:
+def encode_link(names: Iterable[str]) -> bytes:
     """Return the value of a link."""
     return zlib.compress("\n".join(sorted(names)).encode(), 1)
 
@@ -85,7 +85,7 @@ class LinkedNames:
         return bool(self._damaged_links)
 
     def has_link(self, value: bytes) -> bool:
-        """Return whether a link has exactly this result of `pack_link`."""
+        """Return whether a link has exactly this result of `encode_link`."""
         return value in self._values
 
     def select_unlinked(self, names: Iterable[str]) -> set[str]:
@@ -100,6 +100,6 @@ def list_proven_links(records: RecordsByKey) -> set[bytes]:
         owner, _, kind = key.decode(errors="replace").rpartition("|")
         if kind.startswith("manifest"):
             with suppress(CheckpointError):
-                numbers = unpack_manifest(record.value or b"").values.get(LINKS, ())
+                numbers = decode_manifest(record.value or b"").values.get(LINKS, ())
                 keys.update(link_key(owner, number) for number in numbers)
     return keys

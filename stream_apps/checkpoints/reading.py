@@ -21,10 +21,10 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.format import (
     Manifest,
     StoredBlock,
+    decode_manifest,
+    decompress_block,
     digest,
     empty_array,
-    unpack_block,
-    unpack_manifest,
 )
 from fluvial.stream_apps.checkpoints.index import OffsetSpans, ReadTopic, StoredRecord
 from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
@@ -86,7 +86,7 @@ class StoredCheckpoints:
     manifests: dict[bytes, StoredManifest] = field(default_factory=dict)
     obsolete: set[bytes] = field(default_factory=set)
     # The writers and values of manifests, by key.
-    _packed: dict[bytes, tuple[str, bytes]] = field(default_factory=dict)
+    _encoded: dict[bytes, tuple[str, bytes]] = field(default_factory=dict)
 
     def complete(self) -> list[StoredManifest]:
         """Return the manifests whose records all exist, newest first. A rebuild sets the offset back, in a new revision."""
@@ -104,31 +104,31 @@ class StoredCheckpoints:
         return sorted(there, key=progress, reverse=True)
 
     def take(self, writer: str, what: str, record: StoredRecord) -> None:
-        """Add a record. After the last one, call `unpack_manifests`."""
+        """Add a record. After the last one, call `decode_manifests`."""
         key = record.key
         self.manifests.pop(key, None)
-        self._packed.pop(key, None)
+        self._encoded.pop(key, None)
         if record.value is None:
             self.keys.pop(key, None)
             return
         self.keys[key] = record.offset
         if what.startswith(MANIFEST):
-            self._packed[key] = (writer, record.value)
+            self._encoded[key] = (writer, record.value)
 
-    def unpack_manifests(self) -> None:
+    def decode_manifests(self) -> None:
         """Decode the new manifests. Until Kafka compacts the topic, it has thousands that later ones replace."""
         # The steps of a command share them. In the pool, they take no memory of a service for long.
-        lease = CLIENT_POOL.lease(Manifest, lambda: lru_cache(REUSED_MANIFESTS)(unpack_manifest))
-        unpack = lease.client
+        lease = CLIENT_POOL.lease(Manifest, lambda: lru_cache(REUSED_MANIFESTS)(decode_manifest))
+        decode = lease.client
         lease.release()  # it is thread-safe
-        for key, (writer, value) in self._packed.items():
+        for key, (writer, value) in self._encoded.items():
             try:
-                self.manifests[key] = StoredManifest(key, writer, unpack(value, str(self.place)))
+                self.manifests[key] = StoredManifest(key, writer, decode(value, str(self.place)))
             except UnknownFormatError:
                 raise
             except CheckpointError as e:
                 log.warning("%s: %s", self.place, e)
-        self._packed.clear()
+        self._encoded.clear()
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +169,7 @@ def scan(
             else:
                 successor.obsolete.add(record.key)
     for stored in by_place.values():
-        stored.unpack_manifests()
+        stored.decode_manifests()
     return by_place
 
 
@@ -187,7 +187,7 @@ def group_by_place(records: Iterable[StoredRecord]) -> list[StoredCheckpoints]:
             case [topic, partition, generation, writer, part] if partition.isdecimal() and generation.isdecimal():
                 find_checkpoints(topic, partition, generation).take(writer, part, record)
     for stored in checkpoints.values():
-        stored.unpack_manifests()
+        stored.decode_manifests()
     return list(checkpoints.values())
 
 
@@ -274,7 +274,7 @@ class _Assembly:
         try:
             if digest(pieces) != block.digest:
                 raise CheckpointError("a block is damaged: wrong digest", hint="an older checkpoint or the log is used")
-            unpack_block(b"".join(pieces), out, shuffled)
+            decompress_block(b"".join(pieces), out, shuffled)
             for equal_block in equal_blocks:
                 equal_block[:] = out
         except CheckpointError as e:

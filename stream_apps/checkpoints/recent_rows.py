@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from fluvial.base.formats.columnar.interval_structs import intervals_to_structs
 
 
-def pack_recent_rows(segments: Iterable[NDArray[np.uint8]]) -> list[bytes]:
+def compress_recent_rows(segments: Iterable[NDArray[np.uint8]]) -> list[bytes]:
     """Return the small segments of a checkpoint as one file, or as several if the table's columns have changed."""
     parts = (pa.ipc.open_stream(pa.py_buffer(segment)).read_all() for segment in segments)
     return [_as_parquet(pa.concat_tables(group)) for _, group in groupby(parts, lambda rows: rows.schema)]

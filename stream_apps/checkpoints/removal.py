@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from math import ceil, inf
 
 from fluvial.base.transport.publisher import Publisher
-from fluvial.stream_apps.checkpoints.index import KeyIndex, RecordsByKey, write_keys
+from fluvial.stream_apps.checkpoints.index import RecordKeyIndex, RecordsByKey, write_keys
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka
 from fluvial.stream_apps.checkpoints.leases import has_expired, is_lease
 from fluvial.stream_apps.checkpoints.links import LinkedNames
@@ -40,7 +40,7 @@ class FileRemover:
     def __init__(
         self,
         topic: str,
-        index: KeyIndex,
+        index: RecordKeyIndex,
         in_kafka: Sequence[KafkaFiles],
         storage: FileStorage | None,
         clock: Callable[[], float],

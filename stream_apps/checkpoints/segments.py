@@ -26,9 +26,15 @@ import numpy as np
 from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import LostFileError, StorageError
 from fluvial.stream_apps.checkpoints.groups import StoredGroup
-from fluvial.stream_apps.checkpoints.index import KeyIndex
+from fluvial.stream_apps.checkpoints.index import RecordKeyIndex
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka, segment_topic, size_of
-from fluvial.stream_apps.checkpoints.links import LinkedNames, link_key, list_proven_links, pack_link, read_linked_names
+from fluvial.stream_apps.checkpoints.links import (
+    LinkedNames,
+    encode_link,
+    link_key,
+    list_proven_links,
+    read_linked_names,
+)
 from fluvial.stream_apps.checkpoints.snapshots import FileSource, Immutable, RemoteSegment, SegmentGroup, StoredFile
 from fluvial.stream_apps.checkpoints.storage import SHARED_HINT, FileStorage, locate_partition
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, select_listed, select_tables
@@ -42,10 +48,10 @@ DIRECTORY = ":files"
 RELEASED_DIRECTORY = ":segments"
 # It begins the name of the array of a group.
 GROUP_PREFIX = ":group:"
-# So many bytes of segments are packed at a time, and so many files are uploaded at once.
+# So many bytes of segments are compressed at a time, and so many files are uploaded at once.
 BATCH_BYTES = 32 << 20
 CONCURRENT_UPLOADS = 4
-# After a backlog, packing takes many seconds. A bounded run has little else to do by then.
+# After a backlog, compressing takes many seconds. A bounded run has little else to do by then.
 CONCURRENT_BATCHES = 2
 # Of the segments whose files are in the wrong place, one checkpoint moves so many bytes.
 MOVED_BYTES = 64 << 20
@@ -146,11 +152,11 @@ class SegmentStore:
     Attributes:
         keep: returns the segment of a file in a loaded checkpoint.
         copies_foreign_files: whether the files of backups and former deployments are all copied at once, not over time.
-        concurrent_batches: how many threads pack the files of a large checkpoint.
+        concurrent_batches: how many threads compress the files of a large checkpoint.
     """
 
     def __init__(
-        self, checkpoint_topic: str, index: KeyIndex, in_kafka: Sequence[KafkaFiles], storage: FileStorage | None
+        self, checkpoint_topic: str, index: RecordKeyIndex, in_kafka: Sequence[KafkaFiles], storage: FileStorage | None
     ) -> None:
         """``in_kafka`` has an item for each partition of the checkpoint topic."""
         self.keep: Callable[[StoredFile], Immutable] = RemoteSegment
@@ -370,7 +376,7 @@ class SegmentStore:
     ) -> dict[tuple[str, int], frozenset[str]]:
         links = {(uploads.owner, next(self._numbers)): part for part in parts}
         records = [
-            ProducerRecord(link_key(*link), pack_link(part), partition=uploads.partition)
+            ProducerRecord(link_key(*link), encode_link(part), partition=uploads.partition)
             for link, part in links.items()
         ]
         await (await publisher.publish_records(self._topic, records))
@@ -402,7 +408,7 @@ class SegmentStore:
                 await asyncio.to_thread(self._storage.require_marker)
             contents = {}
             for segment in segments:
-                content = await asyncio.to_thread(segment.pack)
+                content = await asyncio.to_thread(segment.compress)
                 contents[self._name_file(uploads, folders[segment], len(content))] = content
             links = await self._write_links(publisher, uploads, _divide_names(list(contents), 1))
             uploads.links |= links

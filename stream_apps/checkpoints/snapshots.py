@@ -67,7 +67,7 @@ class StoredFile(NamedTuple):
     source: FileSource
 
     def fetch(self) -> bytes:
-        """Return what `Immutable.pack` has returned, verified. For a segment of 0.3, that is an Arrow stream. Blocking.
+        """Return what `Immutable.compress` has returned, verified. For a segment of 0.3, that is an Arrow stream. Blocking.
 
         Raises:
             StorageUnavailableError: a later attempt may succeed.
@@ -86,7 +86,7 @@ class Immutable(ABC):
     def read(self) -> Any:
         """Return the bytes, as a buffer."""
 
-    def pack(self) -> bytes:
+    def compress(self) -> bytes:
         """Return the content of its durable file."""
         return bytes(self.read())
 
@@ -215,7 +215,7 @@ def _stored_names(arrays: Mapping[str, NDArray[Any]], name: str) -> list[str]:
     return arrays[f"{name}.fields"].tobytes().decode().split()
 
 
-def pack_rows(row_class: type[NamedTuple], rows: Iterable[tuple[int, ...]]) -> NDArray[np.int64]:
+def rows_as_array(row_class: type[NamedTuple], rows: Iterable[tuple[int, ...]]) -> NDArray[np.int64]:
     """Return an array with a column for each field of a class of integers."""
     return np.array(list(rows), np.int64).reshape(-1, len(row_class._fields))
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from fluvial.base.formats.versions import STORAGE_REGISTRATION
 from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import OutdatedStorageError, StorageUnavailableError
-from fluvial.stream_apps.checkpoints.index import KeyIndex, OffsetSpans, ReadTopic, StoredRecord
+from fluvial.stream_apps.checkpoints.index import OffsetSpans, ReadTopic, RecordKeyIndex, StoredRecord
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 
 STAMPS = "_stamps"
@@ -81,7 +81,7 @@ class StampWatcher:
 class StampWriter:
     """Stamps the storage of one process. Methods raise a `FluvialError` if Kafka or the storage does not answer."""
 
-    def __init__(self, storage: FileStorage, index: KeyIndex, topic: str, rng: random.Random) -> None:
+    def __init__(self, storage: FileStorage, index: RecordKeyIndex, topic: str, rng: random.Random) -> None:
         self._storage = storage
         self._index = index
         self._topic = topic

@@ -40,13 +40,13 @@ from fluvial.stream_apps.checkpoints.format import (
     StoredArray,
     StoredBlock,
     block_hashes,
+    compress_block,
     digest,
+    encode_manifest,
     find_required_format,
-    pack_block,
-    pack_manifest,
 )
 from fluvial.stream_apps.checkpoints.groups import GROUPED_CHECKPOINT_FORMAT, StoredGroup
-from fluvial.stream_apps.checkpoints.index import KeyIndex, ReadTopic, RecordsByKey, StoredRecord, write_keys
+from fluvial.stream_apps.checkpoints.index import ReadTopic, RecordKeyIndex, RecordsByKey, StoredRecord, write_keys
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, segment_topic
 from fluvial.stream_apps.checkpoints.keys import DIVISION, SHARES_BLOCKS, StateId, chunk_key, claim_key, manifest_key
 from fluvial.stream_apps.checkpoints.links import LINKS, link_key, read_linked_names
@@ -117,7 +117,7 @@ class _SentCheckpoint(NamedTuple):
     """
 
     manifest_key: bytes
-    packed_manifest: bytes
+    encoded_manifest: bytes
     keys: frozenset[bytes]
     tables: Mapping[str, Any]
 
@@ -168,7 +168,7 @@ class _WriterState:
         if (
             not own_keys <= records.keys()
             or records[claim].value != self.writer.encode()
-            or records[sent.manifest_key].value != sent.packed_manifest
+            or records[sent.manifest_key].value != sent.encoded_manifest
         ):
             self.writer = ""
             return None
@@ -205,7 +205,7 @@ class CheckpointStore:
         self._rng = rng
         self._cpu_clock = cpu_clock
         self._lines: dict[StateId, _WriterState] = {}
-        self._index = KeyIndex(self._read)
+        self._index = RecordKeyIndex(self._read)
         self._clock = clock
         self.storage = storage
         connect = cache(partial(KafkaAdmin.connect, kafka))
@@ -266,17 +266,17 @@ class CheckpointStore:
             if uploads.names.groups:
                 values[FORMAT_FIELD] = max(find_required_format([values]), GROUPED_CHECKPOINT_FORMAT)
             manifest = Manifest(next_offset, values, writing.arrays)
-            packed = pack_manifest(manifest)
+            encoded = encode_manifest(manifest)
             key = manifest_key(place, line.writer, line.turn)
-            await write_keys(publisher, self.topic, self._at(place), [key], packed)
+            await write_keys(publisher, self.topic, self._at(place), [key], encoded)
             chunks = [chunk_key(place, line.writer, number) for number in manifest.chunks()]
             links = [link_key(uploads.owner, number) for number in link_numbers]
             tables = {**values, "components": select_tables(components)}
-            line.unconfirmed = _SentCheckpoint(key, packed, frozenset({key, *chunks, *links}), tables)
+            line.unconfirmed = _SentCheckpoint(key, encoded, frozenset({key, *chunks, *links}), tables)
             line.known = writing.known
             line.known_groups = writing.known_groups
             failpoints.hit("checkpoint.between-manifest-and-clean-up")
-            size = uploads.sent_bytes + writing.bytes + len(packed)
+            size = uploads.sent_bytes + writing.bytes + len(encoded)
             return CheckpointStats(writing.blocks, writing.changed, size, writing.cpu_seconds)
 
     async def _stamp_first_upload(self, publisher: Publisher) -> None:
@@ -609,7 +609,7 @@ class _Writing:
             key = (mark, rows, layout, None if self._shares_blocks else (name, i))
             block = self.known.get(key) or self._line.known.get(key)
             if block is None:
-                pieces = self._pack(parts, i)
+                pieces = self._compress(parts, i)
                 block = StoredBlock(rows, self._line.chunks, len(pieces), digest(pieces))
                 self._line.chunks += len(pieces)
                 self._batch += enumerate(pieces, block.chunk)
@@ -622,8 +622,8 @@ class _Writing:
                 self._batch_bytes = 0
         return StoredArray(parts.array.dtype.str, parts.array.shape, parts.shuffled, tuple(blocks))
 
-    def _pack(self, parts: Blocks, number: int) -> list[bytes]:
-        data = pack_block(parts.block(number), parts.shuffled)
+    def _compress(self, parts: Blocks, number: int) -> list[bytes]:
+        data = compress_block(parts.block(number), parts.shuffled)
         self.changed += 1
         self.bytes += len(data)
         return [data[begin : begin + CHUNK_BYTES] for begin in range(0, len(data), CHUNK_BYTES)]

@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from fluvial.base.formats.versions import CHECKPOINT, FORMAT_FIELD, TABLE_LIST
 from fluvial.errors import LostFileError
-from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
+from fluvial.stream_apps.checkpoints.format import compress_block, decompress_block
 from fluvial.stream_apps.checkpoints.frozen_states import with_frozen_states
 from fluvial.stream_apps.checkpoints.groups import GROUPS, StoredGroup, locate_group
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile, arrays_of
@@ -195,9 +195,9 @@ def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, by
     row_files = [entry[0] for name, entry in files.items() if _ROWS.fullmatch(name)]
     recent_files = {}
     if recent_segments := [array for name, array in arrays.items() if _ROWS.fullmatch(name)]:
-        from fluvial.stream_apps.checkpoints.recent_rows import pack_recent_rows  # loads Arrow
+        from fluvial.stream_apps.checkpoints.recent_rows import compress_recent_rows  # loads Arrow
 
-        for number, content in enumerate(pack_recent_rows(recent_segments)):
+        for number, content in enumerate(compress_recent_rows(recent_segments)):
             name = f"{LISTS}/{table.version}-recent-{number}.parquet"
             recent_files[name] = (zlib.crc32(content), len(content))
             put(f"{folder}/{name}", content)
@@ -385,11 +385,11 @@ def list_tables_of(snapshot: Mapping[str, Any], topic: str, partition: int, vers
 
 def encode_array(array: NDArray[Any]) -> tuple[str, tuple[int, ...], str]:
     """Return the type, shape and content of an array, for JSON."""
-    return array.dtype.str, array.shape, b64encode(pack_block(array, shuffled=False)).decode()
+    return array.dtype.str, array.shape, b64encode(compress_block(array, shuffled=False)).decode()
 
 
 def decode_array(dtype: str, shape: list[int], text: str) -> NDArray[Any]:
     """Return the array whose `encode_array` this is."""
     array = np.empty(shape, dtype)
-    unpack_block(b64decode(text), array, shuffled=False)
+    decompress_block(b64decode(text), array, shuffled=False)
     return array

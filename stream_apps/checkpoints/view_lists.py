@@ -16,7 +16,7 @@ LIST_ERRORS = (ValueError, KeyError, TypeError)
 _OPTIONAL = "is_optional"
 
 
-def pack_view_list(fields: dict[str, Any] | None, *, is_optional: bool = False) -> bytes:
+def encode_view_list(fields: dict[str, Any] | None, *, is_optional: bool = False) -> bytes:
     """Return the content of a list. That of a dropped view has no fields."""
     document = {FORMAT_FIELD: 1, "checksum": _compute_checksum(fields), "saved": fields}
     return json.dumps(document | ({_OPTIONAL: True} if is_optional else {})).encode()
@@ -27,7 +27,7 @@ def has_optional_rows(content: bytes) -> bool:
     return _OPTIONAL in json.loads(content)
 
 
-def unpack_view_list(content: bytes, location: str) -> dict[str, Any] | None:
+def decode_view_list(content: bytes, location: str) -> dict[str, Any] | None:
     """Return its fields. Raises one of `LIST_ERRORS`, or `UnknownFormatError`."""
     document = VIEW_LIST.parse(content, location)
     fields: dict[str, Any] | None = document["saved"]
@@ -54,7 +54,7 @@ def select_saved(storage: FileStorage, paths: Collection[str]) -> set[str]:
         version = max(list_versions(storage, folder), default=0)
         path = locate_view_list(folder, version)
         try:
-            fields = unpack_view_list(storage.get(path) or b"", f"{storage.url}/{path}")
+            fields = decode_view_list(storage.get(path) or b"", f"{storage.url}/{path}")
         except LIST_ERRORS:
             continue  # it is damaged, or has just been replaced
         listed_paths = {f"{folder}/{file['name']}" for run in (fields["runs"] if fields else ()) for file in run}

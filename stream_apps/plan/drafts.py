@@ -16,7 +16,7 @@ from fluvial.pipelines.plan.row_schemas import rekeyed_schema
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.defaults import is_default
-from fluvial.stream_apps.declare.sql.definitions import Macro, SavedView, SqlTable
+from fluvial.stream_apps.declare.sql.definitions import Macro, SavedQuery, SqlTable
 from fluvial.stream_apps.declare.sql.functions import Function
 from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.stream_apps.plan.checks import check_rekey
@@ -55,7 +55,7 @@ class GraphDraft:
     tables: dict[str, SqlTable] = field(default_factory=dict)
     functions: dict[str, Function[..., Any]] = field(default_factory=dict)
     views: dict[str, PlannedView] = field(default_factory=dict)
-    saved_views: dict[str, SavedView] = field(default_factory=dict)
+    saved_views: dict[str, SavedQuery] = field(default_factory=dict)
     macros: dict[str, Macro] = field(default_factory=dict)
 
     def add_notices(self, names: Sequence[str], notices: Iterable[str]) -> None:

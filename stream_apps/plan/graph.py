@@ -18,7 +18,7 @@ from fluvial.pipelines.plan.row_schemas import version_schema
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.stream_apps.declare.declaration import Declaration
-from fluvial.stream_apps.declare.sql.definitions import Macro, SavedView, SqlTable
+from fluvial.stream_apps.declare.sql.definitions import Macro, SavedQuery, SqlTable
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
 from fluvial.stream_apps.plan.drafts import GraphDraft
 from fluvial.stream_apps.plan.planner import GRAPH_PASSES
@@ -97,7 +97,7 @@ class Catalog:
         self.alerts = tuple(graph.alerts.values())
         self.tables: Mapping[str, SqlTable] = graph.tables
         self.views = tuple(graph.views.values())
-        self.saved_views: Mapping[str, SavedView] = graph.saved_views
+        self.saved_views: Mapping[str, SavedQuery] = graph.saved_views
         self.macros: Mapping[str, Macro] = graph.macros
         self.functions = tuple(graph.functions.values())
         self.notices = tuple(graph.notices)

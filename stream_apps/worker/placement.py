@@ -19,14 +19,14 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch
 
-# The value of a checkpoint's manifest that has a `Placement`.
+# The value of a checkpoint's manifest that has a `EventPlacement`.
 PLACEMENT = "placement"
 
 _LATEST_MS = (1 << 63) - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class EventPlacement:
     """How the events of one partition were placed. Times are event times in epoch ms.
 
     Attributes:
@@ -48,13 +48,13 @@ class Placement:
     first_event_ms: int = _LATEST_MS
 
     @classmethod
-    def of_checkpoint(cls, values: Mapping[str, Any]) -> "Placement":
+    def of_checkpoint(cls, values: Mapping[str, Any]) -> "EventPlacement":
         """Return the placement in the values of a checkpoint. Those of version 0.1 have none."""
         stored = values.get(PLACEMENT, {})
         return cls(**{name: stored[name] for name in _FIELDS if name in stored})
 
 
-_FIELDS = tuple(field.name for field in fields(Placement))
+_FIELDS = tuple(field.name for field in fields(EventPlacement))
 _COUNTS = np.dtype([(name, np.int64) for name in _FIELDS])
 
 
@@ -77,8 +77,8 @@ def key_fields(catalog: Catalog, plans: Mapping[str, TopicPlan]) -> dict[str, st
 
 
 def count_placement(
-    before: Placement, batch: StageBatch, partitioning: Partitioning, *, partition: int, event_time: str
-) -> Placement:
+    before: EventPlacement, batch: StageBatch, partitioning: Partitioning, *, partition: int, event_time: str
+) -> EventPlacement:
     """Return the placement after a batch of a partition. ``event_time`` is the field with the time of its events."""
     (keys,) = key_spans(batch.events.columns, [partitioning.key_field])
     counts = np.array([tuple(getattr(before, name) for name in _FIELDS)], _COUNTS)
@@ -92,7 +92,7 @@ def count_placement(
         partitioning.partitions,
         counts,
     )
-    return Placement(*counts[0].item())
+    return EventPlacement(*counts[0].item())
 
 
 def _arrays(spans: Spans) -> tuple[U8, I64, I64]:

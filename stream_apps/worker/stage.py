@@ -22,7 +22,7 @@ from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.plan.steps import Step
 from fluvial.stream_apps.worker.branch import Branch
-from fluvial.stream_apps.worker.isolation.stopwatch import StepInterruptedError, Stopwatch
+from fluvial.stream_apps.worker.isolation.stopwatch import StatementInterruptedError, Stopwatch
 from fluvial.stream_apps.worker.isolation.suspended import Pause, can_pause
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch, Unpacked, take_batch
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
@@ -35,7 +35,7 @@ from fluvial.stream_apps.worker.operators.protocol import (
     ignore_progress,
 )
 from fluvial.stream_apps.worker.operators.registry import build_graph, build_operator
-from fluvial.stream_apps.worker.placement import PLACEMENT, Partitioning, Placement, count_placement
+from fluvial.stream_apps.worker.placement import PLACEMENT, EventPlacement, Partitioning, count_placement
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds
 from fluvial.stream_apps.worker.stage_state import BranchCodec
 from fluvial.stream_apps.worker.usage import USAGE
@@ -107,7 +107,7 @@ class PartitionStage:
         self.unread_offsets = 0
         self.newest_record_ms: int | None = None
         self._partitioning = partitioning
-        self.placement = Placement()
+        self.placement = EventPlacement()
         #: Whether `join_views` is due even without a batch, as for a view that was suspended in the checkpoint.
         self.has_restored_copies = False
         self.report_progress: Callable[[], None] = ignore_progress
@@ -355,7 +355,7 @@ class PartitionStage:
         except Exception as error:
             if self.stopwatch is None or not branch.step.can_be_isolated:
                 raise
-            if isinstance(error, StepInterruptedError):
+            if isinstance(error, StatementInterruptedError):
                 self.stopwatch.interrupted[branch.head.name] = error.view
                 pause = branch.pause
             elif can_pause(error):
@@ -513,7 +513,7 @@ class PartitionStage:
         self.records, self.ticks, self.dead_lettered = (int(snapshot[f]) for f in ("records", "ticks", "dead_lettered"))
         self.skipped = int(snapshot.get("skipped", 0))
         self._read_offset = int(snapshot.get("read_offset", 0))
-        self.placement = Placement.of_checkpoint(snapshot)
+        self.placement = EventPlacement.of_checkpoint(snapshot)
         if USAGE in snapshot:
             self.usage.restore(snapshot[USAGE])
         missing = self.codec.restore(self.branches, snapshot, self.report_progress)

@@ -15,7 +15,7 @@ from releases import ENVIRONMENT, THIS_RELEASE, Release
 from spans import Span
 from workloads import Input, catalog_of
 
-from fluvial.base.diagnostics.progress import ProgressStep
+from fluvial.base.diagnostics.progress import ProgressUpdate
 from fluvial.operations.cluster import ClusterSpec, LocalCluster, ServerStatus
 from fluvial.settings import Settings
 
@@ -271,5 +271,5 @@ class Bench:
         for cluster in clusters:
             cluster.start(self._step)
 
-    def _step(self, step: ProgressStep) -> None:
+    def _step(self, step: ProgressUpdate) -> None:
         self.echo(f"{step.subject}: {step.message}")

@@ -73,7 +73,7 @@ def measure_sizes(stages: Stages) -> dict[str, float]:
     settings = WorkerSettings()
     cache = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb).cache
     return {
-        "files": sum(len(file.pack()) for file in files) / 1e6,
+        "files": sum(len(file.compress()) for file in files) / 1e6,
         "cache": cache.used_bytes / 1e6,
         "checkpoints": sum(part.nbytes for part in parts if not isinstance(part, Immutable | SegmentGroup)) / 1e6,
         "peak memory": processes.peak_mb("self"),

@@ -12,7 +12,7 @@ from processes import MeasuredFailedError
 
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.format import pack_block
+from fluvial.stream_apps.checkpoints.format import compress_block
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup
@@ -69,5 +69,5 @@ def measure_checkpoints(settings: Settings) -> Counter[str]:
         if isinstance(part, Immutable):
             sizes[name] += part.stored_file.stored_bytes
         elif part.size:
-            sizes[name] += len(pack_block(part, shuffled=False))
+            sizes[name] += len(compress_block(part, shuffled=False))
     return sizes

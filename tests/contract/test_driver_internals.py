@@ -22,8 +22,8 @@ from cassandra.segment import Segment, SegmentCodec
 
 from fluvial.base.cassandra import _Connection
 from fluvial.sinks.bursts import BatchRequest, BurstSender
+from fluvial.sinks.encoded_batches import EncodedBatch, EncodedBatchMessage, EncodedBatchProtocol, EncodedBatchRows
 from fluvial.sinks.flow_control import FailureAction, action_for
-from fluvial.sinks.packed_batches import PackedBatch, PackedBatchMessage, PackedProtocol, PackedRows
 from fluvial.sinks.rows import RowBatches, row_batches
 from fluvial.sinks.tables import result_target
 from fluvial.stream_apps.declare.tables import Table
@@ -38,8 +38,8 @@ def made() -> RowBatches:
     return row_batches(SMALL, columns, np.arange(50), stamps, now_ms=0, rows_per_batch=100)
 
 
-def packed(batches: RowBatches) -> PackedBatch:
-    return PackedBatch("tests", batches.routing[0], PackedRows(batches.counts[0], batches.body))
+def packed(batches: RowBatches) -> EncodedBatch:
+    return EncodedBatch("tests", batches.routing[0], EncodedBatchRows(batches.counts[0], batches.body))
 
 
 def driver_batch(batches: RowBatches) -> BatchStatement:
@@ -64,13 +64,13 @@ def test_packed_batch_is_encoded_like_the_drivers_own(version: int) -> None:
     ours, theirs = packed(batches), driver_batch(batches)
     if version < 5:
         ours.keyspace = theirs.keyspace = None
-    encoded = PackedProtocol.encode_message(message(ours), 7, version, None, False)
+    encoded = EncodedBatchProtocol.encode_message(message(ours), 7, version, None, False)
     assert encoded == ProtocolHandler.encode_message(message(theirs), 7, version, None, False)
 
 
 def test_other_messages_are_encoded_as_before() -> None:
     theirs = message(driver_batch(made()))
-    assert PackedProtocol.encode_message(theirs, 7, 5, None, False) == ProtocolHandler.encode_message(
+    assert EncodedBatchProtocol.encode_message(theirs, 7, 5, None, False) == ProtocolHandler.encode_message(
         theirs, 7, 5, None, False
     )
 
@@ -99,7 +99,7 @@ def test_packed_batch_is_unlogged_idempotent_and_routed() -> None:
 def test_tracing_and_payload_are_kept() -> None:
     original = message(packed(made()))
     original.tracing, original.custom_payload = True, {"a": b"b"}
-    copy = PackedBatchMessage.of(original)
+    copy = EncodedBatchMessage.of(original)
     assert (copy.tracing, copy.custom_payload, copy.opcode) == (True, {"a": b"b"}, original.opcode)
 
 

@@ -143,7 +143,7 @@ def test_state_that_does_not_fit_the_log_is_stale(shop):
     shop.views.expire([shop.views.catalog.tables["orders"].topic])
     store = open_checkpoints(shop.views.settings)
     progress = table_progress.TableProgress(shop.views.settings, store, store.storage)
-    partition = table_progress.TablePartition("orders", 0)
+    partition = table_progress.TablePartitionId("orders", 0)
     table = capture_snapshot(shop.views.settings, store, "test").tables[partition]
     assert progress.find_lag(partition, table) is None
     for state, description in (

@@ -13,7 +13,7 @@ from fluvial.base.transport.publisher import Publisher
 from fluvial.deployment.changes.deployed import delete_checkpoints
 from fluvial.deployment.snapshots.keeper import open_keeper
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
-from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.marks import mark_record
@@ -109,7 +109,7 @@ def test_totals_survive_a_newer_planner_and_a_missed_horizon(cluster_settings, t
         run = views.commands.run
         declare = (tmp_path / "views.sql").write_text
         [view] = views.catalog.views
-        assert list_first_steps(view)[0].digest != list_first_steps(view.original)[0].digest
+        assert list_first_stateful_nodes(view)[0].digest != list_first_stateful_nodes(view.original)[0].digest
         record_digests(views.settings, [view.original])
         publish(views, [90, 70, 10])
         move_horizons(views, 80, 80)

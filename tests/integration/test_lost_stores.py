@@ -21,7 +21,7 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.provision.tables import statements
 from fluvial.deployment.stores import losses, watch
 from fluvial.deployment.stores.losses import StoreLostError, find_losses
-from fluvial.deployment.stores.marks import read_marks, write_marks
+from fluvial.deployment.stores.sink_progress import read_sink_progress, write_sink_progress
 from fluvial.errors import CheckpointError
 from fluvial.services.sink import build_sink
 from fluvial.services.worker import build_worker
@@ -103,13 +103,13 @@ def test_each_loss_in_kafka_is_told_from_harmless_changes(
 
     # A topic cannot be shortened, so the marks of a longer log stand for a restore from a backup.
     with connected(deployed.settings.cassandra, "write") as session:
-        marks = read_marks(session, keyspace, name)
+        marks = read_sink_progress(session, keyspace, name)
         assert marks.topics[topic].ends == (30, 0)
         for end in (35, 50):  # the log has grown beyond the lost records, or not yet
             longer = {topic: replace(marks.topics[topic], ends=(end, 0))}
-            write_marks(session, keyspace, name, replace(marks, topics=marks.topics | longer))
+            write_sink_progress(session, keyspace, name, replace(marks, topics=marks.topics | longer))
             assert kinds(deployed) == [("log truncated", topic, True)]
-        write_marks(session, keyspace, name, marks)
+        write_sink_progress(session, keyspace, name, marks)
 
     recreate(deployed, checkpoints)
     assert kinds(deployed) == []

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
-from fluvial.base.diagnostics.progress import ProgressStep
+from fluvial.base.diagnostics.progress import ProgressUpdate
 from fluvial.base.formats.durations import MINUTE_MS
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.gaps import AcceptedGaps, MissingOffsetsError
@@ -158,12 +158,12 @@ def test_bounded_run_skips_configured_gaps_and_serves_metrics(cluster_settings: 
     watch = cluster_settings.watch.model_copy(update={"port": port})
     scrapes: list[Scrape] = []
 
-    def look(step: ProgressStep) -> None:
+    def look(step: ProgressUpdate) -> None:
         if step.subject == "sink":
             assert get(port, "/healthz")[0] == 200
             scrapes.append(scrape(port))
 
-    def interrupt(step: ProgressStep) -> None:
+    def interrupt(step: ProgressUpdate) -> None:
         if step.subject == "sink":
             signal.raise_signal(signal.SIGINT)
 

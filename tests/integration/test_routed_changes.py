@@ -13,7 +13,7 @@ from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.plan.views.nodes import ID
-from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -60,7 +60,7 @@ def test_an_archive_fills_a_gap_and_edits_keep_each_event_once(views):
     assert "up to 35 records that Kafka has deleted" in views.commands.run("apply", "--yes", code=1).out
     views.commands.run("apply", "--archive", "archive")
     assert views.differences() == {}
-    with TableReader(views.settings, load_catalog(views.settings), "sales") as reader:
+    with StoredTableReader(views.settings, load_catalog(views.settings), "sales") as reader:
         parts = [part for task in reader.read().values() for part in task.table.scan()]
     assert len({event_id for part in parts for event_id in part[ID].to_pylist()}) == 3 * len(SALES)
 

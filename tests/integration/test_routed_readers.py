@@ -17,7 +17,7 @@ from fluvial.operations.doctor import examine
 from fluvial.services.following import require_stored
 from fluvial.serving.freshness import FreshnessObserver, now_ms
 from fluvial.stream_apps.log.bounds import read_logs
-from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from support.commands import Commands
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -107,7 +107,7 @@ def test_readers_follow_resizes(cluster_settings, tmp_path):
 
     with (
         deployed_views(cluster_settings, tmp_path, SQL) as views,
-        TableReader(views.settings, views.catalog, "orders") as reader,
+        StoredTableReader(views.settings, views.catalog, "orders") as reader,
         closing(PipelineObserver(views.settings, views.catalog)) as observer,
         views.commands.started("run", FLUVIAL_WORKER__CHECKPOINT_SECONDS="1"),
     ):

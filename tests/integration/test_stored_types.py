@@ -12,7 +12,7 @@ import pytest
 from fluvial import Fluvial
 from fluvial.base.formats.avro.intervals import parse_interval
 from fluvial.deployment.changes.deployed import delete_checkpoints
-from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from support.deployment import configured
 from support.extreme_values import FLAT_VALUES, NESTED_VALUES, TWICE_NESTED_VALUES, choose_value
 from support.view_deployments import deployed_views
@@ -57,7 +57,7 @@ def print_value(value):
 
 def assert_all_values(views):
     for table, count in ROW_COUNTS.items():
-        with TableReader(views.settings, views.catalog, table) as reader:
+        with StoredTableReader(views.settings, views.catalog, table) as reader:
             parts = [rows for partition in reader.read_checkpoints().values() for rows in partition.table.scan()]
         stored_rows = pa.concat_tables(parts).sort_by("id").to_pylist(maps_as_pydicts="strict")
         for stored, expected in zip(stored_rows, list_rows(count), strict=True):

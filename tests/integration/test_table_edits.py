@@ -20,7 +20,7 @@ from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.apply.run import Application
 from fluvial.operations.doctor import list_problems
 from fluvial.stream_apps.plan.loading import load_catalog
-from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.marks import mark_record
 from support.commands import Commands, environment
@@ -65,7 +65,7 @@ class Editor:
     def read(self, table: str) -> list[dict]:
         catalog = load_catalog(self.settings)
         names = [column.name for column in catalog.tables[table].columns]
-        with TableReader(self.settings, catalog, table) as reader:
+        with StoredTableReader(self.settings, catalog, table) as reader:
             parts = [rows for partition in reader.read().values() for rows in partition.table.scan()]
         return sorted((row for rows in parts for row in rows.select(names).to_pylist()), key=lambda row: row["id"])
 

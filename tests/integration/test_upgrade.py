@@ -16,7 +16,7 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.messages import write_records
 from fluvial.deployment.changes.deployed import delete_checkpoints
-from fluvial.stream_apps.checkpoints.format import Manifest, pack_manifest
+from fluvial.stream_apps.checkpoints.format import Manifest, encode_manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic, manifest_key
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
@@ -135,7 +135,7 @@ def assert_newer_checkpoint_stops_both(views, run_old):
     topic = kafka.topic(checkpoint_topic(views.settings.worker.group))
     place = StateId(views.catalog.tables["readings"].topic, 0, 0)
     key = manifest_key(place, "successor", 0)
-    manifest = pack_manifest(Manifest(0, {"format": 99}, {}))
+    manifest = encode_manifest(Manifest(0, {"format": 99}, {}))
     progress = GroupProgress(kafka)
     views.publish("readings", list_readings(2, 1))
     with views.commands.started("worker", FLUVIAL_WORKER__CHECKPOINT_SECONDS="1") as worker:

@@ -22,7 +22,7 @@ EARLIER = {
 def test_paused_and_interrupted_views_lose_nothing(faults, monkeypatch):
     run = Workspace.run
     rng = random.Random(faults)
-    errors = [ViewMemoryError("no memory"), stopwatch.StepInterruptedError("counts"), MemoryError()] * 2
+    errors = [ViewMemoryError("no memory"), stopwatch.StatementInterruptedError("counts"), MemoryError()] * 2
 
     def fail_at_times(*arguments, **options):
         if errors and stopwatch._running.get() is not None and rng.random() < 0.1:

@@ -191,15 +191,15 @@ class ConcurrentDeletion(RoutedRecovery):
         self._orders = [order for order in self._orders if order["placed"] < START_MS - max(RECENT_DAYS) * DAY_MS]
 
     async def delete_during_snapshot(self):
-        capture_tails = capture.capture_tails
+        capture_in_flight = capture.capture_in_flight
 
         def delete_and_capture(*arguments):
             self._delete_all()
-            return capture_tails(*arguments)
+            return capture_in_flight(*arguments)
 
         await self._wait_until_none(lambda: [] if self.faults_ended else ["faults may repeat the command"])
         async with self._traffic:
-            with mock.patch.object(capture, "capture_tails", delete_and_capture):
+            with mock.patch.object(capture, "capture_in_flight", delete_and_capture):
                 snapshot = await self._run(lambda: self._print(open_keeper(self.settings).take("daily").id))
         assert "take back the DELETE" not in await self._restore(snapshot=snapshot)
 

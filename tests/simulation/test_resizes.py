@@ -11,7 +11,7 @@ from fluvial.operations.apply.moving.mover import StateMover
 from fluvial.operations.apply.resize import run as resizing
 from fluvial.operations.apply.resize.former_tasks import FormerTasks
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
-from fluvial.testing.kafka import Log
+from fluvial.testing.kafka import PartitionLog
 from fluvial.testing.simulation import WORKERS_GROUP
 from support.seeds import mark_as_trials
 from support.simulated.resizes import Resizes, draw_resizes
@@ -40,7 +40,7 @@ class CalmResizes(Resizes):
 
     async def _grow_unassigned_table(self) -> None:
         """The workers that start afterwards only get the customers."""
-        self.kafka.topics["orders"] += [Log(), Log()]
+        self.kafka.topics["orders"] += [PartitionLog(), PartitionLog()]
         group = self.group(WORKERS_GROUP)
         group.partitions["orders"] = 0
         for process, _, _ in self._workers:

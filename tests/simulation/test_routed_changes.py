@@ -12,7 +12,7 @@ from fluvial.deployment.stores.losses import StoreLostError
 from fluvial.errors import CheckpointError, FluvialError
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.testing.kafka import Log
+from fluvial.testing.kafka import PartitionLog
 from support.seeds import choose_for_ci, mark_as_trials
 from support.simulated.shop import write_sql
 from support.simulated.sql_deployments import ViolationError
@@ -42,7 +42,7 @@ class RoutedChanges(OperatedViews):
 
     async def _add_partitions(self) -> None:
         for table in self.catalog.tables.values():
-            self.kafka.topics[table.topic].append(Log())
+            self.kafka.topics[table.topic].append(PartitionLog())
         await self._send_orders()
 
     async def _edit(self, old: str = "", new: str = "") -> None:

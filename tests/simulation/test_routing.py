@@ -13,7 +13,7 @@ from fluvial.services.worker import build_worker
 from fluvial.stream_apps.views.messages.expiry_marks import TIME_HEADER
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
-from fluvial.testing.kafka import Log
+from fluvial.testing.kafka import PartitionLog
 from support.seeds import mark_as_trials
 from support.simulated import deployments
 from support.simulated.view_operations import OperatedViews
@@ -24,7 +24,7 @@ class RoutedViews(OperatedViews):
 
     async def _add_partitions(self) -> None:
         for table in self.catalog.tables.values():
-            self.kafka.topics[table.topic].append(Log())
+            self.kafka.topics[table.topic].append(PartitionLog())
         await self._send_orders()
 
     def list_overtaken_records(self) -> list[list[PlainRecord]]:

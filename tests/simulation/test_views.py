@@ -11,7 +11,7 @@ from fluvial.stream_apps.views.epochs.input import EpochInput
 from fluvial.stream_apps.views.runtime.mark_requests import MarkRequests
 from fluvial.stream_apps.views.runtime.schedule import RefreshCause
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.stream_apps.views.runtime.view_runner import Outcome, ViewRunner
+from fluvial.stream_apps.views.runtime.view_runner import RunnerOutput, ViewRunner
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records, use_tiny_thresholds
 from support.random_views import ClockGrammar, draw_view
@@ -153,7 +153,7 @@ def plant_refresh_by_clock(monkeypatch):
     def refresh_now(requests, output, runners):
         for runner in runners if hasattr(requests, "last_batch") else ():
             operator, flow = requests.last_batch
-            outcome = Outcome()
+            outcome = RunnerOutput()
             runner._refresh_at(flow, -1, RefreshCause.BARRIER, operator.table, outcome)
             operator.outputs.add_results(output, runner.view, outcome)
             operator.outputs.add_messages(output, runner, outcome)

@@ -85,7 +85,7 @@ TINY_THRESHOLDS = {
     "storage.portions.MAX_DIRTY_REGIONS": 10,
     "storage.store.MERGE_STEP_BYTES": 2_000,
     "tables.events.SEALED_BYTES": 1_000,
-    "tables.packing.WAITING_BYTES": 800,
+    "tables.fold_input.WAITING_BYTES": 800,
     "nodes.recomputing.READS_PER_CHANGE": 1,
     "storage.segments.MOST_BYTES_IN_MEMORY": 1_500,
     "messages.shuffle.PIECE_BYTES": 900,

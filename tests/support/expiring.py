@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from itertools import count
 
 from fluvial.errors import PipelineError
-from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_STEPS, select_frozen_state
+from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_NODES, select_frozen_state
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.views.messages.marks import ErasureMark
@@ -84,7 +84,7 @@ class ExpiringCluster(Cluster):
             for stored in stage.operators_of(TableOperator):
                 frozen = {}
                 for operator in stage.operators_of(ViewOperator):
-                    times = dict(list(operator.summarize().get(FROZEN_STEPS, {}).items())[:kept_steps])
+                    times = dict(list(operator.summarize().get(FROZEN_NODES, {}).items())[:kept_steps])
                     frozen |= {digest: select_frozen_state(operator.state(None), digest) for digest in times}
                     frozen_times |= times
                 rebuilt._logs[place] = list(self._logs[place])

@@ -12,7 +12,7 @@ from fluvial.stream_apps.checkpoints.snapshots import Immutable, RemoteSegment, 
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.views.storage import block_index, cache, segments
 from fluvial.stream_apps.views.storage.block_reader import BlockReader
-from fluvial.stream_apps.views.storage.file_format import is_parquet, unpack_rows
+from fluvial.stream_apps.views.storage.file_format import decompress_rows, is_parquet
 
 
 @dataclass
@@ -33,16 +33,16 @@ def count_reads():
         if is_parquet(content):
             reads.files += 1
             reads.size_bytes += content.size
-        return unpack_rows(content, names)
+        return decompress_rows(content, names)
 
     def unpack_file(content, names=None):
         reads.whole_files += is_parquet(content)
         return unpack_blocks(content, names)
 
     with (
-        mock.patch.object(block_index, "unpack_rows", unpack_blocks),
-        mock.patch.object(cache, "unpack_rows", unpack_file),
-        mock.patch.object(segments, "unpack_rows", unpack_file),
+        mock.patch.object(block_index, "decompress_rows", unpack_blocks),
+        mock.patch.object(cache, "decompress_rows", unpack_file),
+        mock.patch.object(segments, "decompress_rows", unpack_file),
     ):
         yield reads
 
@@ -83,7 +83,7 @@ def upload_state(state, storage):
         return state
     if state.stored_file is None:
         path = f"{storage.state_folder(0)}/{uuid.uuid4().hex}.parquet"
-        content = state.pack()
+        content = state.compress()
         storage.put(path, content)
         state.mark_stored(StoredFile(path, zlib.crc32(content), state.size_bytes, len(content), None, storage))
     return RemoteSegment(state.stored_file)

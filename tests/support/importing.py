@@ -8,7 +8,7 @@ from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.formats.columnar.records import Column, Longs, Spans, StringLists
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.files.events import EventRows, build_events
-from fluvial.producers.files.formats import ReadOptions, open_sources
+from fluvial.producers.files.formats import FileOptions, open_sources
 from fluvial.producers.files.import_plan import ImportPlan, ImportRequest, plan_import
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.files.rejections import RejectedLine
@@ -32,8 +32,8 @@ EDITS = ImportRequest(
 
 
 def open_source(path: Path, **options: Any) -> SourceFile:
-    """Open a single file as the command line does, with some `ReadOptions`."""
-    (source,) = open_sources(input_files([path]), ReadOptions(**options))
+    """Open a single file as the command line does, with some `FileOptions`."""
+    (source,) = open_sources(input_files([path]), FileOptions(**options))
     return source
 
 

@@ -49,7 +49,7 @@ def restore_stages(factory, snapshots):
 
 
 class Resizable:
-    """Runs all views of a catalog. ``rows`` is by view, and by home and id; ``records`` has what SQL must see, by table."""
+    """Runs all views of a catalog. ``rows`` is by view, logical partition and id; ``records`` has what SQL must see, by table."""
 
     def __init__(self, catalog, partitions, seed=0, other_partitions=()):
         """``other_partitions`` has the counts of some topics."""

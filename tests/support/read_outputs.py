@@ -37,7 +37,9 @@ class OutputReader:
         def read_scanned(number):
             scan = view.nodes[number]
             for rows in self._read(scan.view, place):
-                yield pa.ipc.open_stream(serialize_for_scan(scan, rows, flow.list_home_columns(number))).read_all()
+                yield pa.ipc.open_stream(
+                    serialize_for_scan(scan, rows, flow.list_logical_partition_columns(number))
+                ).read_all()
 
         flow, table = self._flows.get(view.name, {}).get(place, (None, None))
         return () if flow is None else flow.read_output(table, read_scanned)

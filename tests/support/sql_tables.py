@@ -24,7 +24,7 @@ from fluvial.serving.api.context import Api
 from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.sql import Database
 from fluvial.serving.sql.results import table_schema
-from fluvial.serving.sql.store import SERIES_SCHEMA, Partitions, Reading, SeriesFilter
+from fluvial.serving.sql.store import SERIES_SCHEMA, Partitions, ScanOptions, SeriesFilter
 from fluvial.settings import Settings, SqlSettings, WorkerSettings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog
@@ -130,7 +130,7 @@ def catalogue_of(table: QueryTable, rows: Iterable[Row]) -> list[Row]:
 
 @dataclass
 class MemoryStore:
-    """Implements `fluvial.serving.sql.store.Store`. It returns nothing that was not requested, and records the requests."""
+    """Implements `fluvial.serving.sql.store.ResultStore`. It returns nothing that was not requested, and records the requests."""
 
     rows: Mapping[str, Sequence[Row]]
     definitions: Mapping[str, QueryTable] = field(default_factory=lambda: TABLES)
@@ -162,7 +162,7 @@ class MemoryStore:
     def count(self, table: QueryTable, partitions: Sequence[Partitions]) -> int:
         return sum(len(self._rows(table, group)) for group in partitions)
 
-    def read(self, reading: Reading, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
+    def read(self, reading: ScanOptions, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
         self.columns |= set(reading.columns)
         schema = pa.schema(map(table_schema(reading.table).field, reading.columns or [reading.table.time]))
         for group in partitions:

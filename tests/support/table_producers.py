@@ -12,7 +12,7 @@ from fluvial.producers.event_topics import EventTopic
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.files.events import EventEncoder
-from fluvial.producers.files.formats import ReadOptions, open_sources
+from fluvial.producers.files.formats import FileOptions, open_sources
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.gateway.validation import EventValidator
@@ -50,7 +50,7 @@ def read_back(table, batch):
 
 def import_file(table, path, explode=(), *, keep_accents=False):
     schema = table_schema(table)
-    [source] = open_sources(input_files([path], None), ReadOptions(explode=explode))
+    [source] = open_sources(input_files([path], None), FileOptions(explode=explode))
     into = EventTopic("t", schema, table.columns[0].name, table_topic(table).event_time, frozenset(), declared=True)
     plan = import_plan(into, ImportRequest(keep_accents=keep_accents), [source])
     return EventEncoder(plan, Encoder(schema, 1)).encode(next(source.chunks(plan.source_columns, ())))

@@ -5,7 +5,7 @@ from collections import defaultdict
 import numpy as np
 
 from fluvial.base.formats.division import Division
-from fluvial.stream_apps.plan.views.nodes import HOME, ID, SHUFFLE, SIGN, ViewScan
+from fluvial.stream_apps.plan.views.nodes import ID, LOGICAL_PARTITION, SHUFFLE, SIGN, ViewScan
 from fluvial.stream_apps.plan.views.table_schemas import list_record_key_columns
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest, name_results, serialize_for_scan
 from fluvial.stream_apps.views.messages.shuffle import partition_changes
@@ -14,24 +14,24 @@ from support.dataflows import admit, shared_workspace
 
 
 class Tasks:
-    """Without ``homes``, they are the partitions of division 0. It checks that no two of them change one id.
+    """Without ``logical_partitions``, they are the partitions of division 0. It checks that no two of them change one id.
 
     Attributes:
-        rows: by home and id.
+        rows: by logical partition and id.
     """
 
-    def __init__(self, view, count, homes=None):
-        self.view = view.with_division(Division(1, count)) if homes else view
+    def __init__(self, view, count, logical_partitions=None):
+        self.view = view.with_division(Division(1, count)) if logical_partitions else view
         self.rows = {}
         self._count = count
-        self._homes = homes
+        self._logical_partitions = logical_partitions
         self._writers = defaultdict(dict)
         scans = {number: node for number, node in enumerate(view.nodes) if isinstance(node, ViewScan)}
-        self._scanned = {number: Tasks(node.view, count, homes) for number, node in scans.items()}
+        self._scanned = {number: Tasks(node.view, count, logical_partitions) for number, node in scans.items()}
         self.flows = {(place, task): self._open(place, task) for place in view.topics for task in range(count)}
 
     def _open(self, place, task):
-        return Dataflow(self.view, place, task, shared_workspace(), None, self._homes)
+        return Dataflow(self.view, place, task, shared_workspace(), None, self._logical_partitions)
 
     def restart(self):
         for place, flow in self.flows.items():
@@ -45,7 +45,7 @@ class Tasks:
         if name not in self.view.tables or not self.flows[name, 0].reads_table:
             return
         tasks = np.full(len(changes), partition)
-        if self._homes:
+        if self._logical_partitions:
             tasks = hash_rows(changes, list_record_key_columns(self.view.tables[name]), seed=7) % self._count
         for task in np.unique(tasks).tolist():
             self.flows[name, task].inbox.receive_rows(changes.filter(tasks == task))
@@ -64,7 +64,9 @@ class Tasks:
             for place, changes in scanned.refresh().items():
                 flow = self.flows[place]
                 admit(
-                    flow, number, serialize_for_scan(self.view.nodes[number], changes, flow.list_home_columns(number))
+                    flow,
+                    number,
+                    serialize_for_scan(self.view.nodes[number], changes, flow.list_logical_partition_columns(number)),
                 )
         request = RefreshRequest(is_backlog=False)
         outcomes = {place: flow.refresh(request) for place, flow in self.flows.items() if flow.is_dirty}
@@ -88,11 +90,13 @@ class Tasks:
             admit(self.flows[SHUFFLE, task], number, message.stream)
 
     def _publish(self, task, changes):
-        homes = [0 if self._homes else task] * len(changes)
-        if self._homes and self._homes.count > 1:
-            homes = changes[HOME].to_pylist()
-        for home, change in zip(homes, name_results(self.view, changes).to_pylist(), strict=True):
-            identity = (home, change.pop(ID))
+        logical_partitions = [0 if self._logical_partitions else task] * len(changes)
+        if self._logical_partitions and self._logical_partitions.count > 1:
+            logical_partitions = changes[LOGICAL_PARTITION].to_pylist()
+        for logical_partition, change in zip(
+            logical_partitions, name_results(self.view, changes).to_pylist(), strict=True
+        ):
+            identity = (logical_partition, change.pop(ID))
             # With a single writer, the order of the changes is that of their versions.
             assert self._writers["result"].setdefault(identity, task) == task
             if change.pop(SIGN) > 0:

@@ -36,7 +36,7 @@ from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.files.events import EventEncoder
-from fluvial.producers.files.formats import ReadOptions, open_sources
+from fluvial.producers.files.formats import FileOptions, open_sources
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.gateway.grpc_service import IngestServicer
@@ -140,7 +140,7 @@ class Destination:
             path.write_text(content)
         # Composing accents and texts for null are repairs of files, which have their options.
         request = ImportRequest(keep_accents=True, nulls=())
-        options = ReadOptions(point_rows=choose_point_rows(self.topic, request), may_have_units=False)
+        options = FileOptions(point_rows=choose_point_rows(self.topic, request), may_have_units=False)
         [source] = open_sources(input_files([path], None), options)
         plan = import_plan(self.topic, request, [source])
         self.notes = plan.notes

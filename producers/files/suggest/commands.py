@@ -14,7 +14,7 @@ from fluvial.producers.files.column_names import SENSOR_NAMES, TIME_NAME, names_
 from fluvial.producers.files.conflicts import MergedSeriesError
 from fluvial.producers.files.derived_columns import TIME
 from fluvial.producers.files.events import build_events
-from fluvial.producers.files.formats import ReadOptions, open_sources
+from fluvial.producers.files.formats import FileOptions, open_sources
 from fluvial.producers.files.import_plan import EVENT_TIME, METRIC, SENSOR_ID, UNIT, VALUE, ImportPlan, ImportRequest
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile, list_names
@@ -41,7 +41,7 @@ _TriedChoice = tuple[SeriesChoice, Sequence[str]]
 
 
 @dataclass(frozen=True, slots=True)
-class Suggestion:
+class ImportSuggestion:
     """Options that import files as sensor readings.
 
     Attributes:
@@ -56,8 +56,8 @@ class Suggestion:
 
 
 def suggest_options(
-    files: Sequence[InputFile], options: ReadOptions, request: ImportRequest, make_plan: MakePlan
-) -> list[Suggestion]:
+    files: Sequence[InputFile], options: FileOptions, request: ImportRequest, make_plan: MakePlan
+) -> list[ImportSuggestion]:
     """Return one suggestion, or alternatives if the files can be read in several ways, or none.
 
     ``options`` and ``request`` are those of the user, without any mapping.
@@ -67,7 +67,7 @@ def suggest_options(
     """
     files = files[:: -(-len(files) // MAX_FILES)]
     errors: list[ImportFileError] = []
-    by_shape: dict[ReadOptions, list[Suggestion]] = {}
+    by_shape: dict[FileOptions, list[ImportSuggestion]] = {}
     reshaped = reshaping_options(files[0], options)
     if any(shape.sensor_columns for shape in reshaped):  # each file can have other sensors
         reshaped = [shape for shape in reshaped if all(shape in reshaping_options(f, options) for f in files[1:])]
@@ -90,7 +90,7 @@ def suggest_options(
     return suggestions if len(suggestions) <= MAX_ALTERNATIVES else []
 
 
-def _shape_condition(shape: ReadOptions) -> str:
+def _shape_condition(shape: FileOptions) -> str:
     if shape.sensor_columns:
         return f"the sensors are {shape.sensor_columns}"
     return f"the readings are in {shape.explode[-1]}" if shape.explode else "each record is one measurement"
@@ -102,8 +102,8 @@ class _Suggester:
     def __init__(
         self,
         files: Sequence[InputFile],
-        shape: ReadOptions,
-        given: ReadOptions,
+        shape: FileOptions,
+        given: FileOptions,
         request: ImportRequest,
         make_plan: MakePlan,
     ) -> None:
@@ -117,11 +117,11 @@ class _Suggester:
         innermost = shape.explode[-1] if shape.explode else "."
         self._inside = "" if innermost == "." or "," in innermost else f"{innermost}."
 
-    def is_alternative_to(self, reshaped: ReadOptions) -> bool:
+    def is_alternative_to(self, reshaped: FileOptions) -> bool:
         """Whether the rows themselves may be the readings, although their lists or columns are, too."""
         return bool(reshaped.explode) and len(self._sample.rows(())) > len(self._sources)
 
-    def suggest(self, errors: list[ImportFileError]) -> Iterator[Suggestion]:
+    def suggest(self, errors: list[ImportFileError]) -> Iterator[ImportSuggestion]:
         """Yield the suggestions that work. Add the reasons why others don't to ``errors``."""
         sample = self._sample
         candidates = find_time_columns(sample, self._request.times.time_format or AUTO)
@@ -148,7 +148,7 @@ class _Suggester:
                     conditions = (time.condition, numbers.condition, series.condition if len(working) > 1 else "")
                     remarks = (time.assumption, *self._remarks(time, numbers, series), *notes)
                     options = tuple(self._arguments(time, numbers, series))
-                    yield Suggestion(options, tuple(filter(None, conditions)), tuple(filter(None, remarks)))
+                    yield ImportSuggestion(options, tuple(filter(None, conditions)), tuple(filter(None, remarks)))
 
     def _with_divided_series(
         self, time: TimeChoice, numbers: NumberChoice, working: Sequence[_TriedChoice], columns: Sequence[str]

@@ -9,14 +9,14 @@ from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.files.column_names import QUANTITY_NAME, STATISTIC, has_name, names_sensor
 from fluvial.producers.files.csv_file import CsvFile
 from fluvial.producers.files.derived_columns import time_column_range
-from fluvial.producers.files.formats import RECORD_FORMATS, ReadOptions, detect_format, open_reader, open_records
+from fluvial.producers.files.formats import RECORD_FORMATS, FileOptions, detect_format, open_reader, open_records
 from fluvial.producers.files.input_files import InputFile
-from fluvial.producers.files.record_paths import Record, Steps, UnequalListsError, explode
+from fluvial.producers.files.record_paths import PathParts, Record, UnequalListsError, explode
 
 MAX_NESTING, MAX_LISTS, SAMPLE_RECORDS = 3, 6, 20
 
 
-def reshaping_options(file: InputFile, options: ReadOptions) -> list[ReadOptions]:
+def reshaping_options(file: InputFile, options: FileOptions) -> list[FileOptions]:
     """Return the options with each value of --time-columns, --sensor-columns or --explode that may fit the file."""
     if options.explode or options.time_columns or options.sensor_columns:
         return []
@@ -31,7 +31,7 @@ def reshaping_options(file: InputFile, options: ReadOptions) -> list[ReadOptions
     return list(islice(_exploded(file, options), MAX_LISTS))
 
 
-def find_row_list(file: InputFile, options: ReadOptions) -> str | None:
+def find_row_list(file: InputFile, options: FileOptions) -> str | None:
     """Return the value of --explode if a JSON file is one object around its rows, like GeoJSON and the answers of APIs."""
     if options.explode or (options.kind or detect_format(file, options.encoding)) != "ndjson":
         return None
@@ -63,7 +63,7 @@ def _names_metrics(row: Sequence[str]) -> bool:
     return 2 * sum(not names_sensor(name) for name in metrics) >= len(row)
 
 
-def _exploded(file: InputFile, options: ReadOptions) -> Iterator[ReadOptions]:
+def _exploded(file: InputFile, options: FileOptions) -> Iterator[FileOptions]:
     outer = options.explode[-1] if options.explode else ""
     records = islice(open_records(file, options).records(), SAMPLE_RECORDS)
     for path in dict.fromkeys(path for record in records for path in _list_paths(record, ())):
@@ -74,7 +74,7 @@ def _exploded(file: InputFile, options: ReadOptions) -> Iterator[ReadOptions]:
                 yield from _exploded(file, inner)
 
 
-def _list_paths(value: Any, steps: Steps) -> Iterator[str]:
+def _list_paths(value: Any, steps: PathParts) -> Iterator[str]:
     """Yield the paths at and below a value for which --explode makes rows."""
     path = ".".join(steps) or "."
     if isinstance(value, list) and value and all(isinstance(item, dict | list) for item in value):

@@ -32,8 +32,8 @@ from fluvial.producers.inference.grains import name_zone
 from fluvial.producers.inference.proposals import (
     UTC_DAYS_NOTE,
     EventTimes,
-    Extent,
     FirstView,
+    TableCoverage,
     propose_for_events,
     propose_for_rows,
 )
@@ -157,7 +157,7 @@ class _Inference:
             self._add_column(time_source, EVENT_TIME, TIMESTAMPTZ)
         time_name = self._require(time_source, TIMESTAMPTZ)
         timed_columns, times = self._select_timed_rows(columns, time)
-        proposal = propose_for_events(timed_columns, times, Extent.WHOLE)
+        proposal = propose_for_events(timed_columns, times, TableCoverage.WHOLE)
         for column in columns:
             if column.name == proposal.key:
                 self._require(column.path, column.type)

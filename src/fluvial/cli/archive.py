@@ -93,7 +93,7 @@ def archive(
     from fluvial.base.archive.archiver import Archiver, FileRolling
     from fluvial.base.archive.locations import storage_at
     from fluvial.base.archive.microseconds import convert_to_microseconds
-    from fluvial.base.diagnostics.progress import ProgressStep
+    from fluvial.base.diagnostics.progress import ProgressUpdate
     from fluvial.base.transport.gaps import AcceptedGaps
     from fluvial.services.lifecycle import stop_on_signal
 
@@ -122,7 +122,7 @@ def archive(
             rows = _row_formats(settings, held, topics if decoded else [], results or [])
             all_topics = [*topics, *(t for t in rows if t not in topics)]
             for topic in all_topics if microseconds else ():
-                report(ProgressStep(topic, "converting times to microseconds"))
+                report(ProgressUpdate(topic, "converting times to microseconds"))
                 convert_to_microseconds(storage_at(place), topic, selected)
             archiver = Archiver(
                 settings.kafka,

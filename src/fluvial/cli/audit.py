@@ -101,7 +101,7 @@ def audit(
     Example: fluvial audit building_day --recompute
     """
     from fluvial.operations.audit.auditor import Auditor
-    from fluvial.operations.audit.options import RowAuditOptions, RowSelection, WindowStarts
+    from fluvial.operations.audit.options import AuditSelection, RowAuditOptions, WindowStarts
     from fluvial.stream_apps.plan.loading import load_catalog
 
     only = {"--sample": sample, "--from": start, "--to": end, "--consistency": consistency}
@@ -122,7 +122,9 @@ def audit(
             *(None if text is None else ms_from_datetime(parse_time(text, now)) for text in (start, end))
         )
         level = settings.cassandra.read_consistency
-        rows = RowAuditOptions(RowSelection(sample, seed, starts), level, replicas, limit, wait) if recompute else None
+        rows = (
+            RowAuditOptions(AuditSelection(sample, seed, starts), level, replicas, limit, wait) if recompute else None
+        )
         with progress() as report:
             found = Auditor(
                 settings, load_catalog(settings), pipeline or [], report, partition_range(partitions)

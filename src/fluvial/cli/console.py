@@ -14,7 +14,7 @@ from fluvial.base.output.text_tables import aligned_lines
 from fluvial.errors import FluvialError
 
 if TYPE_CHECKING:
-    from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+    from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
     from fluvial.producers.files.importing import FileProgress
 
 MAX_FILE_BARS = 10
@@ -38,7 +38,7 @@ def confirm(question: str) -> None:
 
 @contextmanager
 def progress() -> Iterator["ReportProgress"]:
-    """Yield a function that shows `ProgressStep`s: progress bars on a terminal, otherwise one line per message."""
+    """Yield a function that shows `ProgressUpdate`s: progress bars on a terminal, otherwise one line per message."""
     if sys.stderr.isatty():
         with _live() as report:
             yield report
@@ -51,7 +51,7 @@ def _plain(started: float) -> "ReportProgress":
     last: dict[str, int | str] = {}
     due: dict[tuple[str, str], float] = {}
 
-    def report(step: "ProgressStep") -> None:
+    def report(step: "ProgressUpdate") -> None:
         change = 10 * step.done // step.total if step.total else step.message
         numbers = not step.total and _NUMBER.search(step.message) is not None
         words, now = (step.subject, _NUMBER.sub("#", step.message)), time.monotonic()
@@ -98,7 +98,7 @@ def _live() -> Iterator["ReportProgress"]:
     with Progress(*columns, console=Console(stderr=True)) as bars:
         tasks: dict[str, TaskID] = {}
 
-        def report(step: "ProgressStep") -> None:
+        def report(step: "ProgressUpdate") -> None:
             if step.subject not in tasks:
                 tasks[step.subject] = bars.add_task("", subject=step.subject, counted=False, total=1)
             finished = step.message.startswith("ready") or (step.total and step.done == step.total)

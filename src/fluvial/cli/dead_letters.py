@@ -434,8 +434,13 @@ def shown_as_text(shown: "DeadLetterDetails") -> None:
     ]
     if x.attempts:
         lines.append(("redriven", f"{x.attempts} time{'s' * (x.attempts > 1)}, first rejected as {x.origin}"))
-    if shown.mark is not None:
-        lines.append((shown.mark.state, _time(shown.mark.at) + (f": {shown.mark.reason}" if shown.mark.reason else "")))
+    if shown.resolution is not None:
+        lines.append(
+            (
+                shown.resolution.state,
+                _time(shown.resolution.at) + (f": {shown.resolution.reason}" if shown.resolution.reason else ""),
+            )
+        )
     width = max(len(name) for name, _ in lines)
     for name, text in lines:
         typer.echo(f"  {name:<{width}}  {text}")
@@ -444,7 +449,7 @@ def shown_as_text(shown: "DeadLetterDetails") -> None:
 
 def shown_as_json(shown: "DeadLetterDetails") -> None:
     """Print all details of one letter as a JSON object; bytes are hexadecimal."""
-    x, mark = shown.letter, shown.mark
+    x, mark = shown.letter, shown.resolution
     out: dict[str, Any] = {**_plain(x), "state": shown.state, "times_set_aside": shown.times}
     out |= {
         "payload": None if x.payload is None else x.payload.hex(),

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from typing import Any
 
 from fluvial.base.output.text_tables import aligned_lines
-from fluvial.stream_apps.declare.sql.definitions import Macro, SavedView
+from fluvial.stream_apps.declare.sql.definitions import Macro, SavedQuery
 from fluvial.stream_apps.plan.graph import Catalog
 
 
@@ -16,7 +16,7 @@ def describe_saved(catalog: Catalog, names: Collection[str]) -> list[dict[str, A
     return [*(_describe_view(catalog, view) for view in views), *(_describe_macro(catalog, one) for one in macros)]
 
 
-def _describe_view(catalog: Catalog, saved: SavedView) -> dict[str, Any]:
+def _describe_view(catalog: Catalog, saved: SavedQuery) -> dict[str, Any]:
     return {
         "saved_view": saved.name,
         "location": str(saved.declared.location),

@@ -31,7 +31,7 @@ from fluvial.paths import object_url
 if TYPE_CHECKING:
     from fluvial.operations.imports.importing import ImportSummary
     from fluvial.producers.event_topics import EventTopic
-    from fluvial.producers.files.formats import ReadOptions
+    from fluvial.producers.files.formats import FileOptions
     from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.importing import FileSummary
     from fluvial.producers.files.input_files import InputFile
@@ -184,7 +184,7 @@ def import_(
     from fluvial.producers.convert.times import TimeRules
     from fluvial.producers.convert.values import DEFAULT_NULLS
     from fluvial.producers.event_topics import completing_pipelines, event_topic
-    from fluvial.producers.files.formats import ReadOptions, open_sources
+    from fluvial.producers.files.formats import FileOptions, open_sources
     from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.input_files import input_files
     from fluvial.producers.files.source_files import ImportFileError
@@ -217,7 +217,7 @@ def import_(
     )
     if encoding is not None:
         encoding = check_encoding(encoding)
-    options = ReadOptions(
+    options = FileOptions(
         kind,
         delimiter,
         encoding,
@@ -314,7 +314,7 @@ def _suggest(
     into: "EventTopic",
     command: Sequence[str],
     files: Sequence["InputFile"],
-    options: "ReadOptions",
+    options: "FileOptions",
     request: "ImportRequest",
 ) -> None:
     """Add complete commands to the hint of an import without any mapping, if the data suggest some.

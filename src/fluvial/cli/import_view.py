@@ -14,17 +14,17 @@ from fluvial.pipelines.plan.lineage import event_topics_of
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.events import EventRows
-from fluvial.producers.files.importing import Series
+from fluvial.producers.files.importing import ImportedSeries
 
 if TYPE_CHECKING:
-    from fluvial.producers.files.suggest.commands import Suggestion
+    from fluvial.producers.files.suggest.commands import ImportSuggestion
     from fluvial.stream_apps.plan.graph import Catalog
 
 MAX_WIDTH = 40
 MAX_SERIES = 20
 
 
-def suggestion_text(command: Sequence[str], suggestions: Sequence["Suggestion"]) -> str:
+def suggestion_text(command: Sequence[str], suggestions: Sequence["ImportSuggestion"]) -> str:
     """Return the suggested commands, each with what to check. Remarks that apply to all of them come last."""
     shared = [remark for remark in suggestions[0].remarks if all(remark in s.remarks for s in suggestions)]
     alone = len(suggestions) == 1
@@ -43,7 +43,7 @@ def late_event_lines(catalog: "Catalog", topic: str) -> Iterator[str]:
         yield f"Note: late events are dropped by {', '.join(dropping)}. `fluvial ledger` counts them, `fluvial replay` adds them."
 
 
-def series_lines(series: Sequence[Series], per_second: int) -> Iterator[str]:
+def series_lines(series: Sequence[ImportedSeries], per_second: int) -> Iterator[str]:
     """Yield aligned lines with the number of events, the first and last time and the range of values of each series."""
     if not series:
         return

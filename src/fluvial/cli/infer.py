@@ -83,7 +83,7 @@ def infer(
         from fluvial.producers.convert.time_formats import check_format
         from fluvial.producers.convert.times import TimeRules
         from fluvial.producers.convert.values import DEFAULT_NULLS
-        from fluvial.producers.files.formats import ReadOptions, open_sources
+        from fluvial.producers.files.formats import FileOptions, open_sources
         from fluvial.producers.files.import_plan import ImportRequest
         from fluvial.producers.files.input_files import input_files
         from fluvial.producers.files.suggest.shapes import find_row_list
@@ -94,7 +94,7 @@ def infer(
         times = TimeRules(parse_zone_option(timezone) if timezone else None, time_format=check_format(time_format))
         request = ImportRequest(times=times, decimal=decimal, nulls=DEFAULT_NULLS if null is None else tuple(null))
         encoding = None if encoding is None else check_encoding(encoding)
-        options = ReadOptions(None, delimiter, encoding, header_line, sheet, decimal, tuple(explode or ()))
+        options = FileOptions(None, delimiter, encoding, header_line, sheet, decimal, tuple(explode or ()))
         files = input_files([path], member)
         import_options = list(list_given_options(context, "--sample", "--sql"))
         if row_list := find_row_list(files[0], options):

@@ -83,7 +83,7 @@ def load(
     from fluvial.pipelines.lookups.versions import read_history
     from fluvial.producers.convert.time_formats import check_format
     from fluvial.producers.convert.times import TimeRules
-    from fluvial.producers.files.formats import ReadOptions, open_sources
+    from fluvial.producers.files.formats import FileOptions, open_sources
     from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.input_files import input_files
     from fluvial.producers.files.text_files import check_encoding
@@ -94,7 +94,7 @@ def load(
     columns, values = parse_pairs("--map", maps or ()), parse_pairs("--constant", constants or ())
     request = ImportRequest(columns, values, times=times, decimal=decimal)
     encoding = None if encoding is None else check_encoding(encoding)
-    options = ReadOptions(
+    options = FileOptions(
         encoding=encoding, header_line=header_line, sheet=sheet, decimal=decimal, may_have_units=False
     )
     sources = open_sources(input_files(files), options)

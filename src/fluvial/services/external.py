@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from fluvial.base.diagnostics.metrics import MetricFamily
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.avro.schema import DatumWriter, load_schema
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.gaps import AcceptedGaps
@@ -70,7 +70,7 @@ class Copiers:
         """
 
         def report_remaining(source: str, remaining: int) -> None:
-            report(ProgressStep(source, f"{remaining:,} records to copy" if remaining else "ready: copied"))
+            report(ProgressUpdate(source, f"{remaining:,} records to copy" if remaining else "ready: copied"))
 
         self._tasks = [asyncio.create_task(c.catch_up(partial(report_remaining, c.source))) for c in self._copiers]
         if self._tasks:

@@ -10,7 +10,7 @@ from functools import partial
 
 from faust.types import TP
 
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.diagnostics.traces import traced
 from fluvial.base.process_share import read_process_share
 from fluvial.base.transport.bad_ranges import BadRangeError
@@ -133,7 +133,7 @@ async def _run_bounded(
     written_views: Sequence[str],
 ) -> bool:
     progress = GroupProgress(settings.kafka)
-    report(ProgressStep("worker", "starting; without `fluvial compile`, the first start takes up to a minute"))
+    report(ProgressUpdate("worker", "starting; without `fluvial compile`, the first start takes up to a minute"))
     async with (
         open_copiers(settings, catalog, from_available) as copiers,
         _worker_and_sink(settings, catalog, from_available, written_views=written_views) as (worker, sink),
@@ -239,12 +239,12 @@ async def _caught_up(
         if await pipelines.close_overtaken_windows():
             continue
         if pending := sum(repairs.pending for stage in worker.stages.values() for repairs in stage.repairs.values()):
-            report(ProgressStep("worker", f"repairing the rows of {pending:,} late events"))
+            report(ProgressUpdate("worker", f"repairing the rows of {pending:,} late events"))
         await pipelines.repair_all()
         if pipelines.repair_jobs == repair_jobs:  # otherwise, corrections may be on their way to other pipelines
             break
     while pending := sum(map(pending_corrections, worker.stages.values())):
-        report(ProgressStep("worker", f"correcting the alerts of {pending:,} keys"))
+        report(ProgressUpdate("worker", f"correcting the alerts of {pending:,} keys"))
         await asyncio.sleep(POLL_SECONDS)
     await worker.finish()
     await worker.flusher.publish_open_rows()
@@ -307,7 +307,7 @@ async def _wait_for_no_lag(
     """
 
     def report_lag(lag: int) -> None:
-        report(ProgressStep(name, f"{lag:,} records to go" if lag else "ready: caught up"))
+        report(ProgressUpdate(name, f"{lag:,} records to go" if lag else "ready: caught up"))
 
     ends = None
     while True:

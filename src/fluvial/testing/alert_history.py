@@ -8,7 +8,7 @@ import numpy as np
 
 from fluvial.pipelines.alerts.history import stored_alert_rows
 from fluvial.pipelines.declare.alert_rules import AlertRule
-from fluvial.pipelines.operators.alerts.corrections.evaluation import StoredRows
+from fluvial.pipelines.operators.alerts.corrections.evaluation import FinalKeyRows
 from fluvial.pipelines.operators.alerts.state import AlertRows
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.serving.alerts.stored import TABLE
@@ -34,12 +34,12 @@ class MemoryHistory:
 
     def final_rows(
         self, pipeline: PlannedPipeline, column: str, key: Sequence[str], begin: int, end: int
-    ) -> StoredRows:
+    ) -> FinalKeyRows:
         """Return the rows of a key that start in a range."""
         rows = [r for r in self._series(pipeline, key) if r["final"] and r.get(column) is not None]
         rows = sorted((r for r in rows if begin <= r["window_start"] < end), key=lambda r: r["window_start"])
         start, stop = (np.array([r[name] for r in rows], np.int64) for name in ("window_start", "window_end"))
-        return StoredRows(start, stop, np.array([r[column] for r in rows], np.float64))
+        return FinalKeyRows(start, stop, np.array([r[column] for r in rows], np.float64))
 
     def first_start(self, pipeline: PlannedPipeline, key: Sequence[str]) -> int | None:
         """Return the start of a key's first row."""

@@ -28,7 +28,7 @@ REBALANCE_SECONDS = 20.0
 
 
 @dataclass(slots=True)
-class Log:
+class PartitionLog:
     """The log of a partition; ``end`` is its end offset, and retention has deleted the offsets before ``start``."""
 
     records: list[PlainRecord] = field(default_factory=list)
@@ -58,14 +58,14 @@ class SimulatedKafka:
         self.start_ms = start_ms
         self.rng = rng
         self.conditions = conditions
-        self.topics: dict[str, list[Log]] = {}
+        self.topics: dict[str, list[PartitionLog]] = {}
         self.stalled_until = 0.0
         self._last_arrival: dict[tuple[str, str, int], float] = {}
         self._broken_links: set[tuple[str, str, int]] = set()
         self._listeners: dict[str, list[tuple[Process, Callable[[], None]]]] = defaultdict(list)
 
     def create(self, topic: str, partitions: int) -> None:
-        self.topics[topic] = [Log() for _ in range(partitions)]
+        self.topics[topic] = [PartitionLog() for _ in range(partitions)]
 
     @property
     def now_ms(self) -> int:

@@ -48,7 +48,7 @@ from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, StageO
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
-from fluvial.testing.view_tables import ViewTable
+from fluvial.testing.view_tables import MemoryViewTable
 
 # The timestamp of all records, so that no event is too far ahead of it.
 ANY_TIME_MS = 1 << 60
@@ -271,7 +271,7 @@ class MemoryWorker:
         # The given events with their numbers, by topic, partition and offset.
         self._events: dict[tuple[str, int, int], tuple[int, Event]] = {}
         self._tables: dict[str, dict[tuple[Any, ...], dict[str, Any]]] = {p.name: {} for p in deployment.pipelines}
-        self._views = {view.name: ViewTable(view, clock_ms) for view in deployment.catalog.views}
+        self._views = {view.name: MemoryViewTable(view, clock_ms) for view in deployment.catalog.views}
         # By rule, key and the start of the window.
         self._alerts: dict[tuple[str, str, datetime], dict[str, Any]] = {}
         self._late: list[tuple[int, LateEvent]] = []

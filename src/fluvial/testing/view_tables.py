@@ -15,7 +15,7 @@ from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.worker.operators.protocol import ResultChanges
 
 
-class ViewTable:
+class MemoryViewTable:
     """Applies the changes of a view in the order in which they are computed. It leaves out rows that expire by ``now_ms``."""
 
     def __init__(self, view: PlannedView, now_ms: int) -> None:

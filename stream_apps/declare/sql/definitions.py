@@ -256,7 +256,7 @@ class View:
 
 
 @dataclass(frozen=True, slots=True)
-class SavedView:
+class SavedQuery:
     """A valid saved query.
 
     Attributes:

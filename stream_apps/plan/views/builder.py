@@ -6,10 +6,10 @@ from dataclasses import replace
 from fluvial.base.results.layout import NULL_TYPE
 from fluvial.stream_apps.declare.sql.definitions import OnExpiry, SqlTable
 from fluvial.stream_apps.declare.sql.functions import find_stored_names
-from fluvial.stream_apps.plan.views.faults import Fault
+from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.nodes import (
-    HOME,
     ID,
+    LOGICAL_PARTITION,
     POSITION,
     SCOPE,
     SHUFFLE,
@@ -86,11 +86,11 @@ class Builder:
     """
 
     def __init__(self) -> None:
-        self.types = {ID: "BIGINT", SCOPE: "BIGINT", POSITION: "BIGINT", SIGN: "TINYINT", HOME: "BIGINT"}
+        self.types = {ID: "BIGINT", SCOPE: "BIGINT", POSITION: "BIGINT", SIGN: "TINYINT", LOGICAL_PARTITION: "BIGINT"}
         self.labels: dict[str, str] = {}
         self.window_ends: dict[str, Tree] = {}
         self.planned_queries = 0
-        self.faults: set[Fault] = set()
+        self.faults: set[PlanFault] = set()
         self.is_correcting = False
         self.variant: str | None = None
         self.is_varied = False
@@ -100,7 +100,7 @@ class Builder:
         self.event_times: set[str] = set()
         self.identities: list[set[str]] = []
 
-    def corrects(self, fault: Fault) -> bool:
+    def corrects(self, fault: PlanFault) -> bool:
         """Record that a fault applies to the view, and return whether to avoid it in this plan."""
         self.faults.add(fault)
         return self.is_correcting
@@ -123,7 +123,7 @@ class Builder:
             nulls = (f"NULL::{self.types[column]} AS {column}" for column in (ID, SCOPE, POSITION, SIGN, *node.columns))
             tables.append(f"__input{number} AS (SELECT {', '.join(nulls)})")
         described = describe(f"WITH {', '.join(tables)} {query}" if tables else query)
-        if any(NULL_TYPE in sql_type for _, sql_type in described) and not self.corrects(Fault.UNTYPED_NULL):
+        if any(NULL_TYPE in sql_type for _, sql_type in described) and not self.corrects(PlanFault.UNTYPED_NULL):
             return tuple((name, sql_type.replace(NULL_TYPE, "INTEGER")) for name, sql_type in described)
         return described
 

@@ -10,8 +10,8 @@ from typing import Any
 from fluvial.stream_apps.plan.views.builder import Builder, calls_function, columns_of
 from fluvial.stream_apps.plan.views.clock import reads_clock
 from fluvial.stream_apps.plan.views.clock_filters import find_value_side, normalize_comparisons, plan_comparisons
-from fluvial.stream_apps.plan.views.clock_steps import moves_in_steps
 from fluvial.stream_apps.plan.views.nodes import ClockFilter, Node, is_time
+from fluvial.stream_apps.plan.views.rounded_clocks import moves_in_steps
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     column_of,

@@ -8,7 +8,12 @@ import duckdb
 from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.plan.views.builder import measure_interval
 from fluvial.stream_apps.plan.views.from_clause import macro_arguments
-from fluvial.stream_apps.plan.views.memory_meter import MAX_VALUE_BYTES, LimitExceededError, Limits, enforce_limits
+from fluvial.stream_apps.plan.views.memory_meter import (
+    MAX_VALUE_BYTES,
+    LimitExceededError,
+    StatementLimits,
+    enforce_limits,
+)
 from fluvial.stream_apps.plan.views.metering import find_constant_calls, meter_query
 from fluvial.stream_apps.plan.views.references import locate
 from fluvial.stream_apps.plan.views.syntax import (
@@ -55,7 +60,7 @@ def check_constant_sizes(view: View, cursor: Any) -> None:
     for culprit, statement in (*probes, (query, f"DESCRIBE {metered}")):
         try:
             # Other errors are explained when the view itself is bound.
-            with enforce_limits(Limits(is_per_vector=True)), suppress(duckdb.Error):
+            with enforce_limits(StatementLimits(is_per_vector=True)), suppress(duckdb.Error):
                 cursor.execute(statement).fetchall()
         except LimitExceededError:
             locate(view, culprit).refuse(

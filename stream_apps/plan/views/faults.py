@@ -7,7 +7,7 @@ from enum import Enum, unique
 
 
 @unique
-class Fault(Enum):
+class PlanFault(Enum):
     """Its value follows "its plan" in messages, and is not stored."""
 
     DECIMAL_MEAN = "can round a mean of decimals to another cent"
@@ -22,4 +22,4 @@ class Fault(Enum):
 
 
 # These are within the documented tolerance and limits, so they are not worth a warning.
-MINOR_FAULTS = frozenset((Fault.INTEGER_MEAN, Fault.REMOVED_DOUBLES, Fault.TIED_TIMES))
+MINOR_FAULTS = frozenset((PlanFault.INTEGER_MEAN, PlanFault.REMOVED_DOUBLES, PlanFault.TIED_TIMES))

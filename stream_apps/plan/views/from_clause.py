@@ -9,7 +9,7 @@ import duckdb
 
 from fluvial.stream_apps.plan.views.builder import Builder, columns_of
 from fluvial.stream_apps.plan.views.database import MACRO_PARAMETERS
-from fluvial.stream_apps.plan.views.faults import Fault
+from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.filters import plan_filter, split_condition
 from fluvial.stream_apps.plan.views.joins import plan_join, plan_lateral
 from fluvial.stream_apps.plan.views.names import Field, Namespace, Relation, find_fields, find_shadowed_tables
@@ -220,7 +220,7 @@ def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relat
     right, row_source, lateral = _plan_right_side(environment, left, join["right"], kind)
     if kind in ("LEFT", "SEMI", "ANTI") and not row_source:
         ambiguous = _find_ambiguous(builder, with_subqueries, right, join["left"])
-        if ambiguous and builder.corrects(Fault.TABLE_OR_COLUMN):
+        if ambiguous and builder.corrects(PlanFault.TABLE_OR_COLUMN):
             raise NotDivisibleError(Obstacle.SUBQUERY_IN_OUTER_JOIN)
         right = environment.subqueries.filter_early(right, with_subqueries)
     pairs = _pair_common_fields(join, left, right)
@@ -262,7 +262,7 @@ def _plan_left_side(environment: Environment, join: Tree, where: list[Tree]) -> 
     conditions = list(where)
     left = plan_from(environment, join["left"], where)
     ambiguous = _find_ambiguous(builder, conditions, left, join["right"])
-    postponed = ambiguous if ambiguous and builder.corrects(Fault.TABLE_OR_COLUMN) else []
+    postponed = ambiguous if ambiguous and builder.corrects(PlanFault.TABLE_OR_COLUMN) else []
     if postponed:  # the joins inside of the left side must not apply them either
         where[:] = [condition for condition in conditions if condition not in postponed]
         left = plan_from(environment, join["left"], where)

@@ -60,7 +60,7 @@ class Allocation(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class StatementLimits:
     """What one statement may build.
 
     Attributes:
@@ -91,13 +91,13 @@ class Limits:
             raise LimitExceededError(f"it yields more than {self.result_rows:,} rows")
 
 
-DEFAULT_LIMITS = Limits()
-NO_LIMITS = Limits(value_bytes=1 << 62, result_bytes=1 << 62, database_bytes=None, iterations=1 << 62)
+DEFAULT_LIMITS = StatementLimits()
+NO_LIMITS = StatementLimits(value_bytes=1 << 62, result_bytes=1 << 62, database_bytes=None, iterations=1 << 62)
 
 
 @dataclass(slots=True)
 class _Meter:
-    limits: Limits
+    limits: StatementLimits
     constant_copies: int
     value_bytes: float = 0
     constant_bytes: float = 0
@@ -124,7 +124,7 @@ class _Meter:
 
 
 @contextmanager
-def enforce_limits(limits: Limits, input_rows: int = 1) -> Iterator[None]:
+def enforce_limits(limits: StatementLimits, input_rows: int = 1) -> Iterator[None]:
     """Apply limits to the metered statement that this thread runs in the block.
 
     Raises:

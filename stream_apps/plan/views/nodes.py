@@ -21,7 +21,7 @@ ID = "__id"  # identifies a row among those of its node
 SIGN = "__sign"  # 1: the row is added; −1: it is removed
 SCOPE = "__scope"  # a hash of the row's scope; see `scopes_of`
 POSITION = "__position"  # orders the rows of a scope
-HOME = "__home"  # the partition under which a row is published; see `nodes.homes`
+LOGICAL_PARTITION = "__home"  # the partition under which a row is published; see `nodes.logical_partitions`
 # Columns that statements return.
 IDENTITY = "__identity"  # the prefix of those that tell the rows of one scope and position apart
 IS_STALE = "__is_stale"  # see `Total`

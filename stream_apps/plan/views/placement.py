@@ -54,7 +54,7 @@ def needs_partitioner(view: "PlannedView", place: str) -> bool:
 
 
 def keeps_ids(node: Node) -> bool:
-    """Return whether each row of a node derives its id from one input row in the same task, and so has its home."""
+    """Return whether each row of a node derives its id from one input row in the same task, and so has its logical partition."""
     return isinstance(node, Map | Union | ClockFilter)
 
 
@@ -112,7 +112,7 @@ def adapt_exchange(view: "PlannedView", exchange: Exchange) -> Exchange:
     """Return an exchange with the key and the columns that senders use in the division of its view."""
     if not view.division.is_routed or exchange not in trace_ids(view.nodes[-1]):
         return exchange
-    # The receiver needs the key for the homes of the rows.
+    # The receiver needs the key for the logical partitions of the rows.
     dropped_key = [column for column in dict.fromkeys(exchange.key) if column not in (ID, *exchange.columns)]
     key = () if has_alerts_in_one_task(view) else exchange.key
     return replace(exchange, key=key, columns=(*exchange.columns, *dropped_key))

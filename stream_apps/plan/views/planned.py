@@ -14,7 +14,7 @@ from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable, Vie
 from fluvial.stream_apps.declare.sql.functions import restore_names
 from fluvial.stream_apps.plan.views.digests import digest_plan
 from fluvial.stream_apps.plan.views.duckdb_version import add_duckdb_version
-from fluvial.stream_apps.plan.views.faults import Fault
+from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.nodes import (
     SHUFFLE,
     ClockFilter,
@@ -132,7 +132,7 @@ class PlannedView:
     compact_nodes: tuple[Node, ...] = ()
     combined_totals: frozenset[str] = frozenset()
     oldest_version: int = 1
-    faults: frozenset[Fault] = frozenset()
+    faults: frozenset[PlanFault] = frozenset()
     declared_layout: ViewLayout | None = None
     former_layout: ViewLayout | None = None
     place_columns: tuple[str, ...] = ()

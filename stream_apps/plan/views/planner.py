@@ -20,7 +20,7 @@ from fluvial.stream_apps.plan.views.compact.unused_items import drop_unused_item
 from fluvial.stream_apps.plan.views.complexity import naming_reader
 from fluvial.stream_apps.plan.views.declared_layout import LayoutChooser, resolve_order
 from fluvial.stream_apps.plan.views.expiry.kept_events import keep_events, passes_on_single_events
-from fluvial.stream_apps.plan.views.faults import Fault
+from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.from_clause import tables_in
 from fluvial.stream_apps.plan.views.function_calls import parse_view
 from fluvial.stream_apps.plan.views.lossy_types import inline_lossy_columns, is_lossy, loses_values
@@ -204,7 +204,7 @@ def _divide(
         result = planner.plan_query(_include_views(query, upstream))
     else:
         result = _add_views(planner, upstream, scanned).plan_query(query)
-    if _is_lossless(builder, result) or not builder.corrects(Fault.LOSSY_TYPE):
+    if _is_lossless(builder, result) or not builder.corrects(PlanFault.LOSSY_TYPE):
         return result
     sources = {builder.new_column(builder.types[one.column], one.name): one.column for one in result.fields}
     fields = tuple(Field(one.name, column) for one, column in zip(result.fields, sources, strict=True))

@@ -8,7 +8,7 @@ from fluvial.stream_apps.plan.views.display_order import find_order_by, find_ran
 from fluvial.stream_apps.plan.views.nodes import Recompute, Scan
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.syntax import parse_query
-from fluvial.stream_apps.plan.views.time_step import find_time_step
+from fluvial.stream_apps.plan.views.time_grid import find_time_grid
 
 
 def derive_hints(view: PlannedView) -> ReadingHints:
@@ -20,7 +20,7 @@ def derive_hints(view: PlannedView) -> ReadingHints:
     order = to_sort_keys(declared_order) or find_order_by(query, columns)
     ranking = [] if order or _keeps_only_first_rank(view) else find_ranking(query, columns)
     time = view.layout.time or _find_time(view, order or ranking)
-    step = find_time_step(view, time) if time else None
+    step = find_time_grid(view, time) if time else None
     return ReadingHints(time, tuple(order or ranking), bool(ranking), step)
 
 

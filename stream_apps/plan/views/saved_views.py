@@ -12,7 +12,7 @@ import duckdb
 
 from fluvial.base.formats.duckdb_extensions import explain_missing_extension
 from fluvial.base.formats.quoting import quote_name
-from fluvial.stream_apps.declare.sql.definitions import Location, Macro, SavedView, SqlColumn, SqlTable, View
+from fluvial.stream_apps.declare.sql.definitions import Location, Macro, SavedQuery, SqlColumn, SqlTable, View
 from fluvial.stream_apps.declare.sql.functions import restore_names
 from fluvial.stream_apps.declare.sql.tokens import tokenize
 from fluvial.stream_apps.plan.drafts import GraphDraft
@@ -31,7 +31,7 @@ _READERS_TABLE = re.compile(r"alerts|series|(archived_|events_|raw:).+")
 
 def check_saved(
     graph: GraphDraft, views: Sequence[View], resolver: ViewResolver, refused: RefusedViews
-) -> dict[str, SavedView]:
+) -> dict[str, SavedQuery]:
     """Return the saved queries among all expanded views, by their names in lower case. The others must have been planned.
 
     Raises:
@@ -60,13 +60,13 @@ class _SavedChecker:
         self._graph = graph
         self._resolver = resolver
         self._views = {view.name.lower(): view for view in views}
-        self._saved: dict[str, SavedView] = {}
+        self._saved: dict[str, SavedQuery] = {}
         self._stand_ins: set[str] = set()
         self._unbound_functions = {"fill_gaps"}
         pipelines = [name for pipeline in graph.pipelines for name in (pipeline.name, pipeline.table.name)]
         self._readers_tables = {name.lower() for name in (*pipelines, *graph.lookups)}
 
-    def check_view(self, view: View, readers: tuple[str, ...] = ()) -> SavedView:
+    def check_view(self, view: View, readers: tuple[str, ...] = ()) -> SavedQuery:
         """Return a saved query with what it reads. ``readers`` are those that wait for it."""
         if view.name not in self._saved:
             with refusing_oversized(view):
@@ -76,7 +76,7 @@ class _SavedChecker:
                 can_bind = all(is_created) and self._unbound_functions.isdisjoint(find_called_names([view.select]))
                 columns = bind_query(view, self._cursor, {}).columns if can_bind else ()
             sources = dict.fromkeys(reference.name.lower() for reference in references)
-            self._saved[view.name] = SavedView(view, tuple(sources), columns)
+            self._saved[view.name] = SavedQuery(view, tuple(sources), columns)
         return self._saved[view.name]
 
     def check_macros(self, macros: Mapping[str, Macro]) -> None:

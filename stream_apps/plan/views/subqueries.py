@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.clock_flags import plan_flags
 from fluvial.stream_apps.plan.views.compact.correlated import compact_correlated, compact_existence
-from fluvial.stream_apps.plan.views.faults import Fault
+from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.filters import filter_here, plan_filter, split_condition
 from fluvial.stream_apps.plan.views.from_clause import Correlated, Environment, plan_from, tables_in, take_conditions
 from fluvial.stream_apps.plan.views.joins import plan_subquery
@@ -55,7 +55,7 @@ class SubqueryPlanner:
             inner = self._environment.plan_query(query)
             columns = inner.columns
             if expression["subquery_type"] == "EXISTS" and can_fail(self._builder, inner.node, set(columns)):
-                columns = ["1"] if self._builder.corrects(Fault.UNUSED_COLUMN) else columns
+                columns = ["1"] if self._builder.corrects(PlanFault.UNUSED_COLUMN) else columns
             plan = Correlated(inner.node, parse_query(f"SELECT {', '.join(columns)} FROM __input1"))
         except NotDivisibleError:  # it names columns of the outer query
             plan = self.plan_correlated(query, outer)
@@ -72,7 +72,7 @@ class SubqueryPlanner:
         inner = self.filter_early(plan_from(self._environment, query["from_table"], where), where)
         # The members of an inner column hide an outer table of its name.
         hidden = find_shadowed_tables(query, inner.fields, self._builder.types) & {one.table for one in outer.fields}
-        if hidden and self._builder.corrects(Fault.TABLE_OR_COLUMN):
+        if hidden and self._builder.corrects(PlanFault.TABLE_OR_COLUMN):
             fields = (replace(one, table="") if one.table in hidden else one for one in outer.fields)
             outer = replace(outer, fields=tuple(fields))
         select, namespace = Namespace(inner.fields, outer=outer).resolve_select(query["select_list"])

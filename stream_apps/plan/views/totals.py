@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import Builder
 from fluvial.stream_apps.plan.views.expiry.event_times import list_frozen_times
-from fluvial.stream_apps.plan.views.faults import Fault
+from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.nodes import (
     IS_STALE,
     POSITION,
@@ -56,7 +56,7 @@ def only_if(condition: str | None, value: str) -> str:
 def print_mean(builder: Builder, total: str, count: str, sql_type: str) -> str:
     """Return the mean of values of a type. Converting an exact sum to a double before the division would round it twice."""
     decimal = re.fullmatch(r"DECIMAL\(\d+,\d+\)", sql_type)
-    fault = Fault.DECIMAL_MEAN if decimal else Fault.INTEGER_MEAN
+    fault = PlanFault.DECIMAL_MEAN if decimal else PlanFault.INTEGER_MEAN
     if (decimal or sql_type in ("BIGINT", "UBIGINT", "HUGEINT")) and builder.corrects(fault):
         # Through a text, because multiplying by a power of ten could overflow.
         digits = f"translate({total}::VARCHAR, '.', '')::HUGEINT" if decimal else f"{total}::HUGEINT"
@@ -165,7 +165,7 @@ class TotalPlanner:
             self._stale_conditions.append(
                 f"NOT isfinite(sum({total})) OR {self._merged[magnitude]} > {MOST_CANCELLATION} * abs(sum({total}))"
             )
-            if self._builder.corrects(Fault.REMOVED_DOUBLES):
+            if self._builder.corrects(PlanFault.REMOVED_DOUBLES):
                 high, low = self._add_exact_parts(term)
                 self._double_sums[total] = magnitude, high, low
         return total

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import Builder
-from fluvial.stream_apps.plan.views.faults import Fault
+from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.lossy_types import is_lossy
 from fluvial.stream_apps.plan.views.names import Field, Relation
 from fluvial.stream_apps.plan.views.nodes import DeltaJoin, KeptEvents, Map, Node, Recompute, Scan, Traits, ViewScan
@@ -36,7 +36,7 @@ def is_worth_scanning(view: PlannedView) -> bool:
 def keeps_types(view: PlannedView) -> bool:
     """Return whether a reader gets from its rows the same types and values as from its query."""
     has_lossy_column = any(is_lossy(column.type) for column in view.columns)
-    return not has_lossy_column and view.faults.isdisjoint((Fault.LOSSY_TYPE, Fault.UNTYPED_NULL))
+    return not has_lossy_column and view.faults.isdisjoint((PlanFault.LOSSY_TYPE, PlanFault.UNTYPED_NULL))
 
 
 def scan_view(builder: Builder, view: PlannedView) -> Relation:

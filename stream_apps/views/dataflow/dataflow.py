@@ -19,7 +19,7 @@ from fluvial.base.results.layout import PLACE
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.expiry.orphans import plan_orphan_removal
-from fluvial.stream_apps.plan.views.nodes import HOME, ID, SIGN, Exchange, Node, Scan, ViewScan
+from fluvial.stream_apps.plan.views.nodes import ID, LOGICAL_PARTITION, SIGN, Exchange, Node, Scan, ViewScan
 from fluvial.stream_apps.plan.views.placement import keeps_ids
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.readable import trace_output
@@ -29,8 +29,8 @@ from fluvial.stream_apps.views.dataflow.inbox import TABLE, Inbox
 from fluvial.stream_apps.views.dataflow.orphans import drop_before_frontier, remove_orphans
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.factory import open_runner
-from fluvial.stream_apps.views.nodes.homes import Homes, derive_node_homes
-from fluvial.stream_apps.views.nodes.runner import NodeRunner, RefreshContext, Rows, Status
+from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions, derive_logical_partitions
+from fluvial.stream_apps.views.nodes.runner import NodeRunner, RefreshContext, Rows, RunnerStatus
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
     chain_changes,
@@ -77,14 +77,14 @@ class Refreshed:
     Attributes:
         exchanged: the changes to send, by the number of their exchange.
         purged: the exchanges whose receivers must purge their stores after these changes.
-        survivors: those to send after these changes, by exchange and mark.
+        remaining_rows: those to send after these changes, by exchange and mark.
         last_changes: those of the last node. An id has at most one removal and then one addition.
     """
 
     exchanged: dict[int, pa.Table] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
     purged: list[int] = field(default_factory=list)
-    survivors: dict[int, dict[ErasureMark, pa.Table | None]] = field(default_factory=dict)
+    remaining_rows: dict[int, dict[ErasureMark, pa.Table | None]] = field(default_factory=dict)
     last_changes: pa.Table | None = None
 
 
@@ -100,7 +100,7 @@ class Dataflow:
     """Runs the nodes of a view in one partition. Its output follows from the changes, and from where refreshes are between them.
 
     Attributes:
-        homes: None in division 0, where all rows have the partition as their home.
+        logical_partitions: None in division 0, where all rows have the partition as their logical partition.
         inbox: the input for the next refresh.
         runners: by the numbers of their nodes. Whoever changes one calls `update_statuses`.
         status: that of all runners together.
@@ -116,7 +116,7 @@ class Dataflow:
         partition: int,
         workspace: Workspace,
         table: StoredTable | None,
-        homes: Homes | None = None,
+        logical_partitions: LogicalPartitions | None = None,
         *,
         is_append_only: bool = False,
     ) -> None:
@@ -124,8 +124,8 @@ class Dataflow:
         self._view = view
         self._place = place
         self.partition = partition
-        self.homes = homes or (Homes() if view.division.is_routed else None)
-        self._has_several_homes = self.homes is not None and self.homes.count > 1
+        self.logical_partitions = logical_partitions or (LogicalPartitions() if view.division.is_routed else None)
+        self._has_several_logical_partitions = self.logical_partitions is not None and self.logical_partitions.count > 1
         self.runners = {
             number: self._open_runner(node, workspace, is_append_only=is_append_only)
             for number, node in enumerate(view.nodes)
@@ -141,19 +141,19 @@ class Dataflow:
         self.memory_mb = INITIAL_MEMORY_MB
         self.untracked_oversized = 0
         self._usage = defaultdict[int, Usage](Usage)
-        self.status = Status()
+        self.status = RunnerStatus()
         self._statuses = dict.fromkeys(self.runners, self.status)
         self.update_statuses(self.runners)
 
     def _open_runner(self, node: Node, workspace: Workspace, *, is_append_only: bool) -> NodeRunner:
-        homes = derive_node_homes(self._view, node, self.partition, self.homes)
-        if is_append_only:  # a frozen state publishes nothing, and views with other homes may inherit it
-            homes = replace(homes, columns=())
-        return open_runner(self._view, node, workspace, homes, is_append_only=is_append_only)
+        logical_partitions = derive_logical_partitions(self._view, node, self.partition, self.logical_partitions)
+        if is_append_only:  # a frozen state publishes nothing, and views with other logical partitions may inherit it
+            logical_partitions = replace(logical_partitions, columns=())
+        return open_runner(self._view, node, workspace, logical_partitions, is_append_only=is_append_only)
 
-    def list_home_columns(self, number: int) -> tuple[str, ...]:
-        """Return `HOME`, if the node with a number runs here and passes that column on."""
-        return self.runners[number].home_columns if number in self.runners else ()
+    def list_logical_partition_columns(self, number: int) -> tuple[str, ...]:
+        """Return `LOGICAL_PARTITION`, if the node with a number runs here and passes that column on."""
+        return self.runners[number].logical_partition_columns if number in self.runners else ()
 
     def purge(self, channel: int) -> None:
         """Let a purge follow the changes of a channel. An erasure needs it even without rows: old versions may have the id."""
@@ -199,13 +199,13 @@ class Dataflow:
         while self.status.is_behind and _can_add_passes(passes, 1):
             passes.append(self._run_pass({}, request))
         for erasure in self.erasures.pending:
-            while self._can_read_survivors(erasure, request) and (due_nodes := erasure.list_due_sweeps()):
+            while self._can_read_remaining_rows(erasure, request) and (due_nodes := erasure.list_due_sweeps()):
                 passes.append(self._sweep(erasure, due_nodes[0], request))
         refreshed = _chain_passes(passes)
         for erasure in self.erasures.pending:
             erasure.follow_output(refreshed.last_changes)
-            if self._can_read_survivors(erasure, request):
-                self._send_survivors(erasure, request, refreshed)
+            if self._can_read_remaining_rows(erasure, request):
+                self._send_remaining_rows(erasure, request, refreshed)
         refreshed.failures = self._add_keys(refreshed.failures, request.table, arrived.get(TABLE))
         if self.has_pending_purge:
             refreshed.purged = self._advance_purges()
@@ -243,8 +243,8 @@ class Dataflow:
                 if self._last_readers[source] == number:  # free the memory early
                     changes.pop(source, None)
             runner = self.runners[number]
-            if self._has_several_homes and not self._takes_homes(number):
-                inputs = [None if rows is None else _drop_homes(rows) for rows in inputs]
+            if self._has_several_logical_partitions and not self._takes_logical_partitions(number):
+                inputs = [None if rows is None else _drop_logical_partitions(rows) for rows in inputs]
             earlier_failures = len(failures)
             started = read_cpu_seconds()
             output = runner.refresh(inputs, context)
@@ -260,10 +260,12 @@ class Dataflow:
         refreshed.last_changes = changes.get(len(self._view.nodes) - 1)
         return refreshed
 
-    def _takes_homes(self, number: int) -> bool:
-        """Return whether a node expects `HOME` in its input. Another reader of that input may need it."""
+    def _takes_logical_partitions(self, number: int) -> bool:
+        """Return whether a node expects `LOGICAL_PARTITION` in its input. Another reader of that input may need it."""
         node = self._view.nodes[number]
-        return isinstance(node, Scan | ViewScan) or (keeps_ids(node) and bool(self.runners[number].home_columns))
+        return isinstance(node, Scan | ViewScan) or (
+            keeps_ids(node) and bool(self.runners[number].logical_partition_columns)
+        )
 
     def _can_wait(self, request: RefreshRequest, node: Node) -> bool:
         if self.has_pending_purge or self.status.needs_table:
@@ -308,7 +310,7 @@ class Dataflow:
 
     # --- orphans
 
-    def _can_read_survivors(self, erasure: PendingErasure, request: RefreshRequest) -> bool:
+    def _can_read_remaining_rows(self, erasure: PendingErasure, request: RefreshRequest) -> bool:
         """Return whether no change is on its way from one node to another."""
         has_work = bool(self.inbox.changes) or self.status.is_dirty or self.is_backfilling
         return not has_work and not (request.is_table_ahead and erasure.needs_table)
@@ -322,8 +324,8 @@ class Dataflow:
         erasure.unswept.remove(number)
         if (removal := plan_orphan_removal(node, erasure.id_columns, frontiers)) is None:
             return Refreshed()
-        survivors = [self._read_survivors(erasure, source, request.table) for source in edges.sources]
-        survivors = [None if rows is None else _drop_homes(rows) for rows in survivors]
+        remaining_rows = [self._read_remaining_rows(erasure, source, request.table) for source in edges.sources]
+        remaining_rows = [None if rows is None else _drop_logical_partitions(rows) for rows in remaining_rows]
         context = RefreshContext(
             is_backlog=False,
             halves_subqueries=False,
@@ -332,7 +334,7 @@ class Dataflow:
             can_wait=lambda _: False,
             read_input=partial(self._read_input, request),
         )
-        output = remove_orphans(self.runners[number].unwrap(), removal, erasure.mark, survivors, context)
+        output = remove_orphans(self.runners[number].unwrap(), removal, erasure.mark, remaining_rows, context)
         self.update_statuses([number])
         self._pending_purges.add(number)
         refreshed = Refreshed()
@@ -342,17 +344,17 @@ class Dataflow:
         refreshed.failures += context.failures
         return refreshed
 
-    def _send_survivors(self, erasure: PendingErasure, request: RefreshRequest, refreshed: Refreshed) -> None:
+    def _send_remaining_rows(self, erasure: PendingErasure, request: RefreshRequest, refreshed: Refreshed) -> None:
         for number in erasure.list_due_senders():
             erasure.unsent.remove(number)
-            rows = self._read_survivors(erasure, number, request.table)
+            rows = self._read_remaining_rows(erasure, number, request.table)
             for exchange in self._edges[number].exchanges:
                 sent_rows = None if rows is None else identify_sent(self._view.exchanges[exchange], rows)
-                refreshed.survivors.setdefault(exchange, {})[erasure.mark] = sent_rows
+                refreshed.remaining_rows.setdefault(exchange, {})[erasure.mark] = sent_rows
             if number == len(self._view.nodes) - 1:
                 erasure.hold_output(rows)
 
-    def _read_survivors(self, erasure: PendingErasure, number: int, table: StoredTable | None) -> pa.Table | None:
+    def _read_remaining_rows(self, erasure: PendingErasure, number: int, table: StoredTable | None) -> pa.Table | None:
         def read_channel(channel: int) -> Iterable[pa.Table]:
             if channel != TABLE:
                 return erasure.read_channel(channel)
@@ -381,7 +383,7 @@ class Dataflow:
         if not unfinished.isdisjoint(map(self._view.nodes.index, trace_output(source))):
             return None
         read_channel = partial(self._read_channel, request.table, None)
-        return map(_drop_homes, self._read_node(self._view.nodes.index(source), read_channel))
+        return map(_drop_logical_partitions, self._read_node(self._view.nodes.index(source), read_channel))
 
     def _read_channel(self, table: StoredTable | None, read_scanned: ReadScanned | None, channel: int) -> Rows:
         if channel == TABLE:
@@ -390,7 +392,7 @@ class Dataflow:
         node = self._view.nodes[channel]
         assert not node.inputs, "the rows of an exchange are not stored"
         assert read_scanned is not None
-        names = [ID, SIGN, *node.columns, *self.list_home_columns(channel)]
+        names = [ID, SIGN, *node.columns, *self.list_logical_partition_columns(channel)]
         return (rows.rename_columns(names) for rows in read_scanned(channel))
 
     def _read_node(self, number: int, read_channel: _ReadChannel) -> Rows:
@@ -401,7 +403,9 @@ class Dataflow:
                 yield from read_channel(source)
             else:
                 portions = self._read_node(source, read_channel)
-                yield from portions if self._takes_homes(number) else map(_drop_homes, portions)
+                yield from (
+                    portions if self._takes_logical_partitions(number) else map(_drop_logical_partitions, portions)
+                )
 
         inputs = list(map(read_source, self._edges[number].sources))
         return filter(len, self.runners[number].unwrap().read_output(inputs))
@@ -414,7 +418,7 @@ class Dataflow:
             if (status := self.runners[number].status) != self._statuses[number]:
                 self._statuses[number] = status
                 *flags, oversized, dirty_bytes, due_times = zip(*self._statuses.values(), strict=True)
-                self.status = Status._make([*map(any, flags), sum(oversized), sum(dirty_bytes), min(due_times)])
+                self.status = RunnerStatus._make([*map(any, flags), sum(oversized), sum(dirty_bytes), min(due_times)])
 
     @property
     def is_dirty(self) -> bool:
@@ -499,8 +503,8 @@ def identify_sent(exchange: Exchange, changes: pa.Table) -> pa.Table:
     return with_columns(changes, {ID: hash_rows(changes, [ID, *exchange.key])}) if exchange.adds_key_to_ids else changes
 
 
-def _drop_homes(rows: pa.Table) -> pa.Table:
-    return rows.drop_columns(HOME) if HOME in rows.schema.names else rows
+def _drop_logical_partitions(rows: pa.Table) -> pa.Table:
+    return rows.drop_columns(LOGICAL_PARTITION) if LOGICAL_PARTITION in rows.schema.names else rows
 
 
 def _list_edges(view: PlannedView) -> list[Edges]:
@@ -530,10 +534,12 @@ def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:
     return last_changes.select([ID, SIGN, *view.outputs, *view.place_columns]).rename_columns([ID, SIGN, *names])
 
 
-def serialize_for_scan(scan: ViewScan, last_changes: pa.Table, home_columns: Sequence[str] = ()) -> pa.Buffer:
+def serialize_for_scan(
+    scan: ViewScan, last_changes: pa.Table, logical_partition_columns: Sequence[str] = ()
+) -> pa.Buffer:
     """Return what a reader must `Inbox.admit` for changes of a view. Its size follows from the rows alone."""
     changes = name_results(scan.view, last_changes).select([ID, SIGN, *(scan.fields[one] for one in scan.columns)])
-    for column in home_columns:
+    for column in logical_partition_columns:
         changes = changes.append_column(column, last_changes[column])
     return serialize_taken(changes, np.arange(len(changes)))
 

@@ -1,8 +1,9 @@
 """Leads an erasure mark through the nodes of all tasks, so that each can remove its orphans; see `plan.expiry.orphans`.
 
-The *survivors* of a node are the rows with the id that it still has after its turn, such as those of events after the mark.
-To the next node, all other rows with the id are orphans. A node cannot read an input in another task or view, so the survivors
-travel in a `Purge`. Tasks get their marks in different epochs, so the receiver keeps each sender's survivors up to date:
+The remaining rows of a node are those with the id that it still has after its turn, such as those of events after the mark.
+To the next node, all other rows with the id are orphans. A node cannot read an input in another task or view, so the remaining
+rows travel in a `Purge`. Tasks get their marks in different epochs, so the receiver keeps each sender's remaining rows up to
+date:
 
     sender 0:   Purge(none)   +(ann, 5 May)   |10
     sender 1:                                 |10   Purge(none)
@@ -16,7 +17,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.id_copies import trace_id_columns
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Exchange, Node, Recompute, Scan, ViewScan
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -39,7 +40,7 @@ class PendingErasure:
     Attributes:
         unreached: the scans and exchanges that lack the mark of some sender.
         unswept: the nodes that have yet to remove their orphans.
-        unsent: the nodes whose survivors have yet to go to exchanges, or to the readers of the view.
+        unsent: the nodes whose remaining rows have yet to go to exchanges, or to the readers of the view.
         deadline_ms: the time of the epoch at which it is given up; 0 until an epoch has ended.
     """
 
@@ -52,20 +53,22 @@ class PendingErasure:
         self.unswept: set[int] = set()
         self.unsent: set[int] = set()
         self.deadline_ms = 0
-        # The survivors of the last node wait under this name until the view has published the changes before them.
+        # The remaining rows of the last node wait under this name until the view has published the changes before them.
         self._output = Sender(len(view.nodes) - 1, -1)
-        self._survivors: dict[Sender, pa.Table | None] = {}
+        self._remaining_rows: dict[Sender, pa.Table | None] = {}
         self._list_work()
 
     def _list_work(self) -> None:
         nodes = self._view.nodes
-        first_steps = {step.node for step in list_first_steps(self._view)}  # their frozen states correct them
+        first_nodes = {
+            stateful.node for stateful in list_first_stateful_nodes(self._view)
+        }  # their frozen states correct them
         senders = {nodes[-1], *(node.inputs[0] for node in nodes if isinstance(node, Exchange))}
         for number in self._runners:
             node = nodes[number]
             if isinstance(node, Scan | ViewScan | Exchange) and self.id_columns[node]:
                 self.unreached.add(number)
-            if isinstance(node, Recompute) and node not in first_steps and self._list_inputs_with_id(node):
+            if isinstance(node, Recompute) and node not in first_nodes and self._list_inputs_with_id(node):
                 self.unswept.add(number)
             if node in senders and self.id_columns[node]:
                 self.unsent.add(number)
@@ -82,7 +85,7 @@ class PendingErasure:
         return [number for number, sources in inputs.items() if all(map(self._has_had_turn, sources))]
 
     def list_due_senders(self) -> list[int]:
-        """Return the nodes whose survivors can be sent."""
+        """Return the nodes whose remaining rows can be sent."""
         return [number for number in sorted(self.unsent) if self._has_had_turn(self._view.nodes[number])]
 
     def _has_had_turn(self, node: Node) -> bool:
@@ -92,7 +95,7 @@ class PendingErasure:
 
     @property
     def needs_table(self) -> bool:
-        """Whether any survivors that are needed now must be read from the table."""
+        """Whether any remaining rows that are needed now must be read from the table."""
         nodes = self._view.nodes
         needed = [nodes[number] for number in self.list_due_senders()]
         needed += [source for number in self.list_due_sweeps() for source in self._list_inputs_with_id(nodes[number])]
@@ -101,11 +104,11 @@ class PendingErasure:
     @property
     def is_finished(self) -> bool:
         """Whether this partition has nothing left to do."""
-        return not (self.unreached or self.unswept or self.unsent or self._output in self._survivors)
+        return not (self.unreached or self.unswept or self.unsent or self._output in self._remaining_rows)
 
-    # --- survivors
+    # --- remaining rows
 
-    def receive(self, sender: Sender, survivors: pa.Buffer | None, sender_count: int) -> bool:
+    def receive(self, sender: Sender, remaining_rows: pa.Buffer | None, sender_count: int) -> bool:
         """Take the purge of one of a channel's senders. Return whether any node has waited for it."""
         if sender.channel == TABLE:
             scans = {number for number in self.unreached if isinstance(self._view.nodes[number], Scan)}
@@ -113,25 +116,27 @@ class PendingErasure:
             return bool(scans)
         if sender.channel not in self.unreached:
             return False
-        self._survivors[sender] = None
-        if survivors is not None:
-            self.follow(sender, deserialize_rows(survivors))
-        if sum(known.channel == sender.channel for known in self._survivors) == sender_count:
+        self._remaining_rows[sender] = None
+        if remaining_rows is not None:
+            self.follow(sender, deserialize_rows(remaining_rows))
+        if sum(known.channel == sender.channel for known in self._remaining_rows) == sender_count:
             self.unreached.remove(sender.channel)
         return True
 
     def follow(self, sender: Sender, changes: pa.Table) -> None:
-        """Apply the changes of a sender to its survivors, if these have arrived. Their columns can have any names."""
-        if sender in self._survivors:
-            earlier = self._survivors[sender]
+        """Apply the changes of a sender to its remaining rows, if these have arrived. Their columns can have any names."""
+        if sender in self._remaining_rows:
+            earlier = self._remaining_rows[sender]
             changes = changes.rename_columns(self._list_columns(sender))
-            self._survivors[sender] = self.collect(sender.channel, [changes] if earlier is None else [earlier, changes])
+            self._remaining_rows[sender] = self.collect(
+                sender.channel, [changes] if earlier is None else [earlier, changes]
+            )
 
     def _list_columns(self, sender: Sender) -> list[str]:
         number = sender.channel
         if sender != self._output and number in self._view.exchanges:
             return [ID, SIGN, *self._view.exchanges[number].columns]
-        return [ID, SIGN, *self._view.nodes[number].columns, *self._runners[number].home_columns]
+        return [ID, SIGN, *self._view.nodes[number].columns, *self._runners[number].logical_partition_columns]
 
     def collect(self, number: int, batches: Iterable[pa.Table]) -> pa.Table | None:
         """Return the net effect of a node's changes that have the id, in an order that does not depend on files."""
@@ -142,14 +147,16 @@ class PendingErasure:
         return rows if rows is not None and len(rows) else None
 
     def read_channel(self, channel: int) -> list[pa.Table]:
-        """Return the survivors of the senders of an exchange, or of a scanned view."""
-        senders = sorted(sender for sender in self._survivors if sender.channel == channel and sender != self._output)
-        return [rows for sender in senders if (rows := self._survivors[sender]) is not None]
+        """Return the remaining rows of the senders of an exchange, or of a scanned view."""
+        senders = sorted(
+            sender for sender in self._remaining_rows if sender.channel == channel and sender != self._output
+        )
+        return [rows for sender in senders if (rows := self._remaining_rows[sender]) is not None]
 
-    def hold_output(self, survivors: pa.Table | None) -> None:
-        """Keep the survivors of the last node for the readers of the view."""
-        self._survivors[self._output] = None
-        self.follow_output(survivors)
+    def hold_output(self, remaining_rows: pa.Table | None) -> None:
+        """Keep the remaining rows of the last node for the readers of the view."""
+        self._remaining_rows[self._output] = None
+        self.follow_output(remaining_rows)
 
     def follow_output(self, last_changes: pa.Table | None) -> None:
         """Like `follow`, for the last node."""
@@ -158,7 +165,7 @@ class PendingErasure:
 
     def take_output(self) -> dict[ErasureMark, pa.Table | None]:
         """Remove and return what `hold_output` has kept, if anything."""
-        return {self.mark: self._survivors.pop(self._output)} if self._output in self._survivors else {}
+        return {self.mark: self._remaining_rows.pop(self._output)} if self._output in self._remaining_rows else {}
 
     # --- checkpoints
 
@@ -171,7 +178,7 @@ class PendingErasure:
             "unsent": np.array(sorted(self.unsent), np.int64),
             "deadline": np.array([self.deadline_ms], np.int64),
         }
-        for sender, rows in self._survivors.items():
+        for sender, rows in self._remaining_rows.items():
             stream = b"" if rows is None else serialize_taken(rows, np.arange(len(rows)))
             state[f"survivors.{sender.channel}.{sender.partition}"] = np.frombuffer(stream, np.uint8)
         return state
@@ -184,7 +191,7 @@ class PendingErasure:
         self.deadline_ms = arrays["deadline"].item()
         for name, stream in part_of("survivors", arrays).items():
             sender = Sender(*map(int, name.split(".")))
-            self._survivors[sender] = None
+            self._remaining_rows[sender] = None
             if len(stream):
                 self.follow(sender, deserialize_rows(pa.py_buffer(stream.tobytes())))
 
@@ -203,7 +210,7 @@ class Erasures:
             return
         known = next((erasure for erasure in self.pending if erasure.mark == purge.mark), None)
         erasure = known or PendingErasure(purge.mark, self._view, self._runners)
-        if erasure.receive(sender, purge.survivors, sender_count) and known is None:
+        if erasure.receive(sender, purge.remaining_rows, sender_count) and known is None:
             self.pending = (*self.pending, erasure)
 
     def list_due_nodes(self) -> Set[int]:
@@ -211,10 +218,10 @@ class Erasures:
         return {number for one in self.pending for number in (*one.list_due_sweeps(), *one.list_due_senders())}
 
     def take_output(self) -> dict[ErasureMark, pa.Table | None]:
-        """Return the survivors for the view's readers, once it has published all changes. Forget the finished erasures."""
-        survivors = {mark: rows for erasure in self.pending for mark, rows in erasure.take_output().items()}
+        """Return the remaining rows for the view's readers, once it has published all changes. Forget the finished erasures."""
+        remaining_rows = {mark: rows for erasure in self.pending for mark, rows in erasure.take_output().items()}
         self.pending = [erasure for erasure in self.pending if not erasure.is_finished]
-        return survivors
+        return remaining_rows
 
     def end_epoch(self, time_ms: int) -> None:
         """Give up the erasures that have waited too long for a sender."""

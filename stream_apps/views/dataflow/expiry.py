@@ -11,7 +11,7 @@ from fluvial.stream_apps.checkpoints.frozen_states import FROZEN
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
-from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep, list_first_steps
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import FirstStatefulNode, list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.expiry.lifetimes import list_lasting_totals
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.dataflow.dataflow import Dataflow
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerWrapper, Status
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerStatus, RunnerWrapper
 from fluvial.stream_apps.views.storage.changes import chain_changes, consolidate
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.store import Store
@@ -30,7 +30,7 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 
 class NodeExpiry:
-    """Keeps the frozen states of a dataflow's first steps, and applies the horizons to all its nodes."""
+    """Keeps the frozen states of a dataflow's first stateful nodes, and applies the horizons to all its nodes."""
 
     def __init__(self, view: PlannedView, place: str, dataflow: Dataflow, workspace: Workspace) -> None:
         self._view = view
@@ -43,32 +43,36 @@ class NodeExpiry:
         self._inherited: dict[int, ChangeQueue] = {}
 
     @cached_property
-    def _first_steps(self) -> dict[int, FirstStep]:
-        steps = list_first_steps(self._view)
-        return {self._view.nodes.index(step.node): step for step in steps if step.scan.table == self._place}
+    def _first_nodes(self) -> dict[int, FirstStatefulNode]:
+        stateful_nodes = list_first_stateful_nodes(self._view)
+        return {
+            self._view.nodes.index(stateful.node): stateful
+            for stateful in stateful_nodes
+            if stateful.scan.table == self._place
+        }
 
     def open_frozen(self, number: int) -> FrozenState:
-        """Return the frozen state of a first step. It begins empty."""
+        """Return the frozen state of a first stateful node. It begins empty."""
         if number not in self.frozen:
-            step = self._first_steps[number]
+            stateful = self._first_nodes[number]
             frozen = self.frozen[number] = FrozenState(
-                step, self._workspace, self._dataflow.partition, self._dataflow.homes
+                stateful, self._workspace, self._dataflow.partition, self._dataflow.logical_partitions
             )
-            queue = self._inherited[number] = ChangeQueue(self._workspace, [ID, SIGN, *step.node.columns])
+            queue = self._inherited[number] = ChangeQueue(self._workspace, [ID, SIGN, *stateful.node.columns])
             runners = self._dataflow.runners
-            runners[number] = FirstStepRunner(runners[number], frozen, queue, self.horizons)
+            runners[number] = FrozenStateRunner(runners[number], frozen, queue, self.horizons)
         return self.frozen[number]
 
     def inherit(self, horizon_ms: int, states: Mapping[str, Arrays]) -> None:
-        """Let new nodes begin with the frozen states that there are at the table's horizon, by the digests of their steps."""
-        for number, step in self._first_steps.items():
+        """Let new nodes begin with the frozen states that there are at the table's horizon, by the digests of their nodes."""
+        for number, stateful in self._first_nodes.items():
             frozen = self.open_frozen(number)
-            if step.digest not in states:
-                bounds = Completeness(step.plan, {self._place: horizon_ms}, {}, horizon_ms).bounds[step.node]
+            if stateful.digest not in states:
+                bounds = Completeness(stateful.plan, {self._place: horizon_ms}, {}, horizon_ms).bounds[stateful.node]
                 frozen.complete_from = next(iter((bounds or {}).values()), None)
                 frozen.began_late = frozen.complete_from is None
                 continue
-            frozen.restore(states[step.digest])
+            frozen.restore(states[stateful.digest])
             self._dataflow.runners[number].restore(arrays_of(frozen.runner.state()))
             queue = self._inherited[number]
             for rows in frozen.runner.stores[-1].scan():
@@ -84,8 +88,8 @@ class NodeExpiry:
                 yield events
                 report_progress()
 
-        for number in self._first_steps:
-            # A step whose checkpoint had no frozen state has missed events. A rebuild must not take it for complete.
+        for number in self._first_nodes:
+            # A node whose checkpoint had no frozen state has missed events. A rebuild must not take it for complete.
             if number in self.frozen or not table.history.horizon_ms:
                 self.open_frozen(number).add_events(read_events(), self._dataflow.memory_mb)
 
@@ -99,34 +103,34 @@ class NodeExpiry:
         """Drop what no later change can reach, at the end of an epoch. The declared views only matter to rebuilds."""
         if horizons == self.horizons:
             return
-        self.horizons.clear()  # the runners of first steps share it
+        self.horizons.clear()  # the runners of first stateful nodes share it
         self.horizons.update(horizons)
         frontiers = Frontiers(self._view, horizons, clock_ms)
         for runner in self._dataflow.runners.values():
             runner.unwrap().expire(frontiers)
         for frozen in self.frozen.values():
-            if (cutoffs := frontiers.cutoffs.get(frozen.step.node)) is not None:
-                is_lasting = frozen.step.digest in list_lasting_totals(declared_views)
+            if (cutoffs := frontiers.cutoffs.get(frozen.stateful.node)) is not None:
+                is_lasting = frozen.stateful.digest in list_lasting_totals(declared_views)
                 frozen.expire(replace(cutoffs, output=None) if is_lasting else cutoffs)
 
     def describe_frozen(self) -> dict[str, State]:
-        """Return what each frozen state lacks, by the digest of its step, in the order of the nodes."""
-        return {one.step.digest: one.describe_completeness() for _, one in sorted(self.frozen.items())}
+        """Return what each frozen state lacks, by the digest of its node, in the order of the nodes."""
+        return {one.stateful.digest: one.describe_completeness() for _, one in sorted(self.frozen.items())}
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
         state: State = {f"horizon.{table}": np.array([time], np.int64) for table, time in self.horizons.items()}
         for number, frozen in self.frozen.items():
-            state |= with_prefix(f"{FROZEN}.{number}.{frozen.step.digest}", frozen.state())
+            state |= with_prefix(f"{FROZEN}.{number}.{frozen.stateful.digest}", frozen.state())
             state |= with_prefix(f"inherited.{number}", self._inherited[number].state())
         return state
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
         self.horizons |= read_horizons(arrays)
-        for number, step in self._first_steps.items() if part_of(FROZEN, arrays) else ():
+        for number, stateful in self._first_nodes.items() if part_of(FROZEN, arrays) else ():
             stored_states = (
-                part_of(f"{FROZEN}.{number}.{digest}", arrays) for digest in list_stored_forms(step.digest)
+                part_of(f"{FROZEN}.{number}.{digest}", arrays) for digest in list_stored_forms(stateful.digest)
             )
             if frozen_arrays := next(filter(None, stored_states), None):
                 self.open_frozen(number).restore(frozen_arrays)
@@ -139,7 +143,7 @@ def read_horizons(arrays: Arrays) -> dict[str, int]:
     return {table: int(times[0]) for table, times in part_of("horizon", arrays).items()}
 
 
-class FirstStepRunner(RunnerWrapper):
+class FrozenStateRunner(RunnerWrapper):
     """Adds to the output of a node what comes from its frozen state: inherited rows, and corrections after an erasure."""
 
     def __init__(
@@ -157,7 +161,7 @@ class FirstStepRunner(RunnerWrapper):
         if is_stale and not self._inner.status.is_dirty and context.read_input(self._node) is not None:
             assert context.table is not None
             corrections = self._select_output(
-                self._frozen.correct(self.stores, self._homes, context.table, self._horizons)
+                self._frozen.correct(self.stores, self._logical_partitions, context.table, self._horizons)
             )
             changes = corrections if changes is None else chain_changes([changes, corrections])
         if self._inherited:
@@ -167,7 +171,7 @@ class FirstStepRunner(RunnerWrapper):
         return changes
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RunnerStatus:
         status = self._inner.status
         if len(self._frozen.stale_scopes):
             status = status._replace(is_dirty=True, needs_table=True)

@@ -1,4 +1,4 @@
-"""The frozen state of a first step: a second copy of the node, which gets each event when it expires.
+"""The frozen state of a first stateful node: a second copy of the node, which gets each event when it expires.
 
 The node's own state mixes expired and present events. An erasure or a rebuild needs this copy to compute it again.
 """
@@ -22,14 +22,14 @@ from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of,
 from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.contents import describe_contents
 from fluvial.stream_apps.plan.views.expiry.cutoffs import NodeCutoffs
-from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import FirstStatefulNode
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
-from fluvial.stream_apps.plan.views.nodes import HOME, ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.plan.views.nodes import ID, LOGICAL_PARTITION, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
-from fluvial.stream_apps.views.nodes.homes import Homes, NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions, NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.storage.changes import ADDED, is_among, numbers_of, with_sign
 from fluvial.stream_apps.views.storage.hashing import LAST
@@ -53,11 +53,17 @@ class FrozenState:
         stale_scopes: those in which the node needs `correct` after an erasure.
     """
 
-    def __init__(self, step: FirstStep, workspace: Workspace, partition: int, homes: Homes | None = None) -> None:
-        self.step = step
+    def __init__(
+        self,
+        stateful: FirstStatefulNode,
+        workspace: Workspace,
+        partition: int,
+        logical_partitions: LogicalPartitions | None = None,
+    ) -> None:
+        self.stateful = stateful
         self._workspace = workspace
         self._partition = partition
-        self._homes = homes
+        self._logical_partitions = logical_partitions
         self._dataflow, self.runner = self._open_copy()
         self.complete_from: int | None = None
         self.began_late = False
@@ -65,10 +71,16 @@ class FrozenState:
         self.stale_scopes: I64 = _NO_SCOPES
 
     def _open_copy(self) -> tuple[Dataflow, NodeRunner]:
-        """Return empty copies of the nodes from the table to the step, and the runner of the last."""
-        step = self.step
+        """Return empty copies of the nodes from the table to the node, and the runner of the last."""
+        stateful = self.stateful
         dataflow = Dataflow(
-            step.plan, step.scan.table, self._partition, self._workspace, None, self._homes, is_append_only=True
+            stateful.plan,
+            stateful.scan.table,
+            self._partition,
+            self._workspace,
+            None,
+            self._logical_partitions,
+            is_append_only=True,
         )
         return dataflow, dataflow.runners[max(dataflow.runners)].unwrap()
 
@@ -79,7 +91,7 @@ class FrozenState:
     def _feed(self, dataflow: Dataflow, events: Iterable[pa.Table], memory_mb: int) -> None:
         """The node itself has reported the failures."""
         dataflow.set_memory(memory_mb)
-        names = [ID, SIGN, *self.step.plan.fields_of(self.step.scan.table)]
+        names = [ID, SIGN, *self.stateful.plan.fields_of(self.stateful.scan.table)]
         for portion in cut_portions(rows.select(names) for rows in events):
             dataflow.inbox.receive_rows(portion)
             while dataflow.is_dirty:
@@ -87,7 +99,7 @@ class FrozenState:
 
     def expire(self, cutoffs: NodeCutoffs) -> None:
         """Drop the rows that the node has dropped."""
-        expire_rows(self.step.node, self.runner.stores, cutoffs)
+        expire_rows(self.stateful.node, self.runner.stores, cutoffs)
         if cutoffs.output is not None:
             self.complete_from = max(cutoffs.output.time, self.complete_from or -LAST)
 
@@ -95,10 +107,10 @@ class FrozenState:
 
     def erase(self, mark: ErasureMark | DeletionMark | None, removals: pa.Table) -> None:
         """Drop the groups and the leading rows of an erased id. Note where the node will miss that, or its expired events."""
-        node = self.step.node
+        node = self.stateful.node
         scopes = [self.stale_scopes]
         if isinstance(mark, ErasureMark):
-            id_columns = self.step.list_erasable_columns(mark.column, mark.expiring_tables)
+            id_columns = self.stateful.list_erasable_columns(mark.column, mark.expiring_tables)
             scopes += [self._drop_id(mark, column) for column in id_columns]
             for store in self.runner.stores:
                 store.purge()
@@ -126,13 +138,17 @@ class FrozenState:
         return scopes
 
     def correct(
-        self, stores: Sequence[Store], homes: NodeHomes, table: StoredTable, horizons: Mapping[str, int]
+        self,
+        stores: Sequence[Store],
+        logical_partitions: NodeLogicalPartitions,
+        table: StoredTable,
+        horizons: Mapping[str, int],
     ) -> pa.Table:
         """Compute the stale scopes of the node from this state and the table, and return the changes of its last store."""
         dataflow, exact = self._open_copy()
         exact.restore(arrays_of(self.runner.state()))
         self._feed(dataflow, table.scan(), self._dataflow.memory_mb)
-        exact.expire(Frontiers(self.step.plan, horizons, 0))
+        exact.expire(Frontiers(self.stateful.plan, horizons, 0))
         regions = Regions.of_scopes(self.stale_scopes)
         self.stale_scopes = _NO_SCOPES
         changes = []
@@ -140,15 +156,15 @@ class FrozenState:
             compared = [name for name in store.schema.names if name not in (POSITION, ID, SIGN)]
             old = store.read(regions)
             new = exact_store.read(regions)
-            if HOME in store.schema.names:
-                new = homes.attach_by_scope(new, [exact.stores[0].read(regions), old])
+            if LOGICAL_PARTITION in store.schema.names:
+                new = logical_partitions.attach_by_scope(new, [exact.stores[0].read(regions), old])
             changes.append(store.write_difference(old, new, compared))
         return changes[-1]
 
     # --- checkpoints
 
     def adopt_gaps(self, other: "FrozenState") -> None:
-        """Lack what the same step lacks in another partition, whose rows move here."""
+        """Lack what the same node lacks in another partition, whose rows move here."""
         self.complete_from = max(self.complete_from, other.complete_from, key=rank_completeness)
         self.began_late |= other.began_late
         self.lacking_before = list(map(max, zip_longest(self.lacking_before, other.lacking_before, fillvalue=0)))
@@ -158,7 +174,7 @@ class FrozenState:
         state: State = {COMPLETE_FROM: np.array([] if self.complete_from is None else [self.complete_from], np.int64)}
         if self.began_late:
             state[BEGAN_LATE] = np.ones(1, np.int64)
-        if (contents := describe_contents(self.step)) is not None:
+        if (contents := describe_contents(self.stateful)) is not None:
             state[CONTENTS] = np.frombuffer(contents.to_json().encode(), np.uint8)
         if any(self.lacking_before):
             state[LACKING_BEFORE] = np.array(self.lacking_before, np.int64)
@@ -173,7 +189,7 @@ class FrozenState:
         }
 
     def restore(self, arrays: Arrays) -> None:
-        """Take over what `state` has returned, also for a step of another view with the same digest."""
+        """Take over what `state` has returned, also for a node of another view with the same digest."""
         self.complete_from = read_complete_from(arrays)
         self.began_late = BEGAN_LATE in arrays
         self.lacking_before = list(map(int, arrays.get(LACKING_BEFORE, ())))

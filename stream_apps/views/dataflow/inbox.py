@@ -8,12 +8,12 @@ import pyarrow as pa
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.plan.views.nodes import ID, SHUFFLE, SIGN, Map, Node
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.views.nodes.runner import NodeRunner, Status
+from fluvial.stream_apps.views.nodes.runner import NodeRunner, RunnerStatus
 from fluvial.stream_apps.views.storage.changes import concat_rows, consolidate, has_removals, measure_rows
 from fluvial.stream_apps.views.storage.portions import can_grow
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.packing import Packer, can_wait, open_projection
+from fluvial.stream_apps.views.tables.fold_input import NestingProjection, can_wait, open_projection
 from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.operators.protocol import Arrays
@@ -97,11 +97,11 @@ class Inbox:
         rows = pa.concat_tables(inputs)
         return {TABLE: rows.combine_chunks() if self._reads_in_file_order else self.projection.consolidate(rows)}
 
-    def can_collect_more(self, status: Status) -> bool:
+    def can_collect_more(self, status: RunnerStatus) -> bool:
         """Return whether a backlog should add changes of the table first. A view often reads only a few of their columns."""
         if TABLE not in self.changes:
             return False
-        if isinstance(self.projection, Packer):
+        if isinstance(self.projection, NestingProjection):
             return can_wait(self._open_table_changes())
         if not self._collects_events or status.is_splitting or status.is_behind:
             return False
@@ -130,7 +130,7 @@ class Inbox:
         if exchange := self._view.exchanges.get(channel):
             names = [ID, SIGN, *exchange.columns]
         else:
-            names = [ID, SIGN, *self._view.nodes[channel].columns, *self._runners[channel].home_columns]
+            names = [ID, SIGN, *self._view.nodes[channel].columns, *self._runners[channel].logical_partition_columns]
         changes = concat_rows([segment.open(names) for segment in self.changes[channel]])
         # A single message is as good as the output of a node. Only earlier plans must sort it.
         is_net_effect = len(self.changes[channel]) == 1 and self._view.sorts_backlogs

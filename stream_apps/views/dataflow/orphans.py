@@ -26,23 +26,23 @@ def remove_orphans(
     runner: NodeRunner,
     removal: RemoveInput | ResetGroups,
     mark: ErasureMark,
-    survivors: Inputs,
+    remaining_rows: Inputs,
     context: RefreshContext,
 ) -> pa.Table | None:
-    """Return the changes of the output. ``survivors`` has the rows with the id that each input still has."""
+    """Return the changes of the output. ``remaining_rows`` has the rows with the id that each input still has."""
     if isinstance(removal, ResetGroups):
         has_id = partial(mark.find_rows, columns=removal.id_columns)
         outputs = [runner.remove_groups(has_id)]
-        inputs = [None if rows is None else take_rows(rows, has_id(rows)) for rows in survivors]
+        inputs = [None if rows is None else take_rows(rows, has_id(rows)) for rows in remaining_rows]
     else:
         outputs = []
-        inputs = [_find_orphans(runner, removal, side, mark, rows) for side, rows in enumerate(survivors)]
+        inputs = [_find_orphans(runner, removal, side, mark, rows) for side, rows in enumerate(remaining_rows)]
     outputs += _apply_completely(runner, inputs, context)
     return drop_unchanged(chain_changes(outputs)) if outputs else None
 
 
 def _find_orphans(
-    runner: NodeRunner, removal: RemoveInput, side: int, mark: ErasureMark, survivors: pa.Table | None
+    runner: NodeRunner, removal: RemoveInput, side: int, mark: ErasureMark, remaining_rows: pa.Table | None
 ) -> pa.Table | None:
     """Return their removals."""
     store = runner.stores[side]
@@ -52,8 +52,8 @@ def _find_orphans(
     stored = pa.concat_tables([store.empty, *portions]).combine_chunks()
     # A top N keeps copies of its first rows beyond the last position.
     is_orphan = numbers_of(stored, POSITION) <= LAST
-    if survivors is not None:
-        is_orphan &= ~np.isin(numbers_of(stored, ID), numbers_of(survivors, ID))
+    if remaining_rows is not None:
+        is_orphan &= ~np.isin(numbers_of(stored, ID), numbers_of(remaining_rows, ID))
     return with_sign(take_rows(stored, is_orphan).drop_columns([SCOPE, POSITION]), REMOVED)
 
 

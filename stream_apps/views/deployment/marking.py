@@ -63,10 +63,10 @@ def _wait_for_router(settings: Settings, table: SqlTable, ends: Mapping[int, int
 
 def _route_without_workers(settings: Settings, catalog: Catalog, table: SqlTable, ends: Mapping[int, int]) -> None:
     # These load DuckDB, which the erasure of pipelines does without.
-    from fluvial.stream_apps.views.deployment.table_reader import TableReader
+    from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
     from fluvial.stream_apps.views.routing.router import Route
 
-    with TableReader(settings, catalog, table.name) as reader:
+    with StoredTableReader(settings, catalog, table.name) as reader:
         history = reader.read_tasks()[0].table.history
     schema = catalog.schema_of(table.topic)
     with Registry(settings.registry) as registry:

@@ -98,7 +98,7 @@ class PendingRead:
     finish: Callable[[], dict[int, TablePartition]]
 
 
-class TableReader:
+class StoredTableReader:
     """Reads one table. Blocking, and not thread-safe.
 
     A further read only costs what has happened since, and leaves earlier results as they are.

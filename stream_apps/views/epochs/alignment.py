@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows, part_of
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, rows_as_array
 from fluvial.stream_apps.views.messages.shuffle import Purge, Sender, decode_purge, encode_purge
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -187,7 +187,7 @@ class Aligner:
                 elif isinstance(entry, Purge) and entry.mark is not None:
                     state[f"purge.{len(rows)}"] = np.frombuffer(encode_purge(entry), np.uint8)
                 rows.append(_StoredEntry(*sender, *entry) if isinstance(entry, EpochEnd) else _StoredEntry(*sender))
-        state["entries"] = pack_rows(_StoredEntry, rows)
+        state["entries"] = rows_as_array(_StoredEntry, rows)
         state["epochs"] = np.array(_StoredEpochs(self.goal, self.finished, self.newest), np.int64)
         return state
 

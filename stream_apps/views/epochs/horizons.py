@@ -6,7 +6,7 @@ A barrier has the horizon of its sender. The senders of a partition are at diffe
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows
+from fluvial.stream_apps.checkpoints.snapshots import State, rows_as_array
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE, Exchange, ViewScan
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.dataflow.inbox import TABLE
@@ -91,7 +91,7 @@ class Horizons:
     def state(self) -> State:
         """Return the state, for a checkpoint."""
         rows = [(*origin, *item) for origin, epochs in sorted(self._first_epochs.items()) for item in epochs.items()]
-        arrays = {"marks": pack_rows(_Mark, self._marks), "lanes": pack_rows(_StoredHorizon, rows)}
+        arrays = {"marks": rows_as_array(_Mark, self._marks), "lanes": rows_as_array(_StoredHorizon, rows)}
         return {name: array for name, array in arrays.items() if len(array)}
 
     def restore(self, arrays: Arrays) -> None:

@@ -25,11 +25,13 @@ _POLICY = replace(READ_ONCE, large_merge_factor=24)
 _ALL_ROWS = Regions(*np.zeros((3, 1), np.int64))
 
 
-class Outbox:
+class OutputBuffer:
     """Holds the output of a view until it may be published. That of a large epoch waits on disk, and leaves in portions."""
 
-    def __init__(self, workspace: Workspace, view: PlannedView, home_columns: tuple[str, ...] = ()) -> None:
-        columns = (*view.nodes[-1].columns, *home_columns)
+    def __init__(
+        self, workspace: Workspace, view: PlannedView, logical_partition_columns: tuple[str, ...] = ()
+    ) -> None:
+        columns = (*view.nodes[-1].columns, *logical_partition_columns)
         self._names = [ID, SIGN, *columns]
         schema = workspace.schema_of([*KEY_COLUMNS, *columns], view.types)
         policy = _POLICY if view.sorts_backlogs else _FORMER_POLICY

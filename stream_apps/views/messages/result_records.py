@@ -41,7 +41,8 @@ class ViewChanges(ResultChanges):
     """What one refresh has changed in a view, and the version of these changes.
 
     ``rows`` is an Arrow table with the view's columns, an id and a sign. An id has at most one removal, and then one addition.
-    If the view has several homes, the column `PARTITION` has that of each row. ``partition`` and ``offset`` are of the task.
+    If the view has several logical partitions, the column `PARTITION` has that of each row. ``partition`` and ``offset`` are of
+    the task.
     """
 
     view: PlannedView

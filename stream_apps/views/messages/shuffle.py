@@ -18,7 +18,7 @@ from fluvial.base.formats.columnar.columns import longs, repeat_text, spans_from
 from fluvial.base.formats.columnar.integers import find_remainders
 from fluvial.base.formats.columnar.records import I64, Column
 from fluvial.base.formats.versions import SHUFFLE_MESSAGE
-from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows, part_of
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, rows_as_array
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.storage.file_format import is_arrow_stream, serialize_taken
@@ -47,11 +47,11 @@ class Purge:
 
     Attributes:
         mark: if it has one, the receiver must also remove its orphans; see `dataflow.erasures`.
-        survivors: all rows with the id that the sender still has for this receiver, like `Changes`.
+        remaining_rows: all rows with the id that the sender still has for this receiver, like `Changes`.
     """
 
     mark: ErasureMark | None = None
-    survivors: pa.Buffer | None = None
+    remaining_rows: pa.Buffer | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,14 +138,16 @@ def encode_message(message: Message) -> bytes:
 
 
 def encode_purge(purge: Purge) -> bytes:
-    """Return a line with its mark, followed by its survivors; without a mark, nothing."""
-    return b"" if purge.mark is None else purge.mark.to_json() + b"\n" + bytes(purge.survivors or b"")
+    """Return a line with its mark, followed by its remaining rows; without a mark, nothing."""
+    return b"" if purge.mark is None else purge.mark.to_json() + b"\n" + bytes(purge.remaining_rows or b"")
 
 
 def decode_purge(content: bytes) -> Purge:
     """Undo `encode_purge`."""
-    mark, _, survivors = content.partition(b"\n")
-    return Purge(ErasureMark.from_json(mark) if mark else None, pa.py_buffer(survivors) if survivors else None)
+    mark, _, remaining_rows = content.partition(b"\n")
+    return Purge(
+        ErasureMark.from_json(mark) if mark else None, pa.py_buffer(remaining_rows) if remaining_rows else None
+    )
 
 
 def decode_message(content: bytes, sender: Sender) -> Message:
@@ -179,14 +181,14 @@ def partition_changes(exchange: Exchange, changes: pa.Table, partitions: int) ->
             yield partition, Changes(serialize_taken(changes, numbers[first : first + ROWS_PER_STREAM]))
 
 
-def partition_survivors(
-    exchange: Exchange, mark: ErasureMark, survivors: pa.Table | None, partitions: int
+def partition_remaining_rows(
+    exchange: Exchange, mark: ErasureMark, remaining_rows: pa.Table | None, partitions: int
 ) -> Iterator[tuple[int, Purge]]:
     """Yield a purge for every receiver, after its number."""
     streams = {}
-    if survivors is not None:
-        targets = choose_partitions(exchange, survivors, partitions)
-        rows = _select_sent(exchange, survivors)
+    if remaining_rows is not None:
+        targets = choose_partitions(exchange, remaining_rows, partitions)
+        rows = _select_sent(exchange, remaining_rows)
         streams = {one: serialize_taken(rows, np.flatnonzero(targets == one)) for one in np.unique(targets).tolist()}
     for partition in range(partitions):
         yield partition, Purge(mark, streams.get(partition))
@@ -310,7 +312,7 @@ class Receiver:
     def state(self) -> State:
         """Return the state, for a checkpoint."""
         last_pieces = [(*sender, *position) for sender, position in self._positions.items()]
-        state: State = {"newest": pack_rows(_LastPiece, last_pieces)}
+        state: State = {"newest": rows_as_array(_LastPiece, last_pieces)}
         for sender, pieces in self._incomplete.items():
             state[f"incomplete.{sender.channel}.{sender.partition}"] = np.frombuffer(b"".join(pieces), np.uint8)
         return state

@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.plan.views.nodes import ID, Accumulate, Distinct
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.partials import fold_groups
 from fluvial.stream_apps.views.nodes.runner import RunnerTraits
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
@@ -29,8 +29,14 @@ class AccumulateRunner(SummaryRunner):
     _node: Accumulate
     traits = RunnerTraits(is_aggregate=True, consolidates=True)
 
-    def __init__(self, node: Accumulate, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self,
+        node: Accumulate,
+        types: Mapping[str, str],
+        workspace: Workspace,
+        logical_partitions: NodeLogicalPartitions,
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         self._compared = list(node.partials)
         self._open_output(
             [*node.groups, *node.partials], FREQUENT_LOOKUPS, is_by_time=self._access.position is not None
@@ -42,7 +48,7 @@ class AccumulateRunner(SummaryRunner):
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
         node = self._node
         groups, _ = fold_groups(node.groups, node.partials, previous, changes)
-        new_ids = self._homes.hash_rows(groups[len(previous) :], node.groups, first_seed=1)
+        new_ids = self._logical_partitions.hash_rows(groups[len(previous) :], node.groups, first_seed=1)
         ids = make_distinct(np.concatenate([numbers_of(previous, ID), new_ids]))
         new = with_sign(with_columns(groups, {ID: ids}), ADDED).select(previous.schema.names)
         return take_rows(new, numbers_of(new, next(iter(node.partials))) > 0)

@@ -18,13 +18,13 @@ from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Recompute
 from fluvial.stream_apps.views.nodes.reach import is_near_in_time
-from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerWrapper, Status
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerStatus, RunnerWrapper
 from fluvial.stream_apps.views.storage.changes import has_removals
 from fluvial.stream_apps.views.storage.external_sort import ExternalSort
 from fluvial.stream_apps.views.storage.hashing import positions_of, scopes_of
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.store import Store
-from fluvial.stream_apps.views.tables.packing import FoldProjection
+from fluvial.stream_apps.views.tables.fold_input import FoldProjection
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # Sorting begins with a batch that has so many scopes of one time,
@@ -84,7 +84,7 @@ class BacklogSorter(RunnerWrapper):
         return self._filling is not None or self._draining is not None
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RunnerStatus:
         status = self._inner.status
         if not self._has_changes:
             return status

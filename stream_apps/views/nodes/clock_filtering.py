@@ -12,8 +12,8 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, ClockFilter, columns_in
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
-from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, Status
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerStatus
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
@@ -58,13 +58,19 @@ class ClockFilterRunner(NodeRunner):
 
     _node: ClockFilter
 
-    def __init__(self, node: ClockFilter, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self,
+        node: ClockFilter,
+        types: Mapping[str, str],
+        workspace: Workspace,
+        logical_partitions: NodeLogicalPartitions,
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         [source] = node.inputs
         self._compared = [column for column in source.columns if column in columns_in(node.clauses)]
-        schema = workspace.schema_of([*KEY_COLUMNS, *source.columns, *homes.columns], types)
+        schema = workspace.schema_of([*KEY_COLUMNS, *source.columns, *logical_partitions.columns], types)
         self._store = Store(workspace, schema, is_by_time=True)
-        self._waiting = ChangeQueue(workspace, [ID, SIGN, *source.columns, *homes.columns])
+        self._waiting = ChangeQueue(workspace, [ID, SIGN, *source.columns, *logical_partitions.columns])
         self.stores = [self._store]
         self.queues = [self._waiting]
         # This only decides when barriers are written, and is in no checkpoint.
@@ -74,9 +80,9 @@ class ClockFilterRunner(NodeRunner):
         self._bounds: dict[int, pa.Table] = {}
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RunnerStatus:
         is_dirty = bool(self._waiting) or self._clock.time_ms != self._clock.target_ms
-        return Status(is_dirty=is_dirty, is_behind=is_dirty, clock_due_ms=self._due_ms)
+        return RunnerStatus(is_dirty=is_dirty, is_behind=is_dirty, clock_due_ms=self._due_ms)
 
     @property
     def time_ms(self) -> int:

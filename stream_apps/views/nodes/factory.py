@@ -9,9 +9,9 @@ from fluvial.stream_apps.views.nodes.backlog_sorting import BacklogSorter, FoldS
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.folding import WindowAggregateRunner
 from fluvial.stream_apps.views.nodes.frozen_totals import FrozenTotalRunner
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner
 from fluvial.stream_apps.views.nodes.keeping import KeptEventsRunner
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.map_queue import MapRunner
 from fluvial.stream_apps.views.nodes.merging import MergeRunner
 from fluvial.stream_apps.views.nodes.outer_joining import OuterJoinRunner
@@ -25,7 +25,7 @@ from fluvial.stream_apps.views.nodes.stateless import ExchangeRunner, ForwardRun
 from fluvial.stream_apps.views.nodes.top_n import TopNRunner
 from fluvial.stream_apps.views.nodes.totals import TotalRunner
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.packing import open_fold_projection
+from fluvial.stream_apps.views.tables.fold_input import open_fold_projection
 
 _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
     nodes.Accumulate: AccumulateRunner,
@@ -51,12 +51,17 @@ _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
 
 
 def open_runner(
-    view: PlannedView, node: nodes.Node, workspace: Workspace, homes: NodeHomes, *, is_append_only: bool
+    view: PlannedView,
+    node: nodes.Node,
+    workspace: Workspace,
+    logical_partitions: NodeLogicalPartitions,
+    *,
+    is_append_only: bool,
 ) -> NodeRunner:
     """Return the runner of a node. If it never gets a removal, it need not store the answers of functions."""
     if isinstance(node, nodes.Fold):
         projection = open_fold_projection(view, node)
-        fold_runner = WindowAggregateRunner(node, view.types, workspace, homes, projection)
+        fold_runner = WindowAggregateRunner(node, view.types, workspace, logical_partitions, projection)
         return FoldSorter(fold_runner, projection) if can_sort(node, view.types) else fold_runner
     runner_class = _RUNNERS[type(node)]
     if isinstance(node, nodes.Scan) and view.fold_of(node.table):
@@ -65,7 +70,7 @@ def open_runner(
         runner_class = FunctionMapRunner
     if type(node) is nodes.Total and node.event_times:
         runner_class = FrozenTotalRunner
-    runner = runner_class(node, view.types, workspace, homes)
+    runner = runner_class(node, view.types, workspace, logical_partitions)
     if not isinstance(node, nodes.Recompute) or isinstance(node, nodes.ClockFilter) or not can_sort(node, view.types):
         return runner
     return BacklogSorter(runner)

@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Fold
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.mapping import Mapper
 from fluvial.stream_apps.views.nodes.partials import fold_partial
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
@@ -19,7 +19,7 @@ from fluvial.stream_apps.views.storage.hashing import as_array, hash_rows, posit
 from fluvial.stream_apps.views.storage.pairs import ABSENT
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.packing import FoldProjection
+from fluvial.stream_apps.views.tables.fold_input import FoldProjection
 
 # The number of an event's group among those of one refresh.
 _GROUP = "__group"
@@ -35,9 +35,14 @@ class WindowAggregateRunner(RecomputeRunner):
     traits = RunnerTraits(is_aggregate=True, needs_event_order=True)
 
     def __init__(
-        self, node: Fold, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes, projection: FoldProjection
+        self,
+        node: Fold,
+        types: Mapping[str, str],
+        workspace: Workspace,
+        logical_partitions: NodeLogicalPartitions,
+        projection: FoldProjection,
     ) -> None:
-        super().__init__(node, types, workspace, homes)
+        super().__init__(node, types, workspace, logical_partitions)
         self._projection = projection
         self._keys = [column for column in node.groups if column != node.bucket]
         self._mapper = None

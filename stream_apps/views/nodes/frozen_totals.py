@@ -11,7 +11,7 @@ import pyarrow as pa
 from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.nodes import ID, Access, Total
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.totals import TotalRunner
 from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, keys_of, take_rows, with_columns, with_sign
@@ -26,8 +26,10 @@ from fluvial.stream_apps.views.storage.workspace import ExpressionError, Workspa
 class FrozenTotalRunner(TotalRunner):
     """Its stores are the input, the summaries and the output. After a resize, a group can have several summaries."""
 
-    def __init__(self, node: Total, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self, node: Total, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         self._input = self.stores[0]
         self._summaries = Store(workspace, self._output.schema, is_by_time=self._output.is_by_time)
         self.stores = [self._input, self._summaries, self._output]
@@ -57,7 +59,7 @@ class FrozenTotalRunner(TotalRunner):
             except ExpressionError:  # such as an overflow. The rows stay, which is just as right
                 return
             # A resize may bring the summaries of other tasks and horizons here.
-            ids = mix(hash_rows(new, self._node.groups, seed=self._homes.task), cutoff.time)
+            ids = mix(hash_rows(new, self._node.groups, seed=self._logical_partitions.task), cutoff.time)
             new = with_sign(with_columns(new, {ID: make_distinct(ids)}), ADDED).select(old.schema.names)
             summaries.write(pa.concat_tables([with_sign(old, REMOVED), new]))
         self._summaries.take_runs(summaries)

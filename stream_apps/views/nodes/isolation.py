@@ -17,7 +17,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
-from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, Limits
+from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, StatementLimits
 from fluvial.stream_apps.plan.views.nodes import ID, IDENTITY, POSITION, Join, Recompute, columns_in
 from fluvial.stream_apps.plan.views.syntax import parse_expression, print_query
 from fluvial.stream_apps.views.nodes.neighbours import replace_windows
@@ -44,7 +44,12 @@ class FailureIsolator:
         self._without_windows = replace_windows(node, types)
 
     def run(
-        self, inputs: Sequence[pa.Table], failures: list[Failure], limits: Limits, *, halves_subqueries: bool = False
+        self,
+        inputs: Sequence[pa.Table],
+        failures: list[Failure],
+        limits: StatementLimits,
+        *,
+        halves_subqueries: bool = False,
     ) -> pa.Table:
         """Return the result of the node's statement, and add what is left out to ``failures``.
 
@@ -87,7 +92,7 @@ class FailureIsolator:
                 return self._report(own[:1], source.columns if is_row else access.scope, _explain(error))[0]
         return _explain(error)
 
-    def _run(self, inputs: Sequence[pa.Table], limits: Limits, clauses: str = "") -> pa.Table:
+    def _run(self, inputs: Sequence[pa.Table], limits: StatementLimits, clauses: str = "") -> pa.Table:
         if (statement := self._without_windows) is not None and statement.accepts(inputs[0]):
             rows = statement.add_neighbours(inputs[0])
             with suppress(ExpressionError):  # only the planned statement decides what is left out
@@ -99,7 +104,7 @@ class FailureIsolator:
         return [replace(cause, values=values) for values in texts]
 
     def _join_valid_pairs(
-        self, join: Join, inputs: Sequence[pa.Table], message: str, failures: list[Failure], limits: Limits
+        self, join: Join, inputs: Sequence[pa.Table], message: str, failures: list[Failure], limits: StatementLimits
     ) -> pa.Table:
         safe = f"JOIN __input1 ON {join.safe_condition}"
         rows = self._run(inputs, limits, f"FROM __input0 {join.join_type} {safe} AND try({join.fallible_condition})")
@@ -114,7 +119,7 @@ class FailureIsolator:
         return rows
 
     def _run_on_single_matches(
-        self, inputs: Sequence[pa.Table], message: str, failures: list[Failure], limits: Limits
+        self, inputs: Sequence[pa.Table], message: str, failures: list[Failure], limits: StatementLimits
     ) -> pa.Table:
         outer, inner = inputs
         *_, text = self._node.select.values()
@@ -143,7 +148,9 @@ class FailureIsolator:
             for report, count in zip(reports, np.bincount(groups.numbers).tolist(), strict=True)
         ]
 
-    def _run_on_valid_rows(self, inputs: Sequence[pa.Table], failures: list[Failure], limits: Limits) -> pa.Table:
+    def _run_on_valid_rows(
+        self, inputs: Sequence[pa.Table], failures: list[Failure], limits: StatementLimits
+    ) -> pa.Table:
         # The rows of all inputs are numbered through. If a pair fails, the later row is blamed, so each input is last once.
         starts = np.cumsum([0, *map(len, inputs)])
         choices = []
@@ -159,7 +166,7 @@ class FailureIsolator:
             )
         return rows
 
-    def _find_invalid_rows(self, inputs: Sequence[pa.Table], order: I64, limits: Limits) -> dict[int, Failure]:
+    def _find_invalid_rows(self, inputs: Sequence[pa.Table], order: I64, limits: StatementLimits) -> dict[int, Failure]:
         """Return the error of each row with which the statement begins to fail, when rows are added in some order."""
 
         def find_error(count: int) -> Failure | None:

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, Limits
+from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, StatementLimits
 from fluvial.stream_apps.plan.views.nodes import (
     ID,
     IDENTITY,
@@ -26,10 +26,10 @@ from fluvial.stream_apps.plan.views.nodes import (
     is_unique_in,
 )
 from fluvial.stream_apps.plan.views.rules.key_joins import compares_only_keys
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
-from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits, Status
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerStatus, RunnerTraits
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
     chain_changes,
@@ -79,8 +79,10 @@ class DeltaJoinRunner(NodeRunner):
     _node: DeltaJoin
     traits = RunnerTraits(consolidates=True)
 
-    def __init__(self, node: DeltaJoin, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self, node: DeltaJoin, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         numbers = {f"{IDENTITY}{side}": f"__input{side}.{ID}" for side in (0, 1)}
         compared = columns_in(node.clauses)
         inputs = [replace(one, columns=tuple(name for name in one.columns if name in compared)) for one in node.inputs]
@@ -122,9 +124,9 @@ class DeltaJoinRunner(NodeRunner):
         return drop_unchanged(chain_changes([self._empty, *outputs]))
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RunnerStatus:
         is_behind = any(self._started) or any(self._is_due(side, is_backlog=True) for side in (0, 1))
-        return Status(is_dirty=any(self.queues), is_behind=is_behind)
+        return RunnerStatus(is_dirty=any(self.queues), is_behind=is_behind)
 
     def read_output(self, inputs: Sequence[Rows]) -> Rows:
         """The order of the rows follows from these alone."""
@@ -231,18 +233,25 @@ class DeltaJoinRunner(NodeRunner):
             check_joined_bytes(inputs, pairs)
         failures += pair_failures
         # With the scope in it, an id is only ever changed by one task, whose offsets order its versions.
-        ids = homes = self._find_homes(side, changes, pairs[side])
-        columns = {SIGN: numbers_of(changes, SIGN)[pairs[side]], **dict.fromkeys(self._homes.columns, homes)}
+        ids = logical_partitions = self._find_logical_partitions(side, changes, pairs[side])
+        columns = {
+            SIGN: numbers_of(changes, SIGN)[pairs[side]],
+            **dict.fromkeys(self._logical_partitions.columns, logical_partitions),
+        }
         for rows, numbers in zip(inputs, pairs, strict=True):
             ids = mix(ids, hash_rows(rows, (SCOPE, POSITION, ID))[numbers])
             names = [name for name in rows.schema.names if name in self._node.columns]
             columns |= zip(names, take_rows(rows.select(names), numbers).columns, strict=True)
         return pa.table({ID: ids, **columns}).select(self._empty.schema.names)
 
-    def _find_homes(self, side: int, changes: pa.Table, numbers: I64) -> I64:
-        """Return the homes of the changes with some numbers."""
-        homes = self._homes.find(changes, side)
-        return homes[numbers] if isinstance(homes, np.ndarray) else np.full(len(numbers), homes, np.int64)
+    def _find_logical_partitions(self, side: int, changes: pa.Table, numbers: I64) -> I64:
+        """Return the logical partitions of the changes with some numbers."""
+        logical_partitions = self._logical_partitions.find(changes, side)
+        return (
+            logical_partitions[numbers]
+            if isinstance(logical_partitions, np.ndarray)
+            else np.full(len(numbers), logical_partitions, np.int64)
+        )
 
     def _match_keys(self, side: int, changes: pa.Table, partners: pa.Table, max_rows: int | None) -> list[I64]:
         """Like `_match_in_sql`, if keys are the only condition. The partners are sorted. At most one side has null keys."""
@@ -250,7 +259,7 @@ class DeltaJoinRunner(NodeRunner):
         partner_scopes = numbers_of(partners, SCOPE)
         begins = partner_scopes.searchsorted(scopes)
         ends = partner_scopes.searchsorted(scopes, "right")
-        Limits(result_rows=max_rows).check_result_rows(int((ends - begins).sum()))
+        StatementLimits(result_rows=max_rows).check_result_rows(int((ends - begins).sum()))
         own_rows = np.repeat(np.arange(len(changes)), ends - begins)
         partner_rows = expand_ranges(begins, ends)
         # Each key is compared once. A copy for each pair could exceed the memory.
@@ -279,7 +288,7 @@ class DeltaJoinRunner(NodeRunner):
         """Return the ids of matching rows as int64[2, pairs]. A failure costs only its own pair, whatever the batch is."""
         left, right = inputs
         try:
-            pairs = self._isolator.run(inputs, failures, Limits(result_rows=max_rows))
+            pairs = self._isolator.run(inputs, failures, StatementLimits(result_rows=max_rows))
         except (ExpressionError, LimitExceededError) as error:  # TRY does not cover everything
             if isinstance(error, LimitExceededError) and max_rows is not None:
                 raise  # the caller continues with fewer changes
@@ -307,4 +316,4 @@ class DeltaJoinRunner(NodeRunner):
 def check_joined_bytes(inputs: Sequence[pa.Table], pairs: Sequence[I64]) -> None:
     """Raise a `LimitExceededError` if the copies of some rows of each input would be too large."""
     sizes = (measure_each_row(rows)[numbers].sum() for rows, numbers in zip(inputs, pairs, strict=True))
-    Limits(result_bytes=MAX_JOINED_BYTES).check_result_bytes(sum(sizes))
+    StatementLimits(result_bytes=MAX_JOINED_BYTES).check_result_bytes(sum(sizes))

@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, KeptEvents
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext
 from fluvial.stream_apps.views.storage.changes import with_columns
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
@@ -19,8 +19,14 @@ _BY_ASCENDING_IDS = MergePolicy(large_merge_factor=24, has_ordered_scopes=True)
 class KeptEventsRunner(NodeRunner):
     """Each event is a scope of its own. So the frozen state can name single events that an erasure has removed."""
 
-    def __init__(self, node: KeptEvents, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self,
+        node: KeptEvents,
+        types: Mapping[str, str],
+        workspace: Workspace,
+        logical_partitions: NodeLogicalPartitions,
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         schema = workspace.schema_of([*KEY_COLUMNS, *node.inputs[0].columns], types)
         self.stores = [Store(workspace, schema, is_by_time=False, policy=_BY_ASCENDING_IDS)]
 

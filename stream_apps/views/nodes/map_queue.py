@@ -16,12 +16,12 @@ from fluvial.stream_apps.plan.views.memory_meter import (
     MAX_RESULT_ROWS,
     NO_LIMITS,
     LimitExceededError,
-    Limits,
+    StatementLimits,
 )
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Map
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.mapping import Mapper
-from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits, Status
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerStatus, RunnerTraits
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     Failure,
@@ -46,10 +46,12 @@ class MapRunner(NodeRunner):
     _node: Map
     traits = RunnerTraits(is_row_by_row=True, tracks_oversized=True)
 
-    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
-        self._mapper = Mapper(replace(node, columns=(*node.columns, *homes.columns)), types, workspace)
-        self._columns = [ID, SIGN, *node.inputs[0].columns, *homes.columns]
+    def __init__(
+        self, node: Map, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
+        self._mapper = Mapper(replace(node, columns=(*node.columns, *logical_partitions.columns)), types, workspace)
+        self._columns = [ID, SIGN, *node.inputs[0].columns, *logical_partitions.columns]
         self._waiting: list[Segment] = []
         self._oversized_ids: set[int] = set()
 
@@ -71,9 +73,9 @@ class MapRunner(NodeRunner):
         return consolidate(pa.concat_tables(outputs)) if len(outputs) > 1 else next(iter(outputs), None)
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RunnerStatus:
         is_splitting = bool(self._waiting)
-        return Status(is_dirty=is_splitting, is_splitting=is_splitting, oversized=len(self._oversized_ids))
+        return RunnerStatus(is_dirty=is_splitting, is_splitting=is_splitting, oversized=len(self._oversized_ids))
 
     def read_output(self, inputs: Sequence[Rows]) -> Rows:
         for portion in inputs[0]:
@@ -83,10 +85,10 @@ class MapRunner(NodeRunner):
             except LimitExceededError:
                 yield from self.read_output([iter(split_rows(rows))])
 
-    def _apply(self, changes: pa.Table, failures: list[Failure], limits: Limits) -> pa.Table:
+    def _apply(self, changes: pa.Table, failures: list[Failure], limits: StatementLimits) -> pa.Table:
         return self._mapper.apply(changes, failures, limits)
 
-    def _repeat(self, rows: pa.Table, limits: Limits) -> pa.Table:
+    def _repeat(self, rows: pa.Table, limits: StatementLimits) -> pa.Table:
         """Like `_apply`, for rows that it has added before. Their failures were reported then."""
         return self._apply(rows, [], limits)
 
@@ -97,7 +99,7 @@ class MapRunner(NodeRunner):
             return []
         limits = DEFAULT_LIMITS
         if self._node.multiplies:
-            limits = Limits(result_rows=_count_portion_rows(changes) if len(changes) > 1 else MAX_RESULT_ROWS)
+            limits = StatementLimits(result_rows=_count_portion_rows(changes) if len(changes) > 1 else MAX_RESULT_ROWS)
         try:
             return [self._apply(changes, failures, limits)]
         except LimitExceededError as error:

@@ -7,7 +7,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
-from fluvial.stream_apps.plan.views.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
+from fluvial.stream_apps.plan.views.memory_meter import DEFAULT_LIMITS, LimitExceededError, StatementLimits
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Map, Node, Scan, columns_in
 from fluvial.stream_apps.views.nodes.buckets import compute_buckets, find_buckets
 from fluvial.stream_apps.views.nodes.copies import copy_columns, find_copies
@@ -52,7 +52,7 @@ class Mapper:
         others = {column: text for column, text in node.computed.items() if column not in self._buckets}
         self._after_buckets = Mapper(replace(node, computed=others), types, workspace) if self._buckets else None
 
-    def apply(self, changes: pa.Table, failures: list[Failure], limits: Limits) -> pa.Table:
+    def apply(self, changes: pa.Table, failures: list[Failure], limits: StatementLimits) -> pa.Table:
         """Return the changes of the output. Rows for which an expression fails are left out, and added to ``failures``.
 
         Raises:
@@ -94,7 +94,7 @@ class Mapper:
         failures = self._describe_failures(row, {0: f"a row is too large: {reason}"})
         return [replace(failure, table_row_id=row_id, is_oversized=True) for failure in failures]
 
-    def _attach(self, changes: pa.Table, computed: pa.Table, limits: Limits) -> pa.Table:
+    def _attach(self, changes: pa.Table, computed: pa.Table, limits: StatementLimits) -> pa.Table:
         numbers = numbers_of(computed, ID)
         if (numbers[1:] < numbers[:-1]).any():
             computed = take_rows(computed, np.argsort(numbers, kind="stable"))
@@ -109,7 +109,7 @@ class Mapper:
             columns[ID] = mix(numbers_of(changes, ID), number_repetitions(numbers, hash_rows(computed, self._computed)))
         return with_columns(changes, columns)
 
-    def _compute(self, rows: pa.Table, errors: dict[int, str], limits: Limits) -> pa.Table:
+    def _compute(self, rows: pa.Table, errors: dict[int, str], limits: StatementLimits) -> pa.Table:
         try:
             return self._workspace.run(self._query, [rows], self._types, limits) if len(rows) else self._empty
         except ExpressionError as error:
@@ -137,7 +137,7 @@ class Mapper:
             limits.check_result_bytes(result_bytes)
         return pa.concat_tables(results)
 
-    def _find_failing(self, rows: pa.Table, limits: Limits) -> I64:
+    def _find_failing(self, rows: pa.Table, limits: StatementLimits) -> I64:
         try:
             return numbers_of(self._workspace.run(self._failing_query, [rows], self._types, limits), ID)
         except ExpressionError:  # TRY does not cover everything, such as unnest

@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Merge
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.partials import fold_partial
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows
 from fluvial.stream_apps.views.storage.changes import (
@@ -30,8 +30,10 @@ class MergeRunner(NodeRunner):
 
     _node: Merge
 
-    def __init__(self, node: Merge, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self, node: Merge, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         [self._access] = node.accesses
         schema = workspace.schema_of([*KEY_COLUMNS, *node.columns], types)
         self.stores = [Store(workspace, schema, is_by_time=self._access.position is not None, policy=FREQUENT_LOOKUPS)]
@@ -67,7 +69,7 @@ class MergeRunner(NodeRunner):
             index = group_equal_rows(rows.select(node.groups), numbers_of(rows, SCOPE), signs)
             groups = take_rows(rows.select([SCOPE, SIGN, *node.groups]), index.first_rows)
             hashes = mix(fingerprint_rows(groups, node.groups), numbers_of(groups, SCOPE))
-            columns = {ID: mix(hashes, self._homes.find(groups))}
+            columns = {ID: mix(hashes, self._logical_partitions.find(groups))}
             for column, partial in node.partials.items():
                 columns[column] = fold_partial(partial, pa.nulls(len(groups), rows[column].type), rows, index.numbers)
             rows = with_columns(groups, columns)

@@ -18,8 +18,8 @@ from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.plan.views.nodes import ID, OPTIONAL_SIDES, POSITION, SCOPE, SIGN, OuterJoin
 from fluvial.stream_apps.plan.views.readable import list_unstored_sides
 from fluvial.stream_apps.views.nodes.first_matches import FIRST, write_matches
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner, JoinProgress, check_joined_bytes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.runner import Rows
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
@@ -46,12 +46,14 @@ class OuterJoinRunner(DeltaJoinRunner):
     _node: OuterJoin
     _batch_columns = (_IS_MISSING,)
 
-    def __init__(self, node: OuterJoin, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+    def __init__(
+        self, node: OuterJoin, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
         inputs = tuple(
             replace(source, columns=tuple(name for name in source.columns if name in (*access.scope, *node.columns)))
             for source, access in zip(node.inputs, node.accesses, strict=True)
         )
-        super().__init__(replace(node, inputs=inputs), types, workspace, homes)
+        super().__init__(replace(node, inputs=inputs), types, workspace, logical_partitions)
         self._node = node  # the copy only leaves unused columns out of the stores
         self._optional_sides = OPTIONAL_SIDES[node.join_type]
         self._is_filter = node.is_filter
@@ -142,9 +144,12 @@ class OuterJoinRunner(DeltaJoinRunner):
         pairs[side] = np.where(is_missing[own_rows], _MISSING, own_rows)
         pairs[1 - side] = partner_rows
         key_hashes = mix(fingerprint_rows(changes, self._node.accesses[side].scope), numbers_of(changes, SCOPE))
-        homes = self._find_homes(side, changes, own_rows)
-        ids = mix(key_hashes[own_rows], homes)
-        columns = {SIGN: numbers_of(changes, SIGN)[own_rows], **dict.fromkeys(self._homes.columns, homes)}
+        logical_partitions = self._find_logical_partitions(side, changes, own_rows)
+        ids = mix(key_hashes[own_rows], logical_partitions)
+        columns = {
+            SIGN: numbers_of(changes, SIGN)[own_rows],
+            **dict.fromkeys(self._logical_partitions.columns, logical_partitions),
+        }
         for rows, numbers in zip(inputs, pairs, strict=True):
             ids = mix(ids, _identify_within_key(rows, numbers))
             names = [name for name in rows.schema.names if name in self._node.columns]

@@ -7,7 +7,7 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.plan.views.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
@@ -38,8 +38,10 @@ _NUMBER = "__number"
 class AppendOnlyTopNRunner(SummaryRunner):
     """Maintains a top N of events. Output rows are identified by their ranks. DuckDB only decides ties of positions."""
 
-    def __init__(self, node: Leaders, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self, node: Leaders, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         values = node.inputs[0].columns
         self._ranks = {column: node.select[column] for column in node.columns if column not in values}
         self._types = {**types, SOURCE_ID: "BIGINT", _NUMBER: "BIGINT"}
@@ -89,7 +91,7 @@ class AppendOnlyTopNRunner(SummaryRunner):
         ranked = self._rank(rows)
         rows = take_rows(rows, numbers_of(ranked, _NUMBER))
         sources = numbers_of(rows, ID)
-        ids = mix(mix(numbers_of(rows, SCOPE), self._homes.find(rows)), numbers_of(ranked, IDENTITY))
+        ids = mix(mix(numbers_of(rows, SCOPE), self._logical_partitions.find(rows)), numbers_of(ranked, IDENTITY))
         columns = {
             ID: mix(ids, number_repetitions(ids, sources)),
             SOURCE_ID: sources,

@@ -18,14 +18,14 @@ from fluvial.stream_apps.plan.views.memory_meter import (
     MAX_RESULT_ROWS,
     MAX_VALUE_BYTES,
     LimitExceededError,
-    Limits,
+    StatementLimits,
 )
 from fluvial.stream_apps.plan.views.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, UNLIMITED, Access, Join, Recompute
 from fluvial.stream_apps.plan.views.placement import find_key
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time, list_changed
-from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerTraits, Status
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerStatus, RunnerTraits
 from fluvial.stream_apps.views.nodes.shared_scopes import SharedScopes
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
@@ -79,8 +79,10 @@ class RecomputeRunner(NodeRunner):
     _node: Recompute
     traits = RunnerTraits(tracks_oversized=True)
 
-    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self, node: Recompute, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         # Whether its output can have many times the rows of its inputs.
         self._multiplies = isinstance(node, Join)
         self._identity = [column for column in node.select if column.startswith(IDENTITY)]
@@ -91,9 +93,12 @@ class RecomputeRunner(NodeRunner):
         policy = replace(WIDE_ROWS, spares_newest=node.batches_backlogs) if node.merges_rarely else MergePolicy()
         self._awaits_complete_groups = node.batches_backlogs and node.kind == "aggregate"
         has_key = len(node.inputs) == 1 and set(find_key(node) or ()) <= set(self._values)
-        self._takes_homes_from_input = bool(homes.finders) and not has_key
-        # The input of a removed row is gone, so its home must be stored.
-        stored_values = [*self._values, *(homes.columns if self._takes_homes_from_input else ())]
+        self._takes_logical_partitions_from_input = bool(logical_partitions.finders) and not has_key
+        # The input of a removed row is gone, so its logical partition must be stored.
+        stored_values = [
+            *self._values,
+            *(logical_partitions.columns if self._takes_logical_partitions_from_input else ()),
+        ]
         self.stores = [
             Store(workspace, workspace.schema_of([*KEY_COLUMNS, *columns], types), is_by_time=is_by_time, policy=policy)
             for columns in (*(one.columns for one in node.inputs), stored_values)
@@ -108,7 +113,9 @@ class RecomputeRunner(NodeRunner):
         if self._divisible and self._multiplies:
             self._divisible.append(self._output)
         self.dirty = (
-            Regions(*np.zeros((3, 1), np.int64)) if node.has_rows_without_input and homes.task == 0 else NO_REGIONS
+            Regions(*np.zeros((3, 1), np.int64))
+            if node.has_rows_without_input and logical_partitions.task == 0
+            else NO_REGIONS
         )
         # The totals whose statement has failed. They have no row to update, so their next change recomputes them.
         self._failed = NO_REGIONS
@@ -311,7 +318,7 @@ class RecomputeRunner(NodeRunner):
                 result_bytes += measure_rows(rows) if pending else 0
                 # Rows at the edges were only read for their neighbours, and lack their own.
                 rows = take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION)))
-                results.append(self._add_homes(rows, inputs))
+                results.append(self._add_logical_partitions(rows, inputs))
             except (ExpressionError, LimitExceededError) as error:
                 halves_are_smaller = len(regions) > 1 or bool(self._divisible) or self._multiplies
                 can_halving_help = halves_are_smaller or isinstance(error, ExpressionError)
@@ -330,18 +337,22 @@ class RecomputeRunner(NodeRunner):
         """Return what the statement reads after the inputs of the node."""
         return []
 
-    def _add_homes(self, rows: pa.Table, inputs: Sequence[pa.Table]) -> pa.Table:
-        """Return a result of the statement in a form from which its homes follow."""
-        return self._homes.attach_by_scope(rows, inputs) if self._takes_homes_from_input else rows
+    def _add_logical_partitions(self, rows: pa.Table, inputs: Sequence[pa.Table]) -> pa.Table:
+        """Return a result of the statement in a form from which its logical partitions follow."""
+        return (
+            self._logical_partitions.attach_by_scope(rows, inputs)
+            if self._takes_logical_partitions_from_input
+            else rows
+        )
 
-    def _run_statement(self, inputs: Sequence[pa.Table], limits: Limits, context: RefreshContext) -> pa.Table:
+    def _run_statement(self, inputs: Sequence[pa.Table], limits: StatementLimits, context: RefreshContext) -> pa.Table:
         return self._isolator.run(inputs, context.failures, limits, halves_subqueries=context.halves_subqueries)
 
     def _note_failure(self, region: Regions, inputs: Sequence[pa.Table], error: Exception) -> Failure:
         return self._isolator.describe(region, inputs, error)
 
-    def _choose_limits(self, regions: Regions, inputs: Sequence[pa.Table], max_rows: int) -> Limits:
-        return Limits(
+    def _choose_limits(self, regions: Regions, inputs: Sequence[pa.Table], max_rows: int) -> StatementLimits:
+        return StatementLimits(
             value_bytes=max(self._scope_bytes, MAX_VALUE_BYTES),
             result_bytes=max(self._scope_bytes, MAX_RESULT_BYTES),
             result_rows=self._limit_result_rows(regions, inputs, max_rows),
@@ -366,17 +377,17 @@ class RecomputeRunner(NodeRunner):
         if results:
             new = concat_rows(results)
             # With the scope in it, an id is only ever changed by one task, whose offsets order its versions.
-            ids = self._homes.hash_rows(new, (SCOPE, POSITION, *self._identity))
+            ids = self._logical_partitions.hash_rows(new, (SCOPE, POSITION, *self._identity))
             repetitions = 0 if are_distinct(ids) else number_repetitions(ids, hash_contents(new, self._values))
             new = with_columns(new, {ID: mix(ids, repetitions)})
             new = with_sign(new, ADDED).select(self._output.schema.names)
         return self._output.write_difference(old, new, self._values)
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RunnerStatus:
         oversized = len(self.oversized)
         dirty_bytes = 3 * self.dirty.scopes.nbytes
-        return Status(
+        return RunnerStatus(
             is_dirty=dirty_bytes > 0, needs_memory=oversized > 0, oversized=oversized, dirty_bytes=dirty_bytes
         )
 

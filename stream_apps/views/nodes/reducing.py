@@ -12,7 +12,7 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.plan.views.nodes import ID, IS_STALE, Reduce
 from fluvial.stream_apps.plan.views.rules.folds import can_fold
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.partials import fold_groups
 from fluvial.stream_apps.views.nodes.runner import Rows, RunnerTraits
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
@@ -32,8 +32,10 @@ class ReduceRunner(SummaryRunner):
 
     traits = RunnerTraits(is_aggregate=True, needs_event_order=True)
 
-    def __init__(self, node: Reduce, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self, node: Reduce, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         select = {column: text for column, text in node.select.items() if column != IS_STALE}
         self._compared = [column for column in select if column not in KEY_COLUMNS]
         self._open_output(self._compared, FREQUENT_LOOKUPS, is_by_time=self._access.position is not None)
@@ -52,7 +54,7 @@ class ReduceRunner(SummaryRunner):
             new = self._fold_and_pick(previous, changes)
         else:
             new = self._run_statement(previous, changes)
-        ids = make_distinct(self._homes.hash_rows(new, self._groups, first_seed=1))
+        ids = make_distinct(self._logical_partitions.hash_rows(new, self._groups, first_seed=1))
         return with_sign(with_columns(new, {ID: ids}), ADDED).select(previous.schema.names)
 
     def _run_statement(self, previous: pa.Table, changes: pa.Table) -> pa.Table:

@@ -14,9 +14,9 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.records import Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
-from fluvial.stream_apps.plan.views.memory_meter import Limits
+from fluvial.stream_apps.plan.views.memory_meter import StatementLimits
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, Map, is_time
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.map_queue import MapRunner
 from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import (
@@ -42,16 +42,18 @@ class FunctionMapRunner(MapRunner):
     It also stores the times of that row, by which answers expire. An input row that is filtered out or fails has no stored row.
     """
 
-    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+    def __init__(
+        self, node: Map, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
         [source] = node.inputs
         self._times = [column for column in source.columns if is_time(types[column])]
         sources = {column: node.computed.get(column, column) for column in node.columns}
         self._copied = {column: text for column, text in sources.items() if text in source.columns}
-        self._copied |= {column: column for column in homes.columns}
+        self._copied |= {column: column for column in logical_partitions.columns}
         self._answers = [column for column in node.columns if column not in self._copied]
         columns = tuple(dict.fromkeys((*node.columns, *self._times, POSITION)))
-        super().__init__(replace(node, columns=columns), types, workspace, homes)
-        self._output_columns = [ID, SIGN, *node.columns, *homes.columns]
+        super().__init__(replace(node, columns=columns), types, workspace, logical_partitions)
+        self._output_columns = [ID, SIGN, *node.columns, *logical_partitions.columns]
         schema = workspace.schema_of([*KEY_COLUMNS, *self._answers, *self._times], types)
         # The ids of events ascend, like times.
         self._store = Store(workspace, schema, is_by_time=not source.traits.is_changing)
@@ -59,7 +61,7 @@ class FunctionMapRunner(MapRunner):
         # For each of the times: the answers of earlier rows have expired.
         self._cutoffs = np.full(len(self._times), -LAST)
 
-    def _apply(self, changes: pa.Table, failures: list[Failure], limits: Limits) -> pa.Table:
+    def _apply(self, changes: pa.Table, failures: list[Failure], limits: StatementLimits) -> pa.Table:
         is_removal = numbers_of(changes, SIGN) == REMOVED
         removed, expired = self._recall(take_rows(changes, is_removal), limits)
         added = self._call(take_rows(changes, ~is_removal), failures, limits)
@@ -68,14 +70,14 @@ class FunctionMapRunner(MapRunner):
         self._store.write(stored)
         return concat_rows([rows.select(self._output_columns) for rows in (removed, expired, added)])
 
-    def _repeat(self, rows: pa.Table, limits: Limits) -> pa.Table:
+    def _repeat(self, rows: pa.Table, limits: StatementLimits) -> pa.Table:
         return concat_rows([part.select(self._output_columns) for part in self._recall(rows, limits)])
 
-    def _call(self, rows: pa.Table, failures: list[Failure], limits: Limits) -> pa.Table:
+    def _call(self, rows: pa.Table, failures: list[Failure], limits: StatementLimits) -> pa.Table:
         output = self._mapper.apply(with_columns(rows, {POSITION: rows[ID]}), failures, limits)
         return with_columns(output, {SCOPE: np.zeros(len(output), np.int64)})
 
-    def _recall(self, rows: pa.Table, limits: Limits) -> tuple[pa.Table, pa.Table]:
+    def _recall(self, rows: pa.Table, limits: StatementLimits) -> tuple[pa.Table, pa.Table]:
         """Return the output of earlier rows with their signs: the stored one, and a new one where that has expired."""
         has_expired = self._find_expired(rows)
         expired = self._call(take_rows(rows, has_expired), [], limits)

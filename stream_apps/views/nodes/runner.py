@@ -13,7 +13,7 @@ from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefi
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Node
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.storage.changes import REMOVED, Failure, with_sign
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.store import Store
@@ -27,7 +27,7 @@ Inputs = Sequence[pa.Table | None]
 Rows = Iterator[pa.Table]
 
 
-class Status(NamedTuple):
+class RunnerStatus(NamedTuple):
     """What a node has left to do, or has left out. The defaults are those of an idle node."""
 
     is_dirty: bool = False  # it needs a refresh even without changes
@@ -74,12 +74,14 @@ class NodeRunner:
     stores: Sequence[Store] = ()
     queues: Sequence[ChangeQueue] = ()
 
-    def __init__(self, node: Node, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+    def __init__(
+        self, node: Node, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
         self._node = node
         self._types = types
         self._workspace = workspace
-        self._homes = homes
-        self._output_columns = [ID, SIGN, *node.columns, *homes.columns]
+        self._logical_partitions = logical_partitions
+        self._output_columns = [ID, SIGN, *node.columns, *logical_partitions.columns]
 
     @abstractmethod
     def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table | None:
@@ -91,17 +93,17 @@ class NodeRunner:
         return map(self._select_output, self.stores[-1].scan())
 
     def _select_output(self, rows: pa.Table) -> pa.Table:
-        return self._homes.attach(rows).select(self._output_columns)
+        return self._logical_partitions.attach(rows).select(self._output_columns)
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RunnerStatus:
         """Its present status."""
-        return Status(is_dirty=any(self.queues))
+        return RunnerStatus(is_dirty=any(self.queues))
 
     @property
-    def home_columns(self) -> tuple[str, ...]:
-        """`HOME`, if its output has that column."""
-        return self._homes.columns
+    def logical_partition_columns(self) -> tuple[str, ...]:
+        """`LOGICAL_PARTITION`, if its output has that column."""
+        return self._logical_partitions.columns
 
     def list_stores(self) -> Sequence[Store]:
         """Return its stores, with those that wrappers add. Safe to call during a refresh."""
@@ -160,7 +162,7 @@ class RunnerWrapper(NodeRunner):
     """Holds back a runner's input, or adds to its output. For anything but refreshes and state, callers `unwrap` it."""
 
     def __init__(self, inner: NodeRunner) -> None:
-        super().__init__(inner._node, inner._types, inner._workspace, inner._homes)
+        super().__init__(inner._node, inner._types, inner._workspace, inner._logical_partitions)
         self._inner = inner
         self.traits = inner.traits
         self.stores = inner.stores

@@ -7,7 +7,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.plan.views.nodes import POSITION, SCOPE, Access, Reach, RunningWindow
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import RefreshContext
@@ -26,8 +26,14 @@ class RunningWindowRunner(RecomputeRunner):
     A change makes the rest of its scope dirty, and portions begin at its start. So all earlier output is up to date.
     """
 
-    def __init__(self, node: RunningWindow, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self,
+        node: RunningWindow,
+        types: Mapping[str, str],
+        workspace: Workspace,
+        logical_partitions: NodeLogicalPartitions,
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         self._input = self.stores[0]
         self._divisible = [self._input]
         self._counts_rows = True
@@ -46,7 +52,7 @@ class RunningWindowRunner(RecomputeRunner):
         rows = self._input.read(computed)
         self._observe_keys(rows, access)
         self._observe_keys(preceding if set(access.scope) <= set(self._values) else self._input.read(before), access)
-        rows = self._add_homes(self._workspace.run(self._query, [rows, preceding], self._types), [rows])
+        rows = self._add_logical_partitions(self._workspace.run(self._query, [rows, preceding], self._types), [rows])
         if len(self._shared.scopes):
             rows = take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION)))
         return self._replace(self._output.read(regions), [rows])

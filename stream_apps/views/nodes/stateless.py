@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
-from fluvial.stream_apps.plan.views.nodes import HOME, ID, SIGN, Scan
+from fluvial.stream_apps.plan.views.nodes import ID, LOGICAL_PARTITION, SIGN, Scan
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
 from fluvial.stream_apps.views.storage.hashing import mix
@@ -28,10 +28,10 @@ class ForwardRunner(NodeRunner):
 
 
 class ExchangeRunner(ForwardRunner):
-    """Passes on the rows that an exchange has brought. They may include a key that only decides their homes."""
+    """Passes on the rows that an exchange has brought. They may include a key that only decides their logical partitions."""
 
     def _convert(self, _side: int, rows: pa.Table) -> pa.Table:
-        is_output = not self._homes.columns and rows.num_columns == len(self._output_columns)
+        is_output = not self._logical_partitions.columns and rows.num_columns == len(self._output_columns)
         return rows if is_output else self._select_output(rows)
 
 
@@ -43,7 +43,11 @@ class ScanRunner(ForwardRunner):
     def _convert(self, _side: int, rows: pa.Table) -> pa.Table:
         fields = self._node.fields
         renamed = rows.select([ID, SIGN, *fields.values()]).rename_columns([ID, SIGN, *fields])
-        return with_columns(renamed, {HOME: self._homes.find_each(rows)}) if self._homes.columns else renamed
+        return (
+            with_columns(renamed, {LOGICAL_PARTITION: self._logical_partitions.find_each(rows)})
+            if self._logical_partitions.columns
+            else renamed
+        )
 
 
 class UnionRunner(ForwardRunner):

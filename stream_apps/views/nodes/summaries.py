@@ -13,8 +13,8 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, Recompute, Total
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
-from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, Status
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerStatus
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
@@ -41,8 +41,10 @@ class SummaryRunner(NodeRunner):
     _compared: list[str]
     _can_subtract = False
 
-    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self, node: Recompute, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         [self._access] = node.accesses
         self._stale_scopes: I64 = np.zeros(0, np.int64)
 
@@ -65,11 +67,11 @@ class SummaryRunner(NodeRunner):
         return changes
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RunnerStatus:
         if any(self.queues):
-            return Status(is_dirty=True, is_behind=True)
+            return RunnerStatus(is_dirty=True, is_behind=True)
         is_stale = len(self._stale_scopes) > 0
-        return Status(is_dirty=is_stale, needs_table=is_stale)
+        return RunnerStatus(is_dirty=is_stale, needs_table=is_stale)
 
     def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
         output = self._apply(inputs, context.failures)
@@ -118,7 +120,7 @@ class SummaryRunner(NodeRunner):
     def adopt_totals(self, totals: pa.Table) -> None:
         """Store the partial results of groups that a total does not have yet, and pass nothing on."""
         assert isinstance(self._node, Total)
-        ids = make_distinct(self._homes.hash_rows(totals, self._node.groups, first_seed=1))
+        ids = make_distinct(self._logical_partitions.hash_rows(totals, self._node.groups, first_seed=1))
         rows = with_sign(with_columns(self._with_scopes(totals), {ID: ids}), ADDED)
         self._output.write(rows.select(self._output.schema.names))
 

@@ -13,9 +13,9 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.plan.views.memory_meter import Limits
+from fluvial.stream_apps.plan.views.memory_meter import StatementLimits
 from fluvial.stream_apps.plan.views.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, Access, TopN, columns_in
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import RefreshContext
@@ -49,8 +49,10 @@ _RANK = "__rank"
 class TopNRunner(RecomputeRunner):
     """Maintains a top N of changing rows. A shortlist has all rows of its scope up to its last, which ranks after the top N."""
 
-    def __init__(self, node: TopN, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
-        super().__init__(node, types, workspace, homes)
+    def __init__(
+        self, node: TopN, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
+    ) -> None:
+        super().__init__(node, types, workspace, logical_partitions)
         self._counts_rows = True
         self._input = self.stores[0]
         [self._access] = node.accesses
@@ -62,7 +64,7 @@ class TopNRunner(RecomputeRunner):
         copied = {column: column for column in (SCOPE, *node.inputs[0].columns)} | {POSITION: "0", IDENTITY: ID}
         self._only_filters = node.sorts_backlogs and node.rank_limit > 0 and node.select == copied
 
-    def _run_statement(self, inputs: Sequence[pa.Table], limits: Limits, context: RefreshContext) -> pa.Table:
+    def _run_statement(self, inputs: Sequence[pa.Table], limits: StatementLimits, context: RefreshContext) -> pa.Table:
         [rows] = inputs
         scopes = numbers_of(rows, SCOPE)
         limit = self._node.rank_limit

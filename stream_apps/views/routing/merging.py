@@ -101,7 +101,7 @@ class _Queue:
         return list(self.pieces)[:count]
 
 
-class Merge:
+class RecordMerge:
     """Holds the fetched records of a topic until their turn has come."""
 
     def __init__(self, topic: str, first_offsets: Sequence[int]) -> None:

@@ -18,7 +18,7 @@ from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.base.transport.truncations import find_truncations
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.views.routing.keys import TaskChooser
-from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD, Merge, Merged
+from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD, Merged, RecordMerge
 from fluvial.stream_apps.views.routing.whole_batches import replace_whole_batches
 
 # Only a pack with a single record has more contents.
@@ -60,7 +60,7 @@ class Packer:
 
     def pack(self, batches: Iterable[RecordColumns]) -> list[ProducerRecord]:
         """Like `pack_merged`, for the next batches of any partitions."""
-        merge = Merge(self._table.topic, self.next_offsets.tolist())
+        merge = RecordMerge(self._table.topic, self.next_offsets.tolist())
         for records in batches:
             merge.add(records)
         merge.set_ends(merge.fetched_offsets)
@@ -121,7 +121,7 @@ class Packer:
         records = merged.records
         rows = np.flatnonzero(~null_value_longs(records, TICK_HEADER).valid)
         if self._table.has_change_data and len(rows) and find_truncations(records.key[:1])[0]:
-            # `Merge` returns the copies of a truncation alone.
+            # `RecordMerge` returns the copies of a truncation alone.
             return np.tile(rows, self._tasks), len(rows) * np.arange(self._tasks + 1)
         if self._tasks == 1 or not len(rows):
             return rows, np.array([0, *[len(rows)] * self._tasks])

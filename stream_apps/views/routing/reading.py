@@ -1,4 +1,4 @@
-"""Fetches the batches that a `Merge` needs."""
+"""Fetches the batches that a `RecordMerge` needs."""
 
 import asyncio
 import math
@@ -11,7 +11,7 @@ from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.reading import POLL_SECONDS, SILENCE_SECONDS, LogReader, UncommittedReader, read_batches
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.views.routing.merging import Merge, Merged
+from fluvial.stream_apps.views.routing.merging import Merged, RecordMerge
 from fluvial.stream_apps.views.scheduling.open_transactions import OpenTransactions
 
 # Of all partitions together, before decompression.
@@ -26,7 +26,7 @@ class MergeReader:
     """Fills a merge from Kafka, while its ``log`` is open. Methods raise like `LogReader`.
 
     Attributes:
-        parse: returns the arguments of `Merge.add` for a large fetch, in another thread. ``prepare`` then gets the records.
+        parse: returns the arguments of `RecordMerge.add` for a large fetch, in another thread. ``prepare`` then gets the records.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class MergeReader:
         self._prepare = prepare
         self._assigned_count = 0
         self.parse: Callable[[FetchedBatch], tuple[RecordColumns, I64 | None]] = _parse_records
-        self.merge = Merge(topic, first_offsets)
+        self.merge = RecordMerge(topic, first_offsets)
         partition_bytes = max(FETCH_BYTES // max(len(first_offsets), 2), MIN_PARTITION_BYTES)
         self.log = LogReader(kafka, {topic}, partition_bytes=partition_bytes, wait_ms=FETCH_WAIT_MS)
 

@@ -26,7 +26,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.views.messages.forwarded_marks import read_forwarded_marks
 from fluvial.stream_apps.views.routing.mark_queue import MarkQueue
-from fluvial.stream_apps.views.routing.merging import Merge
+from fluvial.stream_apps.views.routing.merging import RecordMerge
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.routing.positions import read_stored_offsets, router_group
 from fluvial.stream_apps.views.routing.reading import MergeReader
@@ -136,7 +136,7 @@ class Router:
         await self._read_to_ends(reader)
         return not self._is_idle(reader.merge)
 
-    def _is_idle(self, merge: Merge) -> bool:
+    def _is_idle(self, merge: RecordMerge) -> bool:
         # Marks behind a transaction need the ends of their time, so it must keep reading these.
         is_waiting = self._marks or merge.open_transactions
         return not is_waiting and np.array_equal(merge.fetched_offsets, self._packer.next_offsets)
@@ -169,7 +169,7 @@ class Router:
                 # So the packs of a task arrive together.
                 return [*sorted(packs, key=attrgetter("partition")), *marks]
 
-    def _pack_next(self, merge: Merge) -> list[ProducerRecord]:
+    def _pack_next(self, merge: RecordMerge) -> list[ProducerRecord]:
         merged = merge.take()
         has_news = self.unrouted or not np.array_equal(merged.next_offsets, self._packer.next_offsets)
         self.unrouted = merge.count_backlog()

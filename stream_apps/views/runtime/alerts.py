@@ -34,7 +34,7 @@ _VALID_TIMES_MS = range(-62_135_596_800_000, 253_402_300_800_000)
 _ENTRY_BYTES = 100
 
 
-class Rows(NamedTuple):
+class IdentityRows(NamedTuple):
     """How many rows have one identity, and the values of the one that was added last."""
 
     number: int = 0
@@ -68,9 +68,9 @@ class ViewAlerts:
         self._view = view
         self._declared = view.declared.alert
         self._origin = {"generation": generation, "source_partition": partition}
-        self._rows = ChunkedDict[Identity, Rows]()
+        self._rows = ChunkedDict[Identity, IdentityRows]()
         self._active = ChunkedDict[Identity, Alert]()
-        self._deferred: dict[Identity, Rows] = {}
+        self._deferred: dict[Identity, IdentityRows] = {}
         self._reported = AlertRows(view)
         # A rebuilt view repeats epochs whose alerts its predecessor has sent, so it defers rows only after a mark.
         self._has_predecessor = rebuild is not None and bool(rebuild.earlier_digests)
@@ -86,9 +86,9 @@ class ViewAlerts:
         columns = (changes[name].to_pylist() for name in (SIGN, *self._view.alert_columns))
         for sign, key, time_ms, value, bound in zip(*columns, strict=True):
             identity = (key, None if time_ms is None else _as_valid_time(time_ms))
-            rows = self._rows.pop(identity, Rows())
+            rows = self._rows.pop(identity, IdentityRows())
             if number := rows.number + sign:
-                self._rows[identity] = Rows(number, value, bound) if sign > 0 else rows._replace(number=number)
+                self._rows[identity] = IdentityRows(number, value, bound) if sign > 0 else rows._replace(number=number)
             changed.append(identity)
         self._reported.observe(changes, changed)
         for identity in changed:
@@ -256,8 +256,8 @@ class ViewAlerts:
         if further:
             [deferred] = further
             self._has_replaced_predecessor = deferred["has_replaced_predecessor"]
-            self._deferred = {tuple(identity): Rows(*fields) for identity, fields in deferred["rows"]}
-        self._rows = ChunkedDict((tuple(identity), Rows(*fields)) for identity, fields in rows)
+            self._deferred = {tuple(identity): IdentityRows(*fields) for identity, fields in deferred["rows"]}
+        self._rows = ChunkedDict((tuple(identity), IdentityRows(*fields)) for identity, fields in rows)
         self._active = ChunkedDict((tuple(identity), Alert(*fields)) for identity, fields in active)
         self.pending = {tuple(identity): offset for identity, offset in pending}
         self._reported.restore(arrays)

@@ -23,11 +23,11 @@ from fluvial.stream_apps.views.messages.shuffle import Piece, Routes
 from fluvial.stream_apps.views.runtime.schedule import cut_batch
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, share_changes
-from fluvial.stream_apps.views.runtime.view_operator import Computed, ViewOperator
-from fluvial.stream_apps.views.runtime.view_runner import Outcome, ViewRunner
+from fluvial.stream_apps.views.runtime.view_operator import GraphOutput, ViewOperator
+from fluvial.stream_apps.views.runtime.view_runner import RunnerOutput, ViewRunner
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.branch import Branch, Graph
-from fluvial.stream_apps.worker.isolation.stopwatch import StepInterruptedError, Stopwatch
+from fluvial.stream_apps.worker.isolation.stopwatch import StatementInterruptedError, Stopwatch
 from fluvial.stream_apps.worker.operators.batch import EVENT
 from fluvial.stream_apps.worker.operators.protocol import Flow
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds
@@ -101,7 +101,7 @@ def _join_runners(views: Sequence[ViewOperator], routes: Routes) -> None:
         joined: list[ViewRunner] = []
         for runner in view.runners:
             inputs = (view.table, _list_scanned(runner, joined), _list_pieces(routes, runner))
-            key = (runner.vertex, runner.lineage, runner.homes, inputs) if runner.can_be_shared else runner
+            key = (runner.vertex, runner.lineage, runner.logical_partitions, inputs) if runner.can_be_shared else runner
             joined.append(originals.setdefault(key, runner))
         view.replace_runners(joined)
 
@@ -128,7 +128,7 @@ class _BatchRun:
         self._routes: Routes = {}
         self._has_marks = False
         self._updates: dict[StoredTable | None, list[TableUpdate] | Exception] = {None: []}
-        self._outcomes: dict[ViewRunner, Outcome | Exception] = {}
+        self._outcomes: dict[ViewRunner, RunnerOutput | Exception] = {}
 
     def route_records(self, view: ViewOperator) -> Routes:
         """Find the recipients in a batch of a shuffle topic."""
@@ -186,19 +186,19 @@ class _BatchRun:
             has_records = any(update.concerns(runner.schedule) for update in inputs.updates)
             process = partial(runner.process_updates, flow, inputs.updates, inputs.outcomes)
         has_input = has_records or any(outcome.refreshes for outcome in inputs.outcomes.values())
-        self._outcomes[runner] = self._attempt(payer, process) if has_input else Outcome()
+        self._outcomes[runner] = self._attempt(payer, process) if has_input else RunnerOutput()
 
     def _attempt(self, payer: ViewOperator, work: Callable[[], _Result]) -> _Result | Exception:
         try:
             with payer.measuring(), self._stopwatch.measuring(payer.name) if self._stopwatch else nullcontext():
                 return work()
-        except (FluvialError, MemoryError, StepInterruptedError) as error:
+        except (FluvialError, MemoryError, StatementInterruptedError) as error:
             return error
 
     def deliver(self, runners: Mapping[ViewRunner, ViewOperator], views: Sequence[ViewOperator]) -> None:
         """Send the messages of each runner once, and give each view its outcomes, or the first error among them."""
         for runner, payer in runners.items():
-            if isinstance(outcome := self._outcomes[runner], Outcome):
+            if isinstance(outcome := self._outcomes[runner], RunnerOutput):
                 payer.outputs.add_messages(self._flows[payer.name].output, runner, outcome)
         for view in views:
             self._flows[view.name].computed = self._collect(view.table, view.runners)
@@ -206,7 +206,7 @@ class _BatchRun:
         self._updates.clear()
         self._outcomes.clear()
 
-    def _collect(self, table: StoredTable | None, runners: Sequence[ViewRunner]) -> Computed | Exception:
+    def _collect(self, table: StoredTable | None, runners: Sequence[ViewRunner]) -> GraphOutput | Exception:
         if isinstance(updates := self._updates[table], Exception):
             return updates
         outcomes = {}
@@ -214,7 +214,7 @@ class _BatchRun:
             if isinstance(outcome := self._outcomes[runner], Exception):
                 return outcome
             outcomes[runner.view.name] = outcome
-        return Computed(updates, outcomes)
+        return GraphOutput(updates, outcomes)
 
 
 def _find_table(branches: Sequence[Branch]) -> TableOperator | None:

@@ -10,7 +10,7 @@ from fluvial.base.diagnostics import metrics
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.results.layout import PARTITION
 from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
-from fluvial.stream_apps.plan.views.nodes import HOME, SIGN
+from fluvial.stream_apps.plan.views.nodes import LOGICAL_PARTITION, SIGN
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import ViewStep
 from fluvial.stream_apps.views.dataflow.dataflow import name_results
@@ -18,7 +18,7 @@ from fluvial.stream_apps.views.messages.bundles import BundledRecords
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.views.messages.shuffle import Sending, ShuffledRecords
 from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
-from fluvial.stream_apps.views.runtime.view_runner import Outcome, Refresh, ViewRunner
+from fluvial.stream_apps.views.runtime.view_runner import Refresh, RunnerOutput, ViewRunner
 from fluvial.stream_apps.views.storage.changes import Failure
 from fluvial.stream_apps.worker.operators.protocol import (
     EncodedColumns,
@@ -56,7 +56,7 @@ class ViewOutputs:
         self._step = step
         self._context = context
 
-    def add_results(self, output: StageOutput, part: PlannedView, outcome: Outcome) -> None:
+    def add_results(self, output: StageOutput, part: PlannedView, outcome: RunnerOutput) -> None:
         """Add what one of its runners has made of a batch, apart from messages."""
         for refresh in outcome.refreshes.values():
             if refresh.changes is not None and part.name == self._view.name:
@@ -79,13 +79,13 @@ class ViewOutputs:
                 (metrics.VIEW_CHANGES, (self._view.name, change), int(np.count_nonzero(signs == sign)))
             )
         rows = name_results(self._view, last_changes)
-        if HOME in last_changes.schema.names:
-            rows = rows.append_column(PARTITION, last_changes[HOME])
+        if LOGICAL_PARTITION in last_changes.schema.names:
+            rows = rows.append_column(PARTITION, last_changes[LOGICAL_PARTITION])
         self._usage.changed_rows += len(rows)
         changes = ViewChanges(self._view, rows, context.generation, context.partition, offset, time_ms, self._usage)
         output.changes.append(_FormerChanges(changes, self._step.name) if self._step.is_former else changes)
 
-    def add_messages(self, output: StageOutput, runner: ViewRunner, outcome: Outcome) -> None:
+    def add_messages(self, output: StageOutput, runner: ViewRunner, outcome: RunnerOutput) -> None:
         """Add the shuffled records of one of its runners."""
         for refresh in outcome.refreshes.values():
             for exchange, messages in refresh.messages.items():

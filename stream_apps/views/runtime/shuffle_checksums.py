@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.errors import FluvialError
-from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows
+from fluvial.stream_apps.checkpoints.snapshots import State, rows_as_array
 from fluvial.stream_apps.declare.sql.functions import restore_names
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -100,4 +100,4 @@ def _weigh(changes: pa.Table, columns: Sequence[str]) -> I64:
 
 
 def _as_array(checksums: Mapping[tuple[int, int], int]) -> I64:
-    return pack_rows(_StoredChecksum, ((*route, checksum) for route, checksum in checksums.items()))
+    return rows_as_array(_StoredChecksum, ((*route, checksum) for route, checksum in checksums.items()))

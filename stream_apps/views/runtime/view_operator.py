@@ -30,7 +30,7 @@ from fluvial.stream_apps.views.runtime.progress import ViewProgress
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, apply_slices, open_table, report_outcomes
-from fluvial.stream_apps.views.runtime.view_runner import Outcome, Refresh, ViewRunner
+from fluvial.stream_apps.views.runtime.view_runner import Refresh, RunnerOutput, ViewRunner
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.lost_files import naming_lost_files
 from fluvial.stream_apps.views.storage.store import Store
@@ -49,11 +49,11 @@ VIEW_CHECKPOINT_FORMAT = 5
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered")
 
 
-class Computed(NamedTuple):
+class GraphOutput(NamedTuple):
     """What the graph has made of a batch: the updates of a table, and the outcomes of some runners by their names."""
 
     updates: Sequence[TableUpdate]
-    outcomes: Mapping[str, Outcome]
+    outcomes: Mapping[str, RunnerOutput]
 
 
 class StoredCounts(NamedTuple):
@@ -178,7 +178,7 @@ class ViewOperator(Operator):
         running = {runner.view.name: runner for runner in self.runners}
         for rows in self.runners[-1].read_published(running, self.table):
             output = StageOutput()
-            self.outputs.add_results(output, self.view, Outcome({0: Refresh(0, 0, rows)}))
+            self.outputs.add_results(output, self.view, RunnerOutput({0: Refresh(0, 0, rows)}))
             yield from cast(list[ViewChanges], output.changes)
 
     # --- its place in the graph
@@ -255,7 +255,7 @@ class ViewOperator(Operator):
         if isinstance(flow.computed, Exception):
             with self._locating_errors():
                 raise flow.computed
-        updates, outcomes = cast(Computed, flow.computed)
+        updates, outcomes = cast(GraphOutput, flow.computed)
         if self.table is None:
             self._count_shuffled(flow.batch, outcomes)
         for update in updates:
@@ -269,7 +269,7 @@ class ViewOperator(Operator):
         if self.progress.needs_mark and not flow.is_backlog:
             self._marks.add_after_batch(self.runners, flow.output)
 
-    def _publish(self, output: StageOutput, outcomes: Mapping[str, Outcome]) -> None:
+    def _publish(self, output: StageOutput, outcomes: Mapping[str, RunnerOutput]) -> None:
         for runner in self.runners:
             self.outputs.add_results(output, runner.view, outcomes[runner.view.name])
         self.erasures += sum(outcome.erasures for outcome in outcomes.values())
@@ -317,7 +317,7 @@ class ViewOperator(Operator):
         if update.erased is not None:
             self._differs_from = -1  # the erased rows may have been the difference
 
-    def _count_shuffled(self, batch: StageBatch, outcomes: Mapping[str, Outcome]) -> None:
+    def _count_shuffled(self, batch: StageBatch, outcomes: Mapping[str, RunnerOutput]) -> None:
         own = len({row for outcome in outcomes.values() for row in outcome.shuffled_rows})
         new = len({row for outcome in outcomes.values() for row in outcome.new_rows})
         ticks = int(np.count_nonzero((batch.kind != EVENT) & (batch.kind != FILTERED)))

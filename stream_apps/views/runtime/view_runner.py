@@ -31,7 +31,7 @@ from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, Refreshed, Ref
 from fluvial.stream_apps.views.dataflow.expiry import NodeExpiry, read_horizons
 from fluvial.stream_apps.views.epochs.alignment import read_finished_epoch
 from fluvial.stream_apps.views.epochs.input import EpochInput
-from fluvial.stream_apps.views.epochs.outbox import Outbox
+from fluvial.stream_apps.views.epochs.outbox import OutputBuffer
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import (
@@ -51,10 +51,10 @@ from fluvial.stream_apps.views.messages.shuffle import (
     Receiver,
     Sender,
     partition_changes,
-    partition_survivors,
+    partition_remaining_rows,
 )
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
-from fluvial.stream_apps.views.nodes.homes import Homes
+from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.stream_apps.views.runtime.frozen_rows import FrozenScan, ScanCutoffs, drop_frozen
 from fluvial.stream_apps.views.runtime.schedule import (
@@ -87,7 +87,7 @@ class Refresh:
         finished_before: if it has finished an epoch, the offset before which that has all records.
         ended_epoch: that epoch, if it is one of all partitions; otherwise 0.
         ends_purge: whether that epoch has had an erasure.
-        survivors: those of the last node after these changes, by mark; see `dataflow.erasures`.
+        remaining_rows: those of the last node after these changes, by mark; see `dataflow.erasures`.
         horizons: those of that epoch, or of the one whose barriers it sends, by table.
     """
 
@@ -99,12 +99,12 @@ class Refresh:
     finished_before: int | None = None
     ended_epoch: int = 0
     ends_purge: bool = False
-    survivors: Mapping[ErasureMark, pa.Table | None] = field(default_factory=dict)
+    remaining_rows: Mapping[ErasureMark, pa.Table | None] = field(default_factory=dict)
     horizons: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
-class Outcome:
+class RunnerOutput:
     """What a runner has made of a batch.
 
     Attributes:
@@ -176,7 +176,7 @@ class ViewRunner:
         self._place = place
         self._context = context
         self._workspace = workspace
-        self.set_homes(None)
+        self.set_logical_partitions(None)
         self.scanned_names = {scan.view_name for scan in self.input.view_scans.values()}
         self._holds_output = view.has_transient_rows
         self._receiver = Receiver()
@@ -200,12 +200,12 @@ class ViewRunner:
         self.has_sorted = False
 
     @property
-    def homes(self) -> Homes | None:
+    def logical_partitions(self) -> LogicalPartitions | None:
         """Those of its rows; None in division 0."""
-        return self.dataflow.homes
+        return self.dataflow.logical_partitions
 
-    def set_homes(self, homes: Homes | None) -> None:
-        """Open empty nodes with some homes, or with those of a new view. It must not have received anything."""
+    def set_logical_partitions(self, logical_partitions: LogicalPartitions | None) -> None:
+        """Open empty nodes with some logical partitions, or with those of a new view. It must not have received anything."""
         view = self.view
         place = self._place
         context = self._context
@@ -213,13 +213,15 @@ class ViewRunner:
         # The plan of a former version may have an outdated declaration.
         declared = next((step.table for step in context.plan.tables), view.tables.get(place))
         table = None if declared is None else open_table(declared, workspace, context.partition)
-        self.dataflow = Dataflow(view, place, context.partition, workspace, table, homes)
+        self.dataflow = Dataflow(view, place, context.partition, workspace, table, logical_partitions)
         self.expiry = NodeExpiry(view, place, self.dataflow, workspace)
         self.input = self.input_class(view, place, self.dataflow, workspace, context.partitions)
         self._outbox = self._open_outbox()
 
-    def _open_outbox(self) -> Outbox:
-        return Outbox(self._workspace, self.view, self.dataflow.list_home_columns(len(self.view.nodes) - 1))
+    def _open_outbox(self) -> OutputBuffer:
+        return OutputBuffer(
+            self._workspace, self.view, self.dataflow.list_logical_partition_columns(len(self.view.nodes) - 1)
+        )
 
     def _list_mark_generations(self) -> range:
         """Marks count for all generations, because a reader may outlive the generation with which it began."""
@@ -344,9 +346,11 @@ class ViewRunner:
 
     # --- batches
 
-    def process_updates(self, flow: Flow, updates: Sequence[TableUpdate], scanned: Mapping[str, Outcome]) -> Outcome:
+    def process_updates(
+        self, flow: Flow, updates: Sequence[TableUpdate], scanned: Mapping[str, RunnerOutput]
+    ) -> RunnerOutput:
         """Process a batch of a table. ``scanned`` has what the views that it reads have made of the same batch."""
-        outcome = Outcome()
+        outcome = RunnerOutput()
         for update in updates:
             records = update.records
             if update.changes is not None:
@@ -370,11 +374,13 @@ class ViewRunner:
                 self._refresh_at(flow, row, cause, update.table, outcome)
         return outcome
 
-    def process_shuffled(self, flow: Flow, pieces: Sequence[Piece], scanned: Mapping[str, Outcome]) -> Outcome:
+    def process_shuffled(
+        self, flow: Flow, pieces: Sequence[Piece], scanned: Mapping[str, RunnerOutput]
+    ) -> RunnerOutput:
         """Like `process_updates`, for a batch of a shuffle topic in which some pieces are its own."""
         causes = list_refreshes(flow, self.schedule, None if self.counts_all_records else pieces)
         messages = self._receiver.receive(pieces)
-        outcome = Outcome(shuffled_rows=[piece.row for piece in pieces], new_rows=list(messages))
+        outcome = RunnerOutput(shuffled_rows=[piece.row for piece in pieces], new_rows=list(messages))
         self._extend_lineage(sum_pieces(flow, pieces))
         scanned_rows = (row for name in self.scanned_names for row in scanned[name].refreshes)
         for row in sorted({*causes, *messages, *scanned_rows}):
@@ -399,7 +405,7 @@ class ViewRunner:
                 self.input.receive(sender, message)
                 return False
 
-    def _receive_scanned(self, scanned: Mapping[str, Outcome], row: int) -> bool:
+    def _receive_scanned(self, scanned: Mapping[str, RunnerOutput], row: int) -> bool:
         """Take what the scanned views have published at a record. Return whether that makes a refresh due."""
         is_triggered = False
         for number, scan in self.input.view_scans.items():
@@ -408,7 +414,7 @@ class ViewRunner:
             sender = Sender(number)
             if refresh.changes is not None:
                 self.input.receive(sender, Changes(self._serialize_scanned(number, refresh.changes)))
-            for mark, rows in refresh.survivors.items():
+            for mark, rows in refresh.remaining_rows.items():
                 self.input.receive(sender, Purge(mark, None if rows is None else self._serialize_scanned(number, rows)))
             if refresh.ends_purge:
                 self.input.receive(sender, Purge())
@@ -420,12 +426,12 @@ class ViewRunner:
     def _serialize_scanned(self, number: int, changes: pa.Table) -> pa.Buffer:
         scan = self.input.view_scans[number]
         changes = self._scan_cutoffs.drop_frozen(scan, changes)
-        return serialize_for_scan(scan, changes, self.dataflow.list_home_columns(number))
+        return serialize_for_scan(scan, changes, self.dataflow.list_logical_partition_columns(number))
 
     def _extend_lineage(self, checksum: int) -> None:
         self.lineage = (self.lineage + checksum) % (1 << 63)
 
-    def _note_dirty(self, flow: Flow, row: int, outcome: Outcome) -> None:
+    def _note_dirty(self, flow: Flow, row: int, outcome: RunnerOutput) -> None:
         if self.dirty_since_ms is None and self.is_dirty:
             self.dirty_since_ms = int(flow.records.timestamp[row])
             outcome.has_new_progress = True
@@ -433,7 +439,7 @@ class ViewRunner:
     # --- refreshes
 
     def _refresh_at(
-        self, flow: Flow, row: int, cause: RefreshCause, table: StoredTable | None, outcome: Outcome
+        self, flow: Flow, row: int, cause: RefreshCause, table: StoredTable | None, outcome: RunnerOutput
     ) -> None:
         refresh = outcome.refreshes[row] = Refresh(int(flow.records.offset[row]), int(flow.records.timestamp[row]))
         alert_mark = self._read_mark(flow, row) if cause is RefreshCause.MARK else None
@@ -493,7 +499,7 @@ class ViewRunner:
         if refresh.horizons and refresh.finished_before is not None:
             self.expiry.expire(refresh.horizons, time_of(self.input.finished_epoch), self._context.plan.views)
         if self.dataflow.erasures.pending and not self._outbox:
-            refresh.survivors = self.dataflow.erasures.take_output()
+            refresh.remaining_rows = self.dataflow.erasures.take_output()
             if refresh.finished_before is not None:
                 self.dataflow.erasures.end_epoch(time_of(self.input.finished_epoch))
         refresh.failures = [_locate_failure(failure, table) for failure in computed.failures]
@@ -518,15 +524,15 @@ class ViewRunner:
     ) -> dict[int, list[tuple[int, Message]]]:
         """Return `Refresh.messages`. ``barriers`` has the epochs that end after the changes, by exchange."""
         by_exchange: dict[int, list[tuple[int, Message]]] = {}
-        for number in sorted({*computed.exchanged, *computed.survivors, *computed.purged, *barriers}):
+        for number in sorted({*computed.exchanged, *computed.remaining_rows, *computed.purged, *barriers}):
             partitions = self._context.partitions[self.view.shuffle_topic]
             messages = by_exchange[number] = []
             if (changes := computed.exchanged.get(number)) is not None:
                 messages += partition_changes(self.view.exchanges[number], changes, partitions)
                 if self._checksums is not None:
                     self._checksums.add_sent(number, changes, partitions)
-            for mark, rows in computed.survivors.get(number, {}).items():
-                messages += partition_survivors(self.view.exchanges[number], mark, rows, partitions)
+            for mark, rows in computed.remaining_rows.get(number, {}).items():
+                messages += partition_remaining_rows(self.view.exchanges[number], mark, rows, partitions)
             if number in computed.purged:
                 messages += [(partition, Purge()) for partition in range(partitions)]
             for partition in range(partitions) if number in barriers else ():
@@ -574,7 +580,7 @@ class ViewRunner:
         return {
             "part": np.array(StoredPosition(self.schedule.unrefreshed_bytes, self.lineage), np.int64),
             "recipients": np.frombuffer(",".join(self.recipients).encode(), np.uint8),
-            **({"homes": self.homes.as_array()} if self.homes else {}),
+            **({"homes": self.logical_partitions.as_array()} if self.logical_partitions else {}),
             **(self.alerts.state() if self.alerts else {}),
             **self._scan_cutoffs.state(),
             **with_prefix("epochs", self.input.state()),
@@ -586,8 +592,11 @@ class ViewRunner:
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        if "homes" in arrays and (homes := Homes.from_array(arrays["homes"])) != self.homes:
-            self.set_homes(homes)
+        if (
+            "homes" in arrays
+            and (logical_partitions := LogicalPartitions.from_array(arrays["homes"])) != self.logical_partitions
+        ):
+            self.set_logical_partitions(logical_partitions)
         self.schedule.unrefreshed_bytes, self.lineage = StoredPosition(*arrays["part"].tolist())
         self.recipients = tuple(arrays["recipients"].tobytes().decode().split(","))
         if self.alerts is not None:

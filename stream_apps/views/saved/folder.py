@@ -22,11 +22,11 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage, escape_name
 from fluvial.stream_apps.checkpoints.view_lists import (
     LIST_ERRORS,
     VERSIONED_NAME,
+    decode_view_list,
+    encode_view_list,
     has_optional_rows,
     list_versions,
     locate_view_list,
-    pack_view_list,
-    unpack_view_list,
 )
 from fluvial.stream_apps.log.bounds import Log
 
@@ -177,7 +177,7 @@ class ViewFolder:
 
     def commit(self, version: int, saved: SavedRows | None) -> None:
         """Write a list, and delete the earlier ones. Raises `ListReplacedError` if another one counts instead."""
-        content = pack_view_list(saved.to_json() if saved else None, is_optional=self.is_optional)
+        content = encode_view_list(saved.to_json() if saved else None, is_optional=self.is_optional)
         self.storage.put(locate_view_list(self.path, version), content)
         self._read_list()
         for other_version in list_versions(self.storage, self.path):
@@ -228,7 +228,7 @@ class ViewFolder:
                 continue  # it has just been replaced
             self.version = version
             try:
-                fields = unpack_view_list(content, f"{self.storage.url}/{path}")
+                fields = decode_view_list(content, f"{self.storage.url}/{path}")
                 self.saved = SavedRows.from_json(fields) if fields else None
                 self.is_optional = has_optional_rows(content)
                 self.damage = ""

@@ -94,7 +94,7 @@ class RowHistory:
         """Yield the entries of each file."""
         for file in files:
             assert self.folder is not None
-            yield _unpack_entries(self.saved.layout, self.folder.fetch(file))
+            yield _decode_entries(self.saved.layout, self.folder.fetch(file))
 
     def read_topic(self, add: AddEntries) -> None:
         """Pass on the entries in the `unsaved_ranges`."""
@@ -141,13 +141,13 @@ def open_saved_rows(
     """Like `RowHistory.open_rows`, for those of a snapshot and some ``later`` entries."""
     with open_merge(settings) as merge:
         for file in saved.files:
-            merge.add(_unpack_entries(saved.rows.layout, file.fetch()))
+            merge.add(_decode_entries(saved.rows.layout, file.fetch()))
         for entries in later:
             merge.add(entries)
         yield merge.read_rows()
 
 
-def _unpack_entries(layout: ViewLayout, content: bytes) -> pa.Table:
+def _decode_entries(layout: ViewLayout, content: bytes) -> pa.Table:
     return pq.ParquetFile(pa.BufferReader(content)).read(use_threads=False).cast(describe_entries(layout))
 
 

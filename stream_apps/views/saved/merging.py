@@ -39,7 +39,7 @@ WHERE newest.is_tombstone AND newest.version >= table_rows.version
 _UNKNOWN = "SELECT position FROM table_rows ANTI JOIN entries USING (digest)"
 
 
-class Merge:
+class EntryMerge:
     """A collection of entries on disk. It needs a bit of memory for each. Add all before you read any.
 
     DuckDB only gets digests and versions. The cells wait in a file without a name, so no crash leaves them behind.
@@ -132,7 +132,7 @@ class Merge:
 
 
 @contextmanager
-def open_merge(settings: Settings, stop: threading.Event | None = None) -> Iterator[Merge]:
+def open_merge(settings: Settings, stop: threading.Event | None = None) -> Iterator[EntryMerge]:
     """Provide an empty merge, which fails once ``stop`` is set.
 
     Raises:
@@ -144,7 +144,7 @@ def open_merge(settings: Settings, stop: threading.Event | None = None) -> Itera
         with (
             tempfile.TemporaryDirectory(prefix="fluvial-merge-", dir=parent) as folder,
             tempfile.TemporaryFile(dir=folder) as spool,
-            closing(Merge(folder, spool, stop or threading.Event())) as merge,
+            closing(EntryMerge(folder, spool, stop or threading.Event())) as merge,
         ):
             yield merge
     except (duckdb.OutOfMemoryException, duckdb.IOException, OSError) as error:

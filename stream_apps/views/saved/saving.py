@@ -146,7 +146,7 @@ def _commit(folder: ViewFolder, version: int, saved: SavedRows, parts: Iterable[
     if not saved.runs:  # no older entry is left for a tombstone to hide
         parts = (part.filter(part[DELETED_MS].fill_null(now_ms).to_numpy() > now_ms - TOMBSTONE_MS) for part in parts)
         saved = replace(saved, merged_ms=now_ms)
-    run = tuple(folder.add_file(version, _pack(entries), len(entries)) for entries in _gather_files(parts))
+    run = tuple(folder.add_file(version, _compress(entries), len(entries)) for entries in _gather_files(parts))
     folder.commit(version, replace(saved, runs=(run, *saved.runs) if run else saved.runs))
 
 
@@ -164,7 +164,7 @@ def _gather_files(parts: Iterable[pa.Table]) -> Iterator[pa.Table]:
         yield pa.concat_tables(waiting_parts)
 
 
-def _pack(entries: pa.Table) -> bytes:
+def _compress(entries: pa.Table) -> bytes:
     buffer = pa.BufferOutputStream()
     # The entries of a file have no order, so nobody could use statistics.
     pq.write_table(

@@ -1,4 +1,4 @@
-"""What a worker does for its disk cache: packing, early checkpoints, backpressure, and the files of earlier processes."""
+"""What a worker does for its disk cache: compressing, early checkpoints, backpressure, and the files of earlier processes."""
 
 import asyncio
 import gc
@@ -25,7 +25,7 @@ CLEAN_SECONDS = 10.0
 RESTART_SECONDS = 300.0
 _FILES_STAY = "unused files stay in the cache of views for now"
 _NO_UPLOAD = "cannot upload files, so the cache cannot evict them"
-_NO_PACKING = "files of views are packed only when a batch needs their room"
+_NO_COMPRESSING = "files of views are packed only when a batch needs their room"
 
 
 class CacheTasks:
@@ -39,7 +39,7 @@ class CacheTasks:
         self._cache = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb).cache
         tasks = worker.context.tasks
         self._checkpoint = tasks.add_trigger("uploads", POLL_SECONDS, self._write_checkpoints, _NO_UPLOAD)
-        self._packing = tasks.add_trigger("packing", POLL_SECONDS, self._pack_ahead, _NO_PACKING)
+        self._compressing = tasks.add_trigger("packing", POLL_SECONDS, self._compress_ahead, _NO_COMPRESSING)
         # `Tier.added_bytes` before the last early checkpoint. What that has not uploaded, no other would.
         self._offered_bytes = 0
         self._is_upload_failing = False
@@ -86,15 +86,15 @@ class CacheTasks:
         return min(unsent.size_bytes, unsent.added_bytes - self._offered_bytes) > share * self._cache.limit_bytes
 
     def on_batch(self) -> None:
-        """Begin to pack files. If many wait for their upload, begin a checkpoint, whatever CPU time that takes."""
-        if self._cache.can_pack_ahead and not self._context.clients.is_simulated:
-            self._packing.fire()
+        """Begin to compress files. If many wait for their upload, begin a checkpoint, whatever CPU time that takes."""
+        if self._cache.can_compress_ahead and not self._context.clients.is_simulated:
+            self._compressing.fire()
         if self._exceeds(CHECKPOINT_AT_SHARE):
             self._checkpoint.fire()
 
-    async def _pack_ahead(self) -> None:
+    async def _compress_ahead(self) -> None:
         # In the threads of the batches, whose pauses it fills. A third thread would mostly interrupt them.
-        while await self._threads.run(self._cache.pack_ahead):
+        while await self._threads.run(self._cache.compress_ahead):
             pass
         if any(state.lock.locked() for state in self._context.list_states()):  # a large merge fills the tier many times
             self.on_batch()

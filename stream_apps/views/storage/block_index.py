@@ -1,4 +1,4 @@
-"""The index by which a lookup reads only some *blocks* of a packed file. A block is one data page of each Parquet column.
+"""The index by which a lookup reads only some *blocks* of a compressed file. A block is one data page of each Parquet column.
 
 It lies before the footer, where other readers of Parquet do not look:
 
@@ -25,8 +25,8 @@ from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_contain
 from fluvial.stream_apps.views.storage.changes import keys_of, starts_of
 from fluvial.stream_apps.views.storage.copies import OpenFile
-from fluvial.stream_apps.views.storage.file_format import PARQUET_MAGIC, is_parquet, pack_rows, unpack_rows
-from fluvial.stream_apps.views.storage.parquet_pages import TAIL_BYTES, Footer, locate_footer
+from fluvial.stream_apps.views.storage.file_format import PARQUET_MAGIC, compress_rows, decompress_rows, is_parquet
+from fluvial.stream_apps.views.storage.parquet_pages import TAIL_BYTES, FooterTemplate, locate_footer
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
@@ -81,8 +81,8 @@ class BlockIndex:
         self._checksums = checksums.view(np.uint32).reshape(leaves, -1)
 
     @cached_property
-    def _footer(self) -> Footer:
-        return Footer(self._encoded_footer)
+    def _footer(self) -> FooterTemplate:
+        return FooterTemplate(self._encoded_footer)
 
     def find_blocks(self, regions: Regions) -> BlockRanges:
         """Return where the rows of some regions would be."""
@@ -107,25 +107,25 @@ class BlockIndex:
         pages_by_leaf = [pages[first : first + count] for first in range(0, len(pages), count)]
         last_rows = min(header.rows - int(blocks[-1]) * self.block_rows, self.block_rows)
         rows = (len(blocks) - 1) * self.block_rows + last_rows
-        return unpack_rows(pa.py_buffer(self._footer.assemble_file(pages_by_leaf, rows)))
+        return decompress_rows(pa.py_buffer(self._footer.assemble_file(pages_by_leaf, rows)))
 
 
-def pack_with_index(rows: pa.Table, block_rows: int) -> pa.Buffer:
-    """Return the packed file of some sorted rows. It has an index, unless they cannot be written as blocks of Parquet."""
-    packed = pack_rows(rows, block_rows)
-    if not is_parquet(packed):
-        return packed
-    file = packed.to_pybytes()
+def compress_with_index(rows: pa.Table, block_rows: int) -> pa.Buffer:
+    """Return the compressed file of some sorted rows. It has an index, unless they cannot be written as blocks of Parquet."""
+    compressed = compress_rows(rows, block_rows)
+    if not is_parquet(compressed):
+        return compressed
+    file = compressed.to_pybytes()
     footer_begin = locate_footer(file[-TAIL_BYTES:], len(file))
     footer = file[footer_begin:-TAIL_BYTES]
-    index = _build_index(rows, block_rows, file, Footer(footer))
+    index = _build_index(rows, block_rows, file, FooterTemplate(footer))
     if index is None:
-        return packed
+        return compressed
     trailer = _TRAILER.pack(len(index), google_crc32c.value(index + footer), _MAGIC)
     return pa.py_buffer(b"".join((memoryview(file)[:footer_begin], index, trailer, file[footer_begin:])))
 
 
-def _build_index(rows: pa.Table, block_rows: int, file: bytes, footer: Footer) -> bytes | None:
+def _build_index(rows: pa.Table, block_rows: int, file: bytes, footer: FooterTemplate) -> bytes | None:
     first_rows = np.arange(0, len(rows), block_rows)
     bounds = []
     checksums = []
@@ -148,7 +148,7 @@ def _build_index(rows: pa.Table, block_rows: int, file: bytes, footer: Footer) -
 
 
 def read_index(file: OpenFile) -> BlockIndex | None:
-    """Return the index of a packed file, if it has one. Raises `OSError` if that is damaged."""
+    """Return the index of a compressed file, if it has one. Raises `OSError` if that is damaged."""
     footer_end = file.size_bytes - TAIL_BYTES
     tail = _read_range(file, footer_end, file.size_bytes)
     if not tail.endswith(PARQUET_MAGIC):

@@ -28,14 +28,14 @@ CACHED_AFTER_PASSES = 1.0
 READ_COST_BLOCKS = 10
 
 
-class Edges(NamedTuple):
+class RegionLimits(NamedTuple):
     """A lookup needs only so many rows from the start of each region, or from its end. None is no limit."""
 
     first_rows: int | None
     last_rows: int | None
 
 
-ALL_ROWS = Edges(None, None)
+ALL_ROWS = RegionLimits(None, None)
 
 
 class NoBlocksError(Exception):
@@ -55,7 +55,7 @@ class BlockReader:
         self._may_have_index = True
         self._blocks_read = 0
 
-    def read(self, regions: Regions, edges: Edges) -> SortedRows | None:
+    def read(self, regions: Regions, edges: RegionLimits) -> SortedRows | None:
         """Return rows that include the edges of some regions; None if the index shows that there are none."""
         index = self._find_index()
         numbers, firsts, lasts = index.find_blocks(regions)
@@ -88,7 +88,7 @@ class BlockReader:
             return index
         try:
             with filling_cache():
-                index = read_index(self._cache.open_packed(self._entry))
+                index = read_index(self._cache.open_compressed(self._entry))
         except (OSError, StorageUnavailableError) as error:
             log.debug("reading a whole file instead of its index: %s", error)
             raise NoBlocksError from error
@@ -118,9 +118,9 @@ class BlockReader:
                 raise NoBlocksError
             self._cache.download_if_room(self._entry)
         try:
-            return index.read_blocks(self._cache.open_packed(self._entry), numbers)
+            return index.read_blocks(self._cache.open_compressed(self._entry), numbers)
         except (OSError, StorageUnavailableError) as error:
             log.debug("reading a whole file instead of its blocks: %s", error)
-            # A file that has moved may also have been packed anew.
+            # A file that has moved may also have been compressed anew.
             self._cache.drop_index(self._entry)
             raise NoBlocksError from error

@@ -1,16 +1,16 @@
-"""The disk cache of a process. A segment may have a decoded copy, a packed one, both, or after its upload none.
+"""The disk cache of a process. A segment may have a decoded copy, a compressed one, both, or after its upload none.
 
 Each copy is in one of four tiers, which evict the least recently used one when they need its room:
 
-    frequent    decoded, for the lookups and merges to come. Most runs are merged away here, and so are never packed
+    frequent    decoded, for the lookups and merges to come. Most runs are merged away here, and so are never compressed
     recent      decoded, and only passing through: sealed runs of stores by time, and what scans have read
-    unsent      packed, not uploaded. These cannot be evicted: the worker limits them by checkpoints and backpressure
-    uploaded    packed; it has the rest of the limit
+    unsent      compressed, not uploaded. These cannot be evicted: the worker limits them by checkpoints and backpressure
+    uploaded    compressed; it has the rest of the limit
 
-A *cold* segment, which no batch will read, gets no decoded file. It waits in memory until it is packed.
+A *cold* segment, which no batch will read, gets no decoded file. It waits in memory until it is compressed.
 
-The indexes of packed files (`block_index`) are cached in memory, whether these files are on the disk or not. So are the blocks
-that were last read of each file, because a step often counts the rows of its keys, and then reads them.
+The indexes of compressed files (`block_index`) are cached in memory, whether these files are on the disk or not. So are the
+blocks that were last read of each file, because a step often counts the rows of its keys, and then reads them.
 
 No method waits for room, because only a checkpoint makes some, and that waits for the batch.
 """
@@ -34,23 +34,23 @@ import pyarrow as pa
 from fluvial.errors import FluvialError, LostStateError
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.views.storage.block_index import BlockIndex, DecodedBlocks, pack_with_index
+from fluvial.stream_apps.views.storage.block_index import BlockIndex, DecodedBlocks, compress_with_index
 from fluvial.stream_apps.views.storage.copies import (
+    CompressedFile,
     Copy,
     DecodedFile,
     MemoryCopy,
     OpenFile,
-    PackedFile,
     compute_checksum,
     map_file,
     remove_file,
 )
 from fluvial.stream_apps.views.storage.file_format import (
+    compress_rows,
+    decompress_rows,
     deserialize_rows,
     is_parquet,
-    pack_rows,
     serialize_rows,
-    unpack_rows,
 )
 from fluvial.stream_apps.views.storage.folder import CacheFolder
 from fluvial.stream_apps.views.storage.row_streams import Content, as_buffer, write_content
@@ -65,7 +65,7 @@ MAX_RECENT_BYTES = 384 << 20
 RECENT_SHARE = 0.25
 FREQUENT_SHARE = 0.4
 # A recent copy that is followed by this part of its tier's limit will leave soon.
-PACK_AHEAD_SHARE = 0.6
+COMPRESS_AHEAD_SHARE = 0.6
 # A segment whose blocks can be read only displaces copies that were not used for so long.
 STALE_SECONDS = 60.0
 # After a failed write, the limit is this part of the cache's size, for so long.
@@ -73,7 +73,7 @@ FULL_DISK_SHARE = 0.8
 FULL_DISK_SECONDS = 60.0
 # What cannot be written stays in memory until it is uploaded.
 MAX_UNWRITTEN_BYTES = 256 << 20
-# Beyond this, the batches pack their cold segments themselves.
+# Beyond this, the batches compress their cold segments themselves.
 MAX_COLD_BYTES = 16 << 20
 # So many decoded files stay mapped. Linux allows a process 65,530 mappings by default.
 MAX_MAPPED_FILES = 4096
@@ -115,11 +115,11 @@ class Budget:
 
 @dataclass(slots=True, eq=False)
 class CacheEntry:
-    """Stands for a segment, without keeping it alive. With ``block_rows``, it is packed with an index."""
+    """Stands for a segment, without keeping it alive. With ``block_rows``, it is compressed with an index."""
 
     block_rows: int | None = None
     stored_file: StoredFile | None = None
-    was_unpacked: bool = False
+    was_decompressed: bool = False
     is_removed: bool = False
     is_frequent: bool = False
     used_at: float = 0.0
@@ -229,28 +229,28 @@ class DiskCache:
     # --- segments
 
     def add_new(self, entry: CacheEntry, content: Content) -> None:
-        """Store the Arrow stream of a new segment. It is only packed when a checkpoint needs it, or another copy its room."""
+        """Store the Arrow stream of a new segment. It is only compressed when a checkpoint needs it, or another copy its room."""
         if not self._add_frequent(entry, content):
-            self.pack(entry, as_buffer(content))
+            self.compress(entry, as_buffer(content))
 
     def add_sealed(self, entry: CacheEntry, content: Content) -> None:
         """Like `add_new`, for a segment that will not be merged, and that only the next few batches read."""
         if not self._add_recent(entry, content):
-            self.pack(entry, as_buffer(content))
+            self.compress(entry, as_buffer(content))
 
     def add_cold(self, entry: CacheEntry, content: pa.Buffer) -> None:
         """Like `add_new`, for a cold segment."""
         if self._cold.size_bytes + content.size <= min(MAX_COLD_BYTES, self._recent_limit):
             self._add(self._cold, entry, MemoryCopy(content))
         else:
-            self.pack(entry, content)
+            self.compress(entry, content)
 
     def add_leftover(self, entry: CacheEntry) -> None:
         """Take over the copies that an earlier process has left of an uploaded segment."""
         assert entry.stored_file is not None
         with suppress(OSError):
             if path := self.folder.take_leftover(_key_of(entry.stored_file)):
-                self._add(self.uploaded, entry, PackedFile(path))
+                self._add(self.uploaded, entry, CompressedFile(path))
             if path := self.folder.take_leftover(_decoded_key_of(entry.stored_file)):
                 entry.is_frequent = True
                 self._add(self.frequent, entry, DecodedFile.of_stamped(path))
@@ -282,55 +282,57 @@ class DiskCache:
 
     @filling_cache()
     def _decode(self, entry: CacheEntry, add_copy: Callable[[CacheEntry, pa.Buffer], object]) -> pa.Buffer:
-        packed = self._read(entry, self.unsent, self.uploaded) or self._download(entry)
+        compressed = self._read(entry, self.unsent, self.uploaded) or self._download(entry)
         report_progress()
         with entry.decoding:
             content = self._read(entry, self.recent, self.frequent)
             if content is None:
-                content = serialize_rows(unpack_rows(packed))
-                entry.was_unpacked = True
+                content = serialize_rows(decompress_rows(compressed))
+                entry.was_decompressed = True
                 add_copy(entry, content)
             return content
 
     @filling_cache()
     def _download(self, entry: CacheEntry) -> pa.Buffer:
         """Fetch the file of a segment, and cache it."""
-        packed = self._fetch(entry)
+        compressed = self._fetch(entry)
         # The files of 0.3 are not compressed any more when they arrive.
-        self._add_packed(entry, packed if is_parquet(packed) else pack_rows(unpack_rows(packed)))
-        return packed
+        self._add_compressed(
+            entry, compressed if is_parquet(compressed) else compress_rows(decompress_rows(compressed))
+        )
+        return compressed
 
     def read_any(self, entry: CacheEntry) -> pa.Buffer:
         """Return a segment in the form that is the quickest to get, without caching it."""
         report_progress()
         return self._read(entry, *self._tiers) or self._fetch(entry)
 
-    def read_packed(self, entry: CacheEntry) -> pa.Buffer:
-        """Return the packed file of a segment."""
+    def read_compressed(self, entry: CacheEntry) -> pa.Buffer:
+        """Return the compressed file of a segment."""
         content = self._read(entry, self.unsent, self.uploaded)
         if content is None:
             content = self.read_any(entry)
-            return content if is_parquet(content) else self.pack(entry, content)
+            return content if is_parquet(content) else self.compress(entry, content)
         return content
 
-    def pack(self, entry: CacheEntry, content: pa.Buffer) -> pa.Buffer:
-        """Return the packed file for the Arrow stream of a segment, and cache it."""
+    def compress(self, entry: CacheEntry, content: pa.Buffer) -> pa.Buffer:
+        """Return the compressed file for the Arrow stream of a segment, and cache it."""
         rows = deserialize_rows(content)
-        packed = pack_rows(rows) if entry.block_rows is None else pack_with_index(rows, entry.block_rows)
-        self._add_packed(entry, packed)
+        compressed = compress_rows(rows) if entry.block_rows is None else compress_with_index(rows, entry.block_rows)
+        self._add_compressed(entry, compressed)
         with self._lock:
             self._cold.pop(entry)
-        return packed
+        return compressed
 
     def mark_stored(self, entry: CacheEntry, file: StoredFile) -> None:
         """Allow the eviction of a segment."""
         with self._lock:
             entry.stored_file = file
             copy = self.unsent.pop(entry) or self.uploaded.pop(entry)
-        if isinstance(copy, PackedFile):
+        if isinstance(copy, CompressedFile):
             with suppress(OSError):
                 path = copy.path.rename(self.folder.choose_path(f"{copy.checksum}.{_key_of(file)}"))
-                self._add(self.uploaded, entry, PackedFile(path))
+                self._add(self.uploaded, entry, CompressedFile(path))
         self._name_for_restart(entry)
         self.evict()
 
@@ -345,7 +347,7 @@ class DiskCache:
 
     def promote(self, entry: CacheEntry) -> None:
         """Protect a decoded copy from sealed segments and scans, if these have displaced it before."""
-        if entry.was_unpacked and entry in self.recent.copies:
+        if entry.was_decompressed and entry in self.recent.copies:
             with self._lock:
                 if copy := self.recent.pop(entry):
                     self.frequent.add(entry, copy)
@@ -402,8 +404,8 @@ class DiskCache:
         with self._lock:
             self.blocks.shrink(self._max_index_bytes / 2)
 
-    def open_packed(self, entry: CacheEntry) -> OpenFile:
-        """Return the packed file of a segment, or raise `OSError`. It is only fetched if it cannot be read where it is."""
+    def open_compressed(self, entry: CacheEntry) -> OpenFile:
+        """Return the compressed file of a segment, or raise `OSError`. It is only fetched if it cannot be read where it is."""
         report_progress()
         with self._lock:
             copy = self.unsent.use(entry) or self.uploaded.use(entry)
@@ -428,7 +430,7 @@ class DiskCache:
             return self.frequent.can_release(self.frequent.size_bytes + size_bytes - self._frequent_limit)
 
     def download_if_room(self, entry: CacheEntry) -> None:
-        """Cache the packed file of a segment, unless that would displace one in use."""
+        """Cache the compressed file of a segment, unless that would displace one in use."""
         with self._lock:
             if entry.stored_file is None or entry in self.uploaded.copies:
                 return
@@ -444,35 +446,35 @@ class DiskCache:
         with self._lock:
             self._drop_removed()
             # Decoded copies keep their shares when unsent files exceed the rest, or a large merge would thrash.
-            self._drop_packed(self.frequent, self._frequent_limit)
-            self._drop_packed(self.recent, self._recent_limit)
+            self._drop_compressed(self.frequent, self._frequent_limit)
+            self._drop_compressed(self.recent, self._recent_limit)
             while self.uploaded.copies and self.used_bytes + needed_bytes > limit:
                 self.uploaded.pop(self.uploaded.oldest)
 
-    def _drop_packed(self, tier: Tier[Copy], max_bytes: float) -> None:
+    def _drop_compressed(self, tier: Tier[Copy], max_bytes: float) -> None:
         if tier.size_bytes <= max_bytes:
             return
-        for entry in list(filter(self._is_packed, tier.copies)):
+        for entry in list(filter(self._is_compressed, tier.copies)):
             if tier.size_bytes > max_bytes:
                 tier.pop(entry)
 
     @property
-    def can_pack_ahead(self) -> bool:
+    def can_compress_ahead(self) -> bool:
         """Whether cold segments wait, or some recent copies may soon be displaced."""
-        return bool(self._cold.copies) or self.recent.size_bytes > PACK_AHEAD_SHARE * self._recent_limit
+        return bool(self._cold.copies) or self.recent.size_bytes > COMPRESS_AHEAD_SHARE * self._recent_limit
 
-    def pack_ahead(self) -> bool:
-        """Pack a copy that is cold or soon displaced, so that no batch has to wait for that. Return whether there was one."""
-        if (oldest := self._find_oldest_unpacked()) is None:
+    def compress_ahead(self) -> bool:
+        """Compress a copy that is cold or soon displaced, so that no batch has to wait for that. Return whether there was one."""
+        if (oldest := self._find_oldest_uncompressed()) is None:
             return False
         entry, copy = oldest
         try:
-            self.pack(entry, copy.read())
+            self.compress(entry, copy.read())
         except (OSError, ViewResourceError):  # the batch that displaces it reports that, with the name of its view
             return False
         return True
 
-    def _find_oldest_unpacked(self) -> tuple[CacheEntry, Copy] | None:
+    def _find_oldest_uncompressed(self) -> tuple[CacheEntry, Copy] | None:
         with self._lock:
             self._drop_removed()
             if self._cold.copies:
@@ -480,7 +482,7 @@ class DiskCache:
             newer_bytes = self.recent.size_bytes
             for entry, copy in self.recent.copies.items():
                 newer_bytes -= copy.size_bytes
-                if newer_bytes >= PACK_AHEAD_SHARE * self._recent_limit and not self._is_packed(entry):
+                if newer_bytes >= COMPRESS_AHEAD_SHARE * self._recent_limit and not self._is_compressed(entry):
                     return entry, copy
         return None
 
@@ -508,19 +510,19 @@ class DiskCache:
             for tier in self._tiers:
                 tier.pop(entry)
 
-    def _is_packed(self, entry: CacheEntry) -> bool:
+    def _is_compressed(self, entry: CacheEntry) -> bool:
         return entry.stored_file is not None or entry in self.unsent.copies
 
     def _shrink(self, tier: Tier[Copy], max_bytes: float) -> None:
-        """Evict decoded copies, after packing those that are the only ones."""
+        """Evict decoded copies, after compressing those that are the only ones."""
         while True:
             with self._lock:
                 if not tier.copies or tier.size_bytes <= max_bytes:
                     return
                 entry = tier.oldest
-            # The read makes it the newest, so that another thread packs another one.
-            if not self._is_packed(entry) and (content := self._read(entry, tier)):
-                self.pack(entry, content)
+            # The read makes it the newest, so that another thread compresses another one.
+            if not self._is_compressed(entry) and (content := self._read(entry, tier)):
+                self.compress(entry, content)
             with self._lock:
                 tier.pop(entry)
 
@@ -570,14 +572,16 @@ class DiskCache:
             self._add(tier, entry, copy)
         return copy is not None
 
-    def _add_packed(self, entry: CacheEntry, content: pa.Buffer) -> None:
+    def _add_compressed(self, entry: CacheEntry, content: pa.Buffer) -> None:
         checksum = compute_checksum(content)
         if entry.stored_file is None:
-            self._add(self.unsent, entry, self._write(PackedFile, checksum, content) or self._keep_in_memory(content))
-            if (file := entry.stored_file) is not None:  # a checkpoint has packed it at the same time
+            self._add(
+                self.unsent, entry, self._write(CompressedFile, checksum, content) or self._keep_in_memory(content)
+            )
+            if (file := entry.stored_file) is not None:  # a checkpoint has compressed it at the same time
                 self.mark_stored(entry, file)
         elif content.size <= self.limit_bytes and (
-            copy := self._write(PackedFile, f"{checksum}.{_key_of(entry.stored_file)}", content)
+            copy := self._write(CompressedFile, f"{checksum}.{_key_of(entry.stored_file)}", content)
         ):
             self._add(self.uploaded, entry, copy)
 
@@ -587,7 +591,7 @@ class DiskCache:
                 entry.used_at = time.monotonic()
                 tier.add(entry, copy)
 
-    def _write(self, kind: type[DecodedFile | PackedFile], suffix: str, content: Content) -> Copy | None:
+    def _write(self, kind: type[DecodedFile | CompressedFile], suffix: str, content: Content) -> Copy | None:
         """Return a new file; None if the disk does not take it."""
         self.evict(content.size)
         path = None

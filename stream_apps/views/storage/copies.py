@@ -18,7 +18,7 @@ from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
 
 class OpenFile(NamedTuple):
-    """A packed file, wherever it is. ``read_ranges`` returns the unverified bytes between ascending begins and ends."""
+    """A compressed file, wherever it is. ``read_ranges`` returns the unverified bytes between ascending begins and ends."""
 
     size_bytes: int
     read_ranges: Callable[[Sequence[tuple[int, int]]], list[bytes]]
@@ -31,7 +31,7 @@ class OpenFile(NamedTuple):
 
 
 class MemoryCopy:
-    """Stands in for a file while the disk is full, or until a cold segment is packed."""
+    """Stands in for a file while the disk is full, or until a cold segment is compressed."""
 
     def __init__(self, content: pa.Buffer) -> None:
         self.size_bytes = content.size
@@ -45,7 +45,7 @@ class MemoryCopy:
 class DecodedFile:
     """An Arrow stream. Most reads need few of its bytes, so only its size and modification time are verified.
 
-    One that a later process may take over is named like a `PackedFile`, with its `stamp` as the checksum.
+    One that a later process may take over is named like a `CompressedFile`, with its `stamp` as the checksum.
     """
 
     def __init__(self, path: Path) -> None:
@@ -89,7 +89,7 @@ class DecodedFile:
             raise OSError(f"another program has changed {self.path}")
 
 
-class PackedFile:
+class CompressedFile:
     """Its name is ``<number>.<checksum>``. After the upload, ``.<key>`` follows, by which a later process finds it."""
 
     def __init__(self, path: Path) -> None:
@@ -106,11 +106,11 @@ class PackedFile:
         return pa.py_buffer(content)
 
 
-Copy = MemoryCopy | DecodedFile | PackedFile
+Copy = MemoryCopy | DecodedFile | CompressedFile
 
 
 def compute_checksum(content: bytes | pa.Buffer) -> str:
-    """Return the checksum in the name of a `PackedFile`."""
+    """Return the checksum in the name of a `CompressedFile`."""
     return f"{google_crc32c.value(bytes(content)):08x}"
 
 

@@ -1,6 +1,6 @@
-"""The two forms of stored rows: an Arrow stream, which is read without a copy, and a *packed* file, which is small.
+"""The two forms of stored rows: an Arrow stream, which is read without a copy, and a *compressed* file, which is small.
 
-A packed file is Parquet. Declared columns have their values, so other tools can read the files of a table. Internal columns,
+A compressed file is Parquet. Declared columns have their values, so other tools can read the files of a table. Internal columns,
 whose names begin with two underscores, may be reduced to what the file's metadata cannot say:
 
     {"__position": {"equals": "event_time"}}    the column has only nulls
@@ -8,7 +8,7 @@ whose names begin with two underscores, may be reduced to what the file's metada
     {"__id": {"hash": ["__c1"], "seed": 1}}     the column has only nulls; see `hash_rows`. Tables have no such files
 
 A column of intervals is stored as structs. Views can have values that Parquet would change, such as lists of intervals.
-Their rows are packed as a compressed Arrow stream instead, as 0.4 has packed all rows with intervals.
+Their rows are stored as a compressed Arrow stream instead, as 0.4 has stored all rows with intervals.
 """
 
 import base64
@@ -125,8 +125,8 @@ def _read_schema(header: bytes) -> pa.Schema | None:
     return None if any("dictionary<" in str(kind) for kind in schema.types) else schema
 
 
-def pack_rows(rows: pa.Table, block_rows: int | None = None) -> pa.Buffer:
-    """Return the packed file of some rows. With ``block_rows``, each data page has so many, and their places are listed."""
+def compress_rows(rows: pa.Table, block_rows: int | None = None) -> pa.Buffer:
+    """Return the compressed file of some rows. With ``block_rows``, each data page has so many, and their places are listed."""
     unchecked = {field.name for field in rows.schema if not _is_exact(field.type)}
     with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError, OSError):
         content = _write_parquet(rows, block_rows)
@@ -143,9 +143,9 @@ def _is_exact(kind: pa.DataType) -> bool:
 
 
 def _has_same_columns(content: pa.Buffer, rows: pa.Table, names: Collection[str]) -> bool:
-    """Return whether a packed file has kept the columns with some names, which several may share."""
+    """Return whether a compressed file has kept the columns with some names, which several may share."""
     numbers = [number for number, name in enumerate(rows.schema.names) if name in names]
-    return bool(_as_sent(unpack_rows(content, names)) == _as_sent(rows.select(numbers)))
+    return bool(_as_sent(decompress_rows(content, names)) == _as_sent(rows.select(numbers)))
 
 
 def is_parquet(content: pa.Buffer) -> bool:
@@ -158,8 +158,8 @@ def is_arrow_stream(content: pa.Buffer) -> bool:
     return bytes(content[: len(_STREAM_MAGIC)]) == _STREAM_MAGIC
 
 
-def unpack_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.Table:
-    """Return the rows of a packed file or an Arrow stream; with ``names``, only those of these columns that it has."""
+def decompress_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.Table:
+    """Return the rows of a compressed file or an Arrow stream; with ``names``, only those of these columns that it has."""
     if is_arrow_stream(content):
         rows = pa.ipc.open_stream(content).read_all()
         return rows if names is None else rows.select([name for name in rows.schema.names if name in names])
@@ -174,13 +174,13 @@ def unpack_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.
     return pa.Table.from_arrays([column.restore(rows) for column in columns], schema=schema)
 
 
-class _PackedColumn(NamedTuple):
+class _StoredColumn(NamedTuple):
     """A field, the Parquet column that has its values, and the step and base of these; or how it is hashed."""
 
     field: pa.Field
     source: str
     reduction: _Reduction | None
-    hashed_columns: "tuple[_PackedColumn, ...]" = ()
+    hashed_columns: "tuple[_StoredColumn, ...]" = ()
 
     @property
     def sources(self) -> list[str]:
@@ -203,14 +203,14 @@ class _PackedColumn(NamedTuple):
 
 
 @lru_cache(_CACHED_SCHEMAS)
-def _parse_metadata(content: bytes) -> tuple[list[_PackedColumn], pa.Schema]:
+def _parse_metadata(content: bytes) -> tuple[list[_StoredColumn], pa.Schema]:
     metadata = ROW_FILE.parse(content, _LOCATION)
     schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata["schema"])))
     reductions = metadata["reductions"]
     columns = []
     for name, field in zip(_name_columns(schema), schema, strict=True):
         source = reductions.get(name, {}).get("equals", name)
-        columns.append(_PackedColumn(field, source, reductions.get(source)))
+        columns.append(_StoredColumn(field, source, reductions.get(source)))
     if hashed_names := reductions.get(ID, {}).get("hash"):
         by_name = {column.field.name: column for column in columns}
         by_name[ID] = by_name[ID]._replace(hashed_columns=tuple(by_name[name] for name in hashed_names))
@@ -227,7 +227,7 @@ def _name_columns(schema: pa.Schema) -> list[str]:
 
 
 def _as_sent(rows: pa.Table) -> pa.Buffer:
-    """Return the bytes that a shuffle would publish. They must not depend on whether the rows were packed meanwhile."""
+    """Return the bytes that a shuffle would publish. They must not depend on whether the rows were compressed meanwhile."""
     return serialize_rows(rows.take(np.arange(len(rows))))
 
 

@@ -12,7 +12,7 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.columns import read_only
 from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.plan.views.nodes import POSITION, SCOPE, SIGN
-from fluvial.stream_apps.views.storage.block_reader import ALL_ROWS, Edges
+from fluvial.stream_apps.views.storage.block_reader import ALL_ROWS, RegionLimits
 from fluvial.stream_apps.views.storage.changes import ADDED, MANY_ROWS, REMOVED, keys_of, numbers_of, take_rows
 from fluvial.stream_apps.views.storage.kernels import (
     add_hit_counts,
@@ -65,7 +65,7 @@ class _Search:
         limits = (span.start, span.stop, page.least_position, page.greatest_position)
         return self._hits[: find(rows.scopes, rows.positions, self._array, limits, self._hits)]
 
-    def visit(self, pages: Iterable[Page], edges: Edges = ALL_ROWS) -> Iterator[tuple[Page, SortedRows, I64]]:
+    def visit(self, pages: Iterable[Page], edges: RegionLimits = ALL_ROWS) -> Iterator[tuple[Page, SortedRows, I64]]:
         """Yield each page with hits, its rows, and the hits. The caller releases these rows."""
         for page, span in self.select_pages(pages):
             if (rows := page.look_up(self.regions, span, edges)) is None:
@@ -213,7 +213,7 @@ def shorten_regions(pages: Sequence[Page], regions: Regions, changes: int, direc
     """See `Store.shorten`."""
     search = _Search(regions)
     limits = search.regions.lasts if direction > 0 else search.regions.firsts
-    edges = Edges(changes, None) if direction > 0 else Edges(None, changes)
+    edges = RegionLimits(changes, None) if direction > 0 else RegionLimits(None, changes)
     # The nearest rows are usually in the first pages of this order. Pages beyond the limits so far are not opened.
     for _, rows, hits in search.visit(pages[::direction], edges):
         cut_long_hits(hits, rows.positions, changes, direction, limits)

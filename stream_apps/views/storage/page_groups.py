@@ -6,7 +6,7 @@ from functools import cached_property
 
 import numpy as np
 
-from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
+from fluvial.stream_apps.checkpoints.format import compress_block, decompress_block
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup
 from fluvial.stream_apps.views.storage.page_bounds import Bounds
 from fluvial.stream_apps.views.storage.runs import Page
@@ -29,7 +29,7 @@ class PageGroup:
         """Return the group whose `state` this is. ``restore_page`` takes a segment and its statistics."""
         [columns] = _COLUMN_COUNT.unpack_from(state.details)
         table = np.empty((len(state.segments), columns), np.int64)
-        unpack_block(state.details[_COLUMN_COUNT.size :], table, shuffled=True)
+        decompress_block(state.details[_COLUMN_COUNT.size :], table, shuffled=True)
         pages = tuple(map(restore_page, state.segments, (row.tobytes() for row in table[:, 1:])))
         segments = tuple(page.segment for page in pages)
         if segments != state.segments:  # they were loaded without a cache
@@ -47,6 +47,6 @@ class PageGroup:
             begins_run = np.isin(np.arange(len(self.pages)), self.run_starts)
             statistics = np.frombuffer(b"".join(page.statistics for page in self.pages), np.int64)
             table = np.column_stack([begins_run, statistics.reshape(len(self.pages), -1)])
-            details = _COLUMN_COUNT.pack(table.shape[1]) + pack_block(table, shuffled=True)
+            details = _COLUMN_COUNT.pack(table.shape[1]) + compress_block(table, shuffled=True)
             self._state = SegmentGroup(tuple(page.segment for page in self.pages), details)
         return self._state

@@ -26,7 +26,7 @@ class PageWriter:
     workspace: Workspace
     is_by_time: bool
     is_only_scanned: bool
-    packs_series_whole: bool
+    keeps_series_whole: bool
 
     def create_page(self, changes: NetChanges, *, is_brief: bool, is_cold: bool, is_large: bool) -> Page:
         """Store sorted changes. The next write replaces brief ones, and no batch reads cold ones."""
@@ -45,5 +45,5 @@ class PageWriter:
         if block_rows is None or self.is_only_scanned:
             return None
         if self.is_by_time and SERIES_ROWS * np.count_nonzero(starts_of(changes.keys[0])) <= changes.rows:
-            return None if self.packs_series_whole else SERIES_BLOCK_SCALE * block_rows
+            return None if self.keeps_series_whole else SERIES_BLOCK_SCALE * block_rows
         return block_rows

@@ -70,7 +70,7 @@ class Leaf(NamedTuple):
         return np.concatenate([[self.dictionary_offset or offsets[0], offsets[0]], offsets + sizes]), first_rows
 
 
-class Footer:
+class FooterTemplate:
     """The parts of a footer that hold for any selection of pages."""
 
     def __init__(self, content: bytes) -> None:

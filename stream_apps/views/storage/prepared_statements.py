@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 import duckdb
 import pyarrow as pa
 
-from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, Limits, enforce_limits
+from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, StatementLimits, enforce_limits
 
 # The default of DuckDB's ``to_arrow_table``.
 RESULT_BATCH_ROWS = 131_072
 BINDING_ERRORS = (duckdb.BinderException, duckdb.ParserException, duckdb.TypeMismatchException)
-_NOTHING_METERED = Limits(value_bytes=0, iterations=0)
+_NOTHING_METERED = StatementLimits(value_bytes=0, iterations=0)
 # The bytes of input and result up to which the state of an aggregate is not worth freeing.
 SMALL_EXECUTION_BYTES = 128 << 10
 # Only these operators are known to work more than once: the second execution of an ASOF join invalidates the database.
@@ -67,7 +67,7 @@ class PreparedStatements:
             self._plans[statement] = self._create_plan(statement)
         self._plans.move_to_end(statement)
 
-    def execute(self, statement: str, limits: Limits, input_rows: int) -> pa.Table:
+    def execute(self, statement: str, limits: StatementLimits, input_rows: int) -> pa.Table:
         """Return the result of the statement that was last given to `prepare`."""
         plan = self._plans[statement]
         try:

@@ -22,7 +22,7 @@ from fluvial.stream_apps.views.storage.page_format import PageFormat
 from fluvial.stream_apps.views.storage.page_groups import PageGroup
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Page, compute_statistics, find_extent
-from fluvial.stream_apps.views.storage.sections import Run, RunTotals, Section, SectionList, list_pages
+from fluvial.stream_apps.views.storage.sections import Run, RunSection, RunTotals, SectionList, list_pages
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker.operators.protocol import Arrays
@@ -159,7 +159,7 @@ class RunList:
                     new_runs.append(Run(pages))
             return new_runs
 
-        parts: list[Section | Run] = []
+        parts: list[RunSection | Run] = []
         for section in self._older.sections:
             if section.least_position >= end_position or (runs := rewrite_all(section.runs)) == section.runs:
                 parts.append(section)

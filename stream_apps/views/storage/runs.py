@@ -13,7 +13,7 @@ from fluvial.base.formats.columnar.columns import read_only
 from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import segments
-from fluvial.stream_apps.views.storage.block_reader import Edges, NoBlocksError
+from fluvial.stream_apps.views.storage.block_reader import NoBlocksError, RegionLimits
 from fluvial.stream_apps.views.storage.cache import Budget
 from fluvial.stream_apps.views.storage.kernels import Keys, mark_slots
 from fluvial.stream_apps.views.storage.page_format import PageFormat, match_positions
@@ -44,7 +44,7 @@ _FEW_PAGES = 16
 _FEW_PAGES_BYTES = 768 << 10
 
 
-class Extent(NamedTuple):
+class PositionBounds(NamedTuple):
     """Which positions some ranges may have. ``slots`` are those of `find_slots`."""
 
     least: int
@@ -154,7 +154,7 @@ class Page:
             self._open_stream = content
         return changes
 
-    def look_up(self, regions: Regions, span: slice, edges: Edges) -> SortedRows | None:
+    def look_up(self, regions: Regions, span: slice, edges: RegionLimits) -> SortedRows | None:
         """Return rows that include the edges of a span of regions, or None if its index shows that it has none."""
         if (rows := self.find_decoded()) is not None:
             return rows
@@ -196,13 +196,13 @@ def find_slots(firsts: I64, lasts: I64) -> int:
     return find_extent(firsts, lasts).slots
 
 
-def find_extent(firsts: I64, lasts: I64) -> Extent:
+def find_extent(firsts: I64, lasts: I64) -> PositionBounds:
     """Return the extent of at least one range of positions."""
     bitmap = np.zeros(_SLOTS // 8, np.uint8)
     least, greatest, width = mark_slots(read_only(firsts), read_only(lasts), _SLOT_BITS, bitmap)
     if width >= _SLOTS:
-        return Extent(least, greatest, (1 << _SLOTS) - 1)
+        return PositionBounds(least, greatest, (1 << _SLOTS) - 1)
     slots = int.from_bytes(bitmap.tobytes(), "little")
     for doubling in range((width - 1).bit_length()):
         slots |= slots << (1 << doubling)
-    return Extent(least, greatest, slots | slots >> _SLOTS)
+    return PositionBounds(least, greatest, slots | slots >> _SLOTS)

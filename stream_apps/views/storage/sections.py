@@ -69,7 +69,7 @@ class RunTotals(NamedTuple):
         )
 
 
-class Section:
+class RunSection:
     """Consecutive runs, and their pages as groups."""
 
     def __init__(self, runs: Sequence[Run], groups: Sequence[PageGroup]) -> None:
@@ -79,7 +79,7 @@ class Section:
         self.least_position = min(run.least_position for run in runs)
 
     @classmethod
-    def of_runs(cls, runs: Sequence[Run], former_groups: Mapping[Page, PageGroup]) -> "Section":
+    def of_runs(cls, runs: Sequence[Run], former_groups: Mapping[Page, PageGroup]) -> "RunSection":
         """Return a new section. A long run keeps those of the former groups that still fit; they are by first page."""
         pages = tuple(list_pages(runs))
         if len(runs) == 1:
@@ -88,7 +88,7 @@ class Section:
         return cls(runs, [PageGroup(pages, tuple(run_starts))])
 
     @classmethod
-    def of_groups(cls, groups: Sequence[PageGroup]) -> "Section":
+    def of_groups(cls, groups: Sequence[PageGroup]) -> "RunSection":
         """Return the section that has had these groups."""
         pages = [page for group in groups for page in group.pages]
         return cls([Run(pages[first:end]) for first, end in pairwise([*groups[0].run_starts, len(pages)])], groups)
@@ -97,7 +97,7 @@ class Section:
 class SectionList:
     """Immutable. Item n of ``first_runs`` is the number of runs before section n."""
 
-    def __init__(self, sections: Sequence[Section] = ()) -> None:
+    def __init__(self, sections: Sequence[RunSection] = ()) -> None:
         self.sections = sections
         self.groups = [group for section in sections for group in section.groups]
         self.first_runs = list(accumulate((len(section.runs) for section in sections), initial=0))
@@ -109,7 +109,7 @@ class SectionList:
     def of_groups(cls, groups: Sequence[PageGroup]) -> "SectionList":
         """Return the list that has had these groups."""
         starts = [number for number, group in enumerate(groups) if group.run_starts]
-        return cls([Section.of_groups(groups[first:end]) for first, end in pairwise([*starts, len(groups)])])
+        return cls([RunSection.of_groups(groups[first:end]) for first, end in pairwise([*starts, len(groups)])])
 
     def find_run(self, number: int) -> Run:
         """Return a run by its number."""
@@ -142,9 +142,9 @@ class SectionList:
         new_runs[offset : offset + end - first] = runs
         return self.rebuild([*self.sections[:first_section], *new_runs, *self.sections[end_section:]])
 
-    def rebuild(self, parts: Iterable[Section | Run]) -> "SectionList":
+    def rebuild(self, parts: Iterable[RunSection | Run]) -> "SectionList":
         """Return the list of some of its sections and other runs. Neighbours that fit into one group are united."""
-        batches: list[list[Section | Run]] = []
+        batches: list[list[RunSection | Run]] = []
         room = 0
         for part in parts:
             page_count = len(part.pages) if isinstance(part, Run) else part.totals.pages
@@ -162,11 +162,11 @@ def list_pages(runs: Iterable[Run]) -> list[Page]:
     return [page for run in runs for page in run.pages]
 
 
-def _unite(parts: Sequence[Section | Run], former_groups: Mapping[Page, PageGroup]) -> Section:
-    if len(parts) == 1 and isinstance(parts[0], Section):
+def _unite(parts: Sequence[RunSection | Run], former_groups: Mapping[Page, PageGroup]) -> RunSection:
+    if len(parts) == 1 and isinstance(parts[0], RunSection):
         return parts[0]
     runs = chain.from_iterable([part] if isinstance(part, Run) else part.runs for part in parts)
-    return Section.of_runs(list(runs), former_groups)
+    return RunSection.of_runs(list(runs), former_groups)
 
 
 def _group_run(pages: tuple[Page, ...], former_groups: Mapping[Page, PageGroup]) -> list[PageGroup]:

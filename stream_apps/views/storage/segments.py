@@ -13,7 +13,7 @@ from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
 from fluvial.stream_apps.views.storage.block_reader import BlockReader
 from fluvial.stream_apps.views.storage.cache import CacheEntry
-from fluvial.stream_apps.views.storage.file_format import deserialize_rows, is_parquet, serialize_rows, unpack_rows
+from fluvial.stream_apps.views.storage.file_format import decompress_rows, deserialize_rows, is_parquet, serialize_rows
 from fluvial.stream_apps.views.storage.row_streams import Content, as_buffer
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 from fluvial.stream_apps.views.storage.workspace import Workspace, open_workspace
@@ -79,7 +79,7 @@ class Segment(Immutable):
         if state.stored_file is not None:
             return cls.of_file(workspace, state.stored_file)
         content = pa.py_buffer(state.read())
-        return cls(workspace, serialize_rows(unpack_rows(content)) if is_parquet(content) else content)
+        return cls(workspace, serialize_rows(decompress_rows(content)) if is_parquet(content) else content)
 
     @property
     def is_small(self) -> bool:
@@ -93,7 +93,7 @@ class Segment(Immutable):
 
     @cached_property
     def blocks(self) -> BlockReader:
-        """Reads parts of its packed file. It must not be in memory."""
+        """Reads parts of its compressed file. It must not be in memory."""
         return BlockReader(self._cache, self._entry, self.size_bytes)
 
     def state(self) -> NDArray[np.uint8] | Immutable:
@@ -115,7 +115,7 @@ class Segment(Immutable):
 
     def open_once(self, columns: Collection[str] | None = None) -> pa.Table:
         """Return its rows, or those of some columns that it has, and add nothing to the cache."""
-        return unpack_rows(self._content or self._cache.read_any(self._entry), columns)
+        return decompress_rows(self._content or self._cache.read_any(self._entry), columns)
 
     def promote(self) -> None:
         """Note that it was opened for a part of its rows, and so will probably be opened again."""
@@ -136,12 +136,12 @@ class Segment(Immutable):
         """Return the rows of a page's decoded file, if it has one."""
         return self._cache.find_mapped(self._entry)
 
-    def pack(self) -> bytes:
+    def compress(self) -> bytes:
         if self._content is None:
-            return bytes(self._cache.read_packed(self._entry))
+            return bytes(self._cache.read_compressed(self._entry))
         # With a local file, a restart need not fetch it.
         weakref.finalize(self, self._cache.remove, self._entry)
-        return bytes(self._cache.pack(self._entry, self._content))
+        return bytes(self._cache.compress(self._entry, self._content))
 
     def mark_stored(self, file: StoredFile) -> None:
         super().mark_stored(file)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import duckdb
 import pyarrow as pa
 
-from fluvial.stream_apps.plan.views.memory_meter import MAX_VALUE_BYTES, Limits, enforce_limits
+from fluvial.stream_apps.plan.views.memory_meter import MAX_VALUE_BYTES, StatementLimits, enforce_limits
 from fluvial.stream_apps.plan.views.metering import count_copies, meter_query, meter_query_and_copies, meter_result
 from fluvial.stream_apps.views.storage.changes import measure_each_row, measure_rows
 from fluvial.stream_apps.views.storage.prepared_statements import BINDING_ERRORS, PreparedStatements
@@ -59,7 +59,7 @@ class _BoundStatement(NamedTuple):
     variable_columns: tuple[str, ...]
 
 
-class Session:
+class DuckDBSession:
     """A connection with its prepared statements, for one thread."""
 
     def __init__(self, cursor: Any, database_bytes: int) -> None:
@@ -71,12 +71,16 @@ class Session:
         self._insert_sources = lru_cache(2 * capacity)(_insert_sources)
         self._prepared = PreparedStatements(cursor, capacity)
 
-    def run(self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits) -> pa.Table:
+    def run(
+        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: StatementLimits
+    ) -> pa.Table:
         """Like `Workspace.run`, but raise DuckDB's own errors."""
         with interruptible(self._cursor.interrupt):
             return self._run(query, inputs, types, limits)
 
-    def _run(self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits) -> pa.Table:
+    def _run(
+        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: StatementLimits
+    ) -> pa.Table:
         if limits.result_rows is not None:
             # Rounded up, so that there are few different statements.
             query = f"FROM ({query}) LIMIT {1 << limits.result_rows.bit_length()}"
@@ -96,7 +100,9 @@ class Session:
             self._sources[key] = _Source(slot, schema.names, relation.sql_query(), relation)
         return self._sources[key]
 
-    def _complete(self, template: str, sources: tuple[_Source, ...], inputs: Sequence[pa.Table], limits: Limits) -> str:
+    def _complete(
+        self, template: str, sources: tuple[_Source, ...], inputs: Sequence[pa.Table], limits: StatementLimits
+    ) -> str:
         """Return a statement with its meters and sources. Sources have random names, so metering is cached without them."""
         statement = self._insert_sources(template, sources)
         metered = self._insert_sources(_meter_as_needed(template, inputs, limits), sources)
@@ -107,7 +113,9 @@ class Session:
             variable_columns = self._bind(statement, metered, ()).variable_columns
             return self._bind(statement, metered, variable_columns).text
 
-    def _execute(self, statement: str, slots: Sequence[_Slot], inputs: Sequence[pa.Table], limits: Limits) -> pa.Table:
+    def _execute(
+        self, statement: str, slots: Sequence[_Slot], inputs: Sequence[pa.Table], limits: StatementLimits
+    ) -> pa.Table:
         self._prepared.prepare(statement)
         for slot, rows in zip(slots, inputs, strict=True):
             slot.rows = rows
@@ -137,7 +145,7 @@ def _insert_sources(template: str, sources: Sequence[_Source]) -> str:
     return _PLACEHOLDER.sub(lambda match: f"FROM ({sources[int(match[1])].query})", template, count=len(sources))
 
 
-def _meter_as_needed(statement: str, inputs: Sequence[pa.Table], limits: Limits) -> str:
+def _meter_as_needed(statement: str, inputs: Sequence[pa.Table], limits: StatementLimits) -> str:
     """Concatenations are common and usually small, so they are only metered if they could exceed the limits."""
     metered = statement
     with suppress(duckdb.ParserException):  # too deep for a syntax tree
@@ -160,7 +168,7 @@ def _bind(cursor: Any, statement: str, metered: str, measured_columns: tuple[str
     return unmetered
 
 
-def _can_have_large_result(statement: str, inputs: Sequence[pa.Table], limits: Limits) -> bool:
+def _can_have_large_result(statement: str, inputs: Sequence[pa.Table], limits: StatementLimits) -> bool:
     if limits.result_rows is None and not limits.is_per_vector:
         return False
     has_wide_row = any(measure_each_row(rows).max(initial=0) > WIDE_ROW_BYTES for rows in inputs)

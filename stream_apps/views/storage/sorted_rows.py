@@ -1,4 +1,4 @@
-"""The form in which lookups search a page, whether it is in memory, in a decoded file, or in some blocks of a packed one."""
+"""The form in which lookups search a page, whether it is in memory, in a decoded file, or in some blocks of a compressed one."""
 
 from collections.abc import Callable
 

@@ -67,7 +67,7 @@ class MergePolicy:
         is_only_scanned: whether no batch looks up its rows, so that sealed runs need no decoded files.
         extends_runs: whether large changes that follow all keys of the newest run become part of it. Such a run is not
             copied for the sake of much smaller ones.
-        packs_series_whole: whether time series get no blocks, which makes their files smaller.
+        keeps_series_whole: whether time series get no blocks, which makes their files smaller.
     """
 
     large_merge_factor: int = MERGE_FACTOR
@@ -78,7 +78,7 @@ class MergePolicy:
     has_ordered_scopes: bool = False
     is_only_scanned: bool = False
     extends_runs: bool = False
-    packs_series_whole: bool = False
+    keeps_series_whole: bool = False
 
     def adapt_to(self, access: Access) -> "MergePolicy":
         """Return the policy for a store with these scopes."""
@@ -139,7 +139,7 @@ class Store:
         self._is_by_time = is_by_time
         self._policy = policy
         self._format = PageFormat(schema, adapt)
-        self._writer = PageWriter(workspace, is_by_time, policy.is_only_scanned, policy.packs_series_whole)
+        self._writer = PageWriter(workspace, is_by_time, policy.is_only_scanned, policy.keeps_series_whole)
         self._list = RunList(workspace, self._format)
         self._long_merge: _Merge | None = None
 

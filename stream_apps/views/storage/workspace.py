@@ -18,9 +18,9 @@ from fluvial.errors import ViewMemoryError
 from fluvial.stream_apps.plan.views.carriers import print_carried
 from fluvial.stream_apps.plan.views.database import open_database
 from fluvial.stream_apps.plan.views.function_registry import describe_error, install_functions, watch_memory
-from fluvial.stream_apps.plan.views.memory_meter import NO_LIMITS, LimitExceededError, Limits
+from fluvial.stream_apps.plan.views.memory_meter import NO_LIMITS, LimitExceededError, StatementLimits
 from fluvial.stream_apps.views.storage.cache import Budget, DiskCache
-from fluvial.stream_apps.views.storage.sessions import Session
+from fluvial.stream_apps.views.storage.sessions import DuckDBSession
 
 # Errors that say nothing about the values. Leaving rows out because of one would make results depend on the machine.
 _SYSTEM_ERRORS = (duckdb.IOException, duckdb.InternalException, duckdb.FatalException, duckdb.InterruptException)
@@ -67,7 +67,7 @@ class Workspace:
         return self._empty_tables[key]
 
     def run(
-        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits = NO_LIMITS
+        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: StatementLimits = NO_LIMITS
     ) -> pa.Table:
         """Return the result of a query over ``__input0``, ``__input1`` and so on, whose columns have these SQL types.
 
@@ -95,7 +95,7 @@ class Workspace:
         return getattr(self._threads, "cpu_seconds", 0.0)
 
     def _run_within_memory(
-        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits
+        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: StatementLimits
     ) -> pa.Table:
         own_bytes = 3 * self.memory_bytes // 8
         if limits.database_bytes is None:
@@ -105,19 +105,19 @@ class Workspace:
         # Neither other statements nor this worker's settings may decide that a row is left out, so it gets a database of its own.
         with self._retry_lock, closing(open_database(limits.database_bytes)) as database:
             try:
-                return Session(database, limits.database_bytes).run(query, inputs, types, limits)
+                return DuckDBSession(database, limits.database_bytes).run(query, inputs, types, limits)
             except duckdb.OutOfMemoryException as error:
                 if "bad allocation" in str(error):  # the machine lacks the memory
                     raise
                 raise LimitExceededError(f"its statement needs more than {limits.database_bytes >> 20:,} MB") from None
 
-    def _find_session(self, database_bytes: int) -> Session:
+    def _find_session(self, database_bytes: int) -> DuckDBSession:
         if not hasattr(self._threads, "sessions"):
             self._threads.sessions = {}
-        sessions: dict[int, Session] = self._threads.sessions
+        sessions: dict[int, DuckDBSession] = self._threads.sessions
         if database_bytes not in sessions:
             with self._opening_lock:
-                sessions[database_bytes] = Session(self._open_database(database_bytes).cursor(), database_bytes)
+                sessions[database_bytes] = DuckDBSession(self._open_database(database_bytes).cursor(), database_bytes)
         install_functions(self._open_database(database_bytes))
         return sessions[database_bytes]
 

@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.storage.changes import REMOVED, numbers_of, take_
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import Store
-from fluvial.stream_apps.views.tables.change_order import ORIGIN_COLUMNS, KeyState, Origin, advance
+from fluvial.stream_apps.views.tables.change_order import ORIGIN_COLUMNS, ChangeOrigin, KeyState, advance
 from fluvial.stream_apps.views.tables.stored import list_updates
 from fluvial.stream_apps.views.tables.unchanged_values import inherit_values
 
@@ -59,7 +59,7 @@ class ChangeApplier:
         parts = (_stack_keys(rows.filter(_may_be_from(table))) for rows in self.store.scan())
         return np.concatenate([np.array([_key_of_truncation(table)]), *parts])
 
-    def _mark_rows_before(self, snapshot: Origin) -> None:
+    def _mark_rows_before(self, snapshot: ChangeOrigin) -> None:
         is_missed = _may_be_from(snapshot.table) & ~pc.field(TOMBSTONE)
         is_missed &= pc.field(SOURCE_POSITION).is_null() | (pc.field(SOURCE_POSITION) != snapshot.position)
         if snapshot.time_ms:
@@ -91,7 +91,7 @@ class ChangeApplier:
 
 
 def _read_states(versions: pa.Table) -> list[KeyState]:
-    origins = map(Origin, *(versions[name].to_pylist() for name in ORIGIN_COLUMNS))
+    origins = map(ChangeOrigin, *(versions[name].to_pylist() for name in ORIGIN_COLUMNS))
     return list(map(KeyState, range(len(versions)), origins, *(versions[name].to_pylist() for name in _STATE_COLUMNS)))
 
 

@@ -13,7 +13,7 @@ from fluvial.base.formats.avro.sql_types import ORIGIN_TYPES
 ORIGIN_COLUMNS = (*ORIGIN_TYPES, CHANGE_SEQUENCE, CHANGE_TABLE, CHANGE_KEY)
 
 
-class Origin(NamedTuple):
+class ChangeOrigin(NamedTuple):
     """The values of `ORIGIN_COLUMNS`. A tombstone has at most a ``key``; a record without a time has 0."""
 
     position: str | None
@@ -36,7 +36,7 @@ class KeyState(NamedTuple):
     """
 
     row: int
-    origin: Origin
+    origin: ChangeOrigin
     is_deleted: bool | None
     unchanged: str | None
     skips_tombstone: bool | None
@@ -65,7 +65,7 @@ def advance(state: KeyState | None, record: KeyState) -> KeyState:
     return record._replace(doubt=doubt) if doubt else record
 
 
-def _is_older(record: Origin, stored: Origin) -> bool:
+def _is_older(record: ChangeOrigin, stored: ChangeOrigin) -> bool:
     if record.time_ms is None or stored.time_ms is None:
         return False
     # If even changes have no times, positions are all that is known.
@@ -83,26 +83,26 @@ def _is_older(record: Origin, stored: Origin) -> bool:
     return _is_committed_before(record, stored)
 
 
-def _seems_older(record: Origin, stored: Origin) -> bool:
+def _seems_older(record: ChangeOrigin, stored: ChangeOrigin) -> bool:
     if record.position is None or stored.position is None:
         return False
     return record.position < stored.position and (record.time_ms or 0) <= (stored.time_ms or 0)
 
 
-def _is_committed_before(first: Origin, second: Origin) -> bool:
+def _is_committed_before(first: ChangeOrigin, second: ChangeOrigin) -> bool:
     if first.sequence is None or second.sequence is None:
         return False
     is_same_log = first.sequence.partition("/")[0] == second.sequence.partition("/")[0]
     return is_same_log and first.sequence < second.sequence
 
 
-def _may_have_been_open(record: Origin, stored: Origin) -> bool:
+def _may_have_been_open(record: ChangeOrigin, stored: ChangeOrigin) -> bool:
     """Only PostgreSQL, whose positions have one part, numbers a change before its transaction commits."""
     is_change = not record.is_snapshot and not record.is_truncation
     return is_change and bool(stored.is_snapshot) and ":" not in (record.position or "")
 
 
-def _was_streamed(record: Origin, state: KeyState) -> bool:
+def _was_streamed(record: ChangeOrigin, state: KeyState) -> bool:
     """Return whether a change had arrived before the snapshot from which the row is."""
     if record.is_snapshot or record.position is None or state.streamed_position is None:
         return False
@@ -142,7 +142,7 @@ def _doubt_ignoring(record: KeyState, state: KeyState) -> str | None:
     return state.doubt or (Doubt.UNCLEAR_ORDER if may_be_needed and not state.origin.is_truncation else None)
 
 
-def _is_other_row(first: Origin, second: Origin) -> bool:
+def _is_other_row(first: ChangeOrigin, second: ChangeOrigin) -> bool:
     return _differ(first.table, second.table) or _differ(first.key, second.key)
 
 

@@ -59,7 +59,7 @@ class EventTable(StoredTable):
         schema = self._derive_schema({**KEY_TYPES, **self.history.types})
         policy = MergePolicy(
             sealed_bytes=SEALED_BYTES,
-            packs_series_whole=True,
+            keeps_series_whole=True,
             is_only_scanned=self.declared.time not in self.declared.identity,
         )
         stores = {ROWS: Store(self._workspace, schema, is_by_time=True, policy=policy, adapt=match_names)}

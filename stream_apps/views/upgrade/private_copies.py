@@ -1,7 +1,7 @@
 """Reads the copy of a table that a view of 0.3 has stored. It has only the columns that the view needs.
 
-The events of a `Fold` are in packs, and have no ids unless one of its expressions can fail. They are numbered anew, in an order
-that keeps that of each key and period, on which sums of doubles depend.
+The events of a `Fold` are in nested rows, and have no ids unless one of its expressions can fail. They are numbered anew, in an
+order that keeps that of each key and period, on which sums of doubles depend.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -19,8 +19,8 @@ from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.events import FIRST_RENUMBERED_OFFSET, SEALED_BYTES, EventTable, offset_of_event
+from fluvial.stream_apps.views.tables.fold_input import EVENT_IDS, unnest_events
 from fluvial.stream_apps.views.tables.history import Period
-from fluvial.stream_apps.views.tables.packing import EVENT_IDS, unpack_events
 from fluvial.stream_apps.views.tables.stored import StoredTable, match_names
 from fluvial.stream_apps.worker.operators.protocol import Arrays, ignore_progress
 
@@ -61,7 +61,7 @@ class CopiedRows:
 
     @property
     def is_packed(self) -> bool:
-        """Whether its store has packs."""
+        """Whether its store has nested rows."""
         return self.table.time in self.columns and pa.types.is_large_list(self.store.schema.field(self.table.time).type)
 
     @property
@@ -83,7 +83,7 @@ class CopiedRows:
         row_count = 0
         first_offsets = []
         columns_with_nulls = set()
-        for rows in map(self._unpack, self._read_stored()):
+        for rows in map(self._unnest, self._read_stored()):
             row_count += len(rows)
             columns_with_nulls |= {name for name in self.columns if rows[name].null_count}
             if not self.table.primary_key:
@@ -91,12 +91,12 @@ class CopiedRows:
         return CopySummary(row_count, min(first_offsets, default=None), columns_with_nulls)
 
     def read(self, end_offset: int | None = None) -> Iterator[pa.Table]:
-        """Yield the rows; events by their ids, up to an offset. Without ids of their own, they have that of their pack."""
+        """Yield the rows; events by their ids, up to an offset. Without ids of their own, they have that of their nested row."""
         if self.table.primary_key:
             return self._read_stored()
         if EVENT_IDS in self.store.schema.names:
-            return self._sort_by_id(map(self._unpack, self._read_stored()), end_offset)
-        return map(self._unpack, self._sort_by_id(self._read_stored(), end_offset))
+            return self._sort_by_id(map(self._unnest, self._read_stored()), end_offset)
+        return map(self._unnest, self._sort_by_id(self._read_stored(), end_offset))
 
     def add_to(self, table: StoredTable, parts: Iterable[pa.Table]) -> None:
         """Fill an empty table with what `read` has yielded, which may have got further columns."""
@@ -118,10 +118,10 @@ class CopiedRows:
             self.report_progress()
             yield rows
 
-    def _unpack(self, rows: pa.Table) -> pa.Table:
+    def _unnest(self, rows: pa.Table) -> pa.Table:
         if not self.is_packed:
             return rows
-        events = unpack_events(rows, rows.schema.names)
+        events = unnest_events(rows, rows.schema.names)
         return with_columns(events, {ID: events[EVENT_IDS]}) if EVENT_IDS in events.schema.names else events
 
     def _sort_by_id(self, parts: Iterable[pa.Table], end_offset: int | None) -> Iterator[pa.Table]:

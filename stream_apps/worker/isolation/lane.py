@@ -68,7 +68,7 @@ class Lane:
         self._context = context
         self._path = path
         self._recent = recent
-        self._home = state.stage
+        self._main_stage = state.stage
         self._first_live_offset = state.stage.live_offset
         self._stage: PartitionStage | None = None
         self._woken = asyncio.Event()
@@ -84,9 +84,14 @@ class Lane:
     def is_current(self) -> bool:
         """Whether the worker still has its partition and its branches."""
         state = self.state
-        if self.has_ended or state.broken or state.stage is not self._home or self._context.app.failure is not None:
+        if (
+            self.has_ended
+            or state.broken
+            or state.stage is not self._main_stage
+            or self._context.app.failure is not None
+        ):
             return False
-        return state in self._context.list_states() and set(self.branches) <= set(self._home.branches)
+        return state in self._context.list_states() and set(self.branches) <= set(self._main_stage.branches)
 
     @property
     def has_work(self) -> bool:
@@ -95,7 +100,7 @@ class Lane:
 
     @property
     def _is_behind(self) -> bool:
-        return self.branches[0].next_offset < self._home.live_offset
+        return self.branches[0].next_offset < self._main_stage.live_offset
 
     @property
     def has_caught_up(self) -> bool:
@@ -133,7 +138,7 @@ class Lane:
 
     async def advance(self, turn: asyncio.Lock, pool: Executor) -> None:
         """Process and publish the next records. The lane ends if one of its views fails."""
-        await self._path.wait_for_room(self._home)
+        await self._path.wait_for_room(self._main_stage)
         try:
             async with turn:
                 if not self.is_current:
@@ -148,9 +153,9 @@ class Lane:
         async with self.state.lock:
             self._replace_branches(outcome)
 
-    async def write_marks(self) -> None:
+    async def write_sink_progress(self) -> None:
         """Let its views ask for the refreshes that are due."""
-        if self._stage is not None and not self.has_ended and not self._home.is_backlog:
+        if self._stage is not None and not self.has_ended and not self._main_stage.is_backlog:
             clients = self._context.clients
             output = self._stage.flush(Flush(FlushReason.TIMER, clients.clock(), clients.is_simulated))
             await self._publish(self._path.encode(self._stage, output))
@@ -171,13 +176,13 @@ class Lane:
         if self.is_current and not self._is_behind:
             self.end()
             with suppress(PartitionDroppedError):  # the next lane or batch tries again
-                await asyncio.to_thread(self._resume_at_home)
-            self._context.metrics.update(self._home, StageOutput())
+                await asyncio.to_thread(self._resume_in_main_stage)
+            self._context.metrics.update(self._main_stage, StageOutput())
 
-    def _resume_at_home(self) -> None:
+    def _resume_in_main_stage(self) -> None:
         with use_waiter(BatchFileWaiter(self._context.app, ignore_progress)):
-            resume(self._home, self.branches)
-            self._home.join_views()
+            resume(self._main_stage, self.branches)
+            self._main_stage.join_views()
 
     async def _read_and_compute(self, pool: Executor) -> _Outcome:
         offset = self.branches[0].next_offset
@@ -195,7 +200,9 @@ class Lane:
     async def _compute_in_thread(self, batch: FetchedBatch | None, pool: Executor | None) -> _Outcome:
         self.is_computing = True
         try:
-            return await asyncio.get_running_loop().run_in_executor(pool, self._compute, batch, self._home.live_offset)
+            return await asyncio.get_running_loop().run_in_executor(
+                pool, self._compute, batch, self._main_stage.live_offset
+            )
         except Exception as error:
             # The files, topics and schemas of an abandoned lane may be gone.
             if isinstance(error, PartitionDroppedError) or not self.is_current:
@@ -210,7 +217,9 @@ class Lane:
     def _compute(self, batch: FetchedBatch | None, live_offset: int) -> _Outcome:
         output = StageOutput()
         with use_waiter(BatchFileWaiter(self._context.app, self._require_running)):
-            stage = self._stage = self._stage or self._home.with_branches(restore_suspended(self._home, self.branches))
+            stage = self._stage = self._stage or self._main_stage.with_branches(
+                restore_suspended(self._main_stage, self.branches)
+            )
             stage.stopwatch = self.stopwatch
             if batch is not None:
                 with self._path.watching(stage, self._require_running):
@@ -239,9 +248,9 @@ class Lane:
         for old, new in zip(self.branches, outcome.branches, strict=True):
             if old.pause is not None and new.pause is None:
                 log.info("view %s has resumed in %s[%d]", new.step.owner, *self.state.tp)
-        self._home.replace_branches(self.branches, outcome.branches)
+        self._main_stage.replace_branches(self.branches, outcome.branches)
         self.branches = outcome.branches
-        self._context.metrics.update(self._home, outcome.output)
+        self._context.metrics.update(self._main_stage, outcome.output)
         self._path.announce_batch(self.state)
         if self._stage is None or any(branch.is_suspended for branch in self._stage.branches):
             self.end()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 LONG_LAP_SECONDS = 0.2
 
 
-class StepInterruptedError(Exception):
+class StatementInterruptedError(Exception):
     """A statement of ``view`` was interrupted. All views that share this work raise the error."""
 
     def __init__(self, view: str) -> None:
@@ -166,13 +166,13 @@ class Stopwatch:
                     lap.interrupt()
 
     def set_interrupt(self, interrupt: Callable[[], None] | None) -> None:
-        """Note the start or end of a statement, or raise `StepInterruptedError`."""
+        """Note the start or end of a statement, or raise `StatementInterruptedError`."""
         if (lap := self._lap) is None:
             return
         with self._lock:
             lap.interrupt = None
             if self._is_cancelled or lap.is_overdue:
-                raise StepInterruptedError(lap.view) from None
+                raise StatementInterruptedError(lap.view) from None
             lap.interrupt = interrupt
 
 
@@ -184,7 +184,7 @@ def interruptible(interrupt: Callable[[], None]) -> Iterator[None]:
     """Run a statement that another thread can end with a function.
 
     Raises:
-        StepInterruptedError: in place of any result or error, which must not pass for one that follows from the rows.
+        StatementInterruptedError: in place of any result or error, which must not pass for one that follows from the rows.
     """
     stopwatch = _running.get()
     if stopwatch is None:

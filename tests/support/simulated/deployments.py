@@ -29,7 +29,7 @@ from fluvial.base.cassandra import connect
 from fluvial.base.formats.division import Division
 from fluvial.base.query.cells import execute_raw
 from fluvial.base.transport.clients import Clients
-from fluvial.base.transport.deployment import deployment_topic, unpack_deployment
+from fluvial.base.transport.deployment import decode_deployment, deployment_topic
 from fluvial.base.transport.gaps import MissingOffsetsError
 from fluvial.base.transport.group_kinds import request_protocols
 from fluvial.base.transport.group_members import request_description
@@ -50,7 +50,7 @@ from fluvial.services.worker import build_worker, reload_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.stream_apps.checkpoints.format import unpack_manifest
+from fluvial.stream_apps.checkpoints.format import decode_manifest
 from fluvial.stream_apps.checkpoints.leases import hold_lease
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import reload_sql_files
@@ -140,7 +140,7 @@ class SimulatedDeployment(Simulation):
         """The recorded one."""
         logs = self.kafka.topics.get(deployment_topic(WORKERS_GROUP), ())
         values = [record.value for log in logs for record in log.records if record.key == b"deployment"]
-        return unpack_deployment(values[-1], 0).division if values else Division()
+        return decode_deployment(values[-1], 0).division if values else Division()
 
     @property
     def deployment(self) -> Deployment:
@@ -312,7 +312,7 @@ class SimulatedDeployment(Simulation):
             _run_to_end: blocking.wait_for,
             reload_sql_files: lambda settings, catalog: self.catalog,
             # All processes of a run read the same few manifests hundreds of times, and none changes one.
-            unpack_manifest: functools.lru_cache(CACHED_MANIFESTS)(unpack_manifest),
+            decode_manifest: functools.lru_cache(CACHED_MANIFESTS)(decode_manifest),
             owns_process: lambda: False,
             warm_up: lambda *arguments: None,
             hold_lease: lambda *arguments: nullcontext(),  # it needs a real thread

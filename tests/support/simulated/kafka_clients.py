@@ -22,7 +22,7 @@ from fluvial.base.transport.reading import OffsetGoneError
 from fluvial.base.transport.registry import COMPATIBILITY
 from fluvial.errors import SchemaError, TransportError
 from fluvial.testing.app import FetchConditions
-from fluvial.testing.kafka import Group, Log, SimulatedKafka
+from fluvial.testing.kafka import Group, PartitionLog, SimulatedKafka
 from support.simulated import blocking
 
 # Kafka's delete.retention.ms: running workers read a tombstone before it goes, at the latest in their next sweep.
@@ -55,7 +55,7 @@ class Brokers:
         for group in map(self.group, (*self.group_names, *self.memberless_groups)):
             group.committed = {tp: offset for tp, offset in group.committed.items() if tp.topic != topic}
 
-    def log(self, topic: str, partition: int) -> Log:
+    def log(self, topic: str, partition: int) -> PartitionLog:
         return self.kafka.topics[topic][partition]
 
     def expire(self, topic: str, partition: int, end: int) -> list[PlainRecord]:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import typer
 
-from fluvial.base.diagnostics.progress import ProgressStep
+from fluvial.base.diagnostics.progress import ProgressUpdate
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.cli import change, erase
@@ -24,7 +24,7 @@ from fluvial.operations.apply.resize.former_tasks import FormerTasks
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.scheduling import expiry_pacing
-from fluvial.testing.kafka import Log
+from fluvial.testing.kafka import PartitionLog
 from fluvial.testing.loop import NO_PROCESS, ProcessKilled, current_process
 from fluvial.testing.simulation import WORKERS_GROUP, Fault, Plan
 from support.deployment import configured
@@ -157,7 +157,7 @@ class Resizes(SqlDeployment):
         count = self._shop.partition_counts[-1] + self._choices.choice([1, 2])
         for table in self.catalog.tables.values():
             logs = self.kafka.topics[table.topic]
-            logs += [Log() for _ in range(count - len(logs))]
+            logs += [PartitionLog() for _ in range(count - len(logs))]
             self.group(WORKERS_GROUP).partitions[table.topic] = count
         self._shop.partition_counts.append(count)
         await self._send_burst(10, 0.2)
@@ -221,7 +221,7 @@ class Resizes(SqlDeployment):
 
         await self._run(name, attempt)
 
-    def _report(self, step: ProgressStep) -> None:
+    def _report(self, step: ProgressUpdate) -> None:
         if (line := f"{step.subject}: {step.message}") != self._last_report:
             self._last_report = line
             self.trace.note(line)

@@ -23,7 +23,7 @@ from fluvial.stream_apps.checkpoints.removal import SWEEP_SECONDS
 from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import Fault, Plan, Service, draw_plan
@@ -210,7 +210,7 @@ class RandomViews(SqlDeployment):
     def _require_equal_tables(self) -> None:
         for name, table in TABLES.items():
             columns = [column.name for column in table.columns]
-            with TableReader(self.settings, self.catalog, name) as reader:
+            with StoredTableReader(self.settings, self.catalog, name) as reader:
                 parts = [rows for partition in reader.read().values() for rows in partition.table.scan()]
             expected = self._compute_rows(dataflows.plan(f"SELECT * FROM {name}"))
             if difference := compare_rows(expected, list_rows(pa.concat_tables(parts).select(columns))):

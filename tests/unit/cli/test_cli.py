@@ -176,12 +176,12 @@ def test_columns_align_text_left_and_numbers_right() -> None:
 
 
 def test_plain_progress_repeats_no_message(capsys: pytest.CaptureFixture[str]) -> None:
-    from fluvial.base.diagnostics.progress import ProgressStep
+    from fluvial.base.diagnostics.progress import ProgressUpdate
     from fluvial.cli.console import progress
 
     with progress() as report:
         for subject, message in (("a", "x"), ("a", "x"), ("b", "x"), ("a", "y"), ("a", "x")):
-            report(ProgressStep(subject, message))
+            report(ProgressUpdate(subject, message))
     messages = [line.partition("] ")[2] for line in capsys.readouterr().err.splitlines()]
     assert messages == ["a: x", "b: x", "a: y", "a: x"]
 
@@ -189,27 +189,27 @@ def test_plain_progress_repeats_no_message(capsys: pytest.CaptureFixture[str]) -
 def test_plain_progress_rarely_repeats_messages_with_other_numbers(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from fluvial.base.diagnostics.progress import ProgressStep
+    from fluvial.base.diagnostics.progress import ProgressUpdate
     from fluvial.cli import console
 
     now = 0.0
     monkeypatch.setattr(console.time, "monotonic", lambda: now)
     with console.progress() as report:
         for n in range(25, 0, -1):
-            report(ProgressStep("worker", f"{n:,} records to go"))
+            report(ProgressUpdate("worker", f"{n:,} records to go"))
             now += 1.0
-        report(ProgressStep("worker", "ready: caught up"))
+        report(ProgressUpdate("worker", "ready: caught up"))
     messages = [line.partition("] ")[2] for line in capsys.readouterr().err.splitlines()]
     assert messages == [f"worker: {n} records to go" for n in (25, 15, 5)] + ["worker: ready: caught up"]
 
 
 def test_plain_progress_reports_tenths(capsys: pytest.CaptureFixture[str]) -> None:
-    from fluvial.base.diagnostics.progress import ProgressStep
+    from fluvial.base.diagnostics.progress import ProgressUpdate
     from fluvial.cli.console import progress
 
     with progress() as report:
         for i in range(1001):
-            report(ProgressStep("jars", "fetching", i, 1000))
+            report(ProgressUpdate("jars", "fetching", i, 1000))
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == 11
     assert lines[-1].endswith("jars: fetching (1000/1000)")

@@ -6,7 +6,7 @@ import pytest
 
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.deployment.stores.losses import _is_doubtful
-from fluvial.deployment.stores.marks import Marks, TopicMark, WrittenMark
+from fluvial.deployment.stores.sink_progress import SinkProgress, TopicEnds, WrittenOffsets
 from fluvial.operations.apply.planning import trusted_views
 from support.view_runs import plan_catalog
 
@@ -30,9 +30,14 @@ def test_only_views_apart_from_an_edit_are_trusted(views, monkeypatch, edited, r
     assert trusted_views.list_trusted_views(views, deployed) == expected
 
 
-def test_marks_can_end_the_trust():
-    topics = {"rows": TopicMark("first", (1,), (1,))}
-    lost = WrittenMark("first", (1,), 0, is_lost=True)
-    assert not _is_doubtful(Marks(0, topics), "rows", topics)
-    for marks in (None, Marks(0, {}), Marks(0, topics, lost), Marks(0, {"rows": TopicMark("other", (1,), (1,))})):
-        assert _is_doubtful(marks, "rows", topics)
+def test_progress_can_end_the_trust():
+    topics = {"rows": TopicEnds("first", (1,), (1,))}
+    lost = WrittenOffsets("first", (1,), 0, is_lost=True)
+    assert not _is_doubtful(SinkProgress(0, topics), "rows", topics)
+    for progress in (
+        None,
+        SinkProgress(0, {}),
+        SinkProgress(0, topics, lost),
+        SinkProgress(0, {"rows": TopicEnds("other", (1,), (1,))}),
+    ):
+        assert _is_doubtful(progress, "rows", topics)

@@ -18,10 +18,7 @@ PIPELINES = "pipelines"
 FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
 # The oracle shares nothing with the engine but the declarations; the standard library comes on top.
 DATA = {
-    *(
-        f"fluvial.stream_apps.declare.{name}"
-        for name in ("calendars", "defaults", "external", "tables", "topics")
-    ),
+    *(f"fluvial.stream_apps.declare.{name}" for name in ("calendars", "defaults", "external", "tables", "topics")),
     *(
         f"fluvial.{PIPELINES}.declare.{name}"
         for name in ("alert_rules", "functions", "joins", "lookups", "pipelines", "tables", "windows")

@@ -12,13 +12,13 @@ from cassandra.metadata import Murmur3Token
 
 from fluvial.settings import load_settings
 from fluvial.sinks.bulk import loader
-from fluvial.sinks.bulk.ring import Node, Ring, read_ring
+from fluvial.sinks.bulk.ring import Ring, RingNode, read_ring
 from fluvial.sinks.bulk.schema import NotLoadedError, read_schema
 from fluvial.sinks.bulk.streaming import stream_sstable
 from fluvial.sinks.rows import InsertPlan
 
-FIRST = Node("127.0.0.1", 1)
-SECOND = Node("127.0.0.2", 1)
+FIRST = RingNode("127.0.0.1", 1)
+SECOND = RingNode("127.0.0.2", 1)
 RING = Ring((0,), (frozenset({FIRST, SECOND}),))
 SMALL = [SimpleNamespace(rows=loader.SMALL_STREAM_ROWS)]
 
@@ -108,7 +108,7 @@ async def test_silent_or_foreign_server_is_reported(response, timeout_seconds, r
 
     async with await asyncio.get_running_loop().create_server(Server, "127.0.0.1", 0) as server:
         with pytest.raises(NotLoadedError, match=reason):
-            await stream_sstable(Node(*server.sockets[0].getsockname()), uuid.uuid4(), Mock(), timeout_seconds)
+            await stream_sstable(RingNode(*server.sockets[0].getsockname()), uuid.uuid4(), Mock(), timeout_seconds)
 
 
 def test_move_that_the_driver_has_missed_is_noticed():

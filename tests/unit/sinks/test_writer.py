@@ -13,8 +13,8 @@ import pytest
 from cassandra import InvalidRequest, OperationTimedOut, Unavailable
 
 from fluvial.errors import SinkError
+from fluvial.sinks.encoded_batches import EncodedBatch, EncodedBatchProtocol
 from fluvial.sinks.flow_control import Backoff, CircuitBreaker
-from fluvial.sinks.packed_batches import PackedBatch, PackedProtocol
 from fluvial.sinks.rows import RowBatches, row_batches
 from fluvial.sinks.tables import result_target
 from fluvial.sinks.writer import YIELDING_SECONDS, CassandraWriter, Urgency
@@ -62,7 +62,7 @@ class ScriptedSession:
         self.dropped = False
         self.cluster = Cluster()
 
-    def execute_async(self, statement: PackedBatch, timeout: float) -> ScriptedFuture:
+    def execute_async(self, statement: EncodedBatch, timeout: float) -> ScriptedFuture:
         rows = statement._statements_and_parameters
         self.sent.append((statement.routing_key, bytes(rows.body), timeout))
         self.open += 1
@@ -115,7 +115,7 @@ async def test_batch_is_sent_with_its_routing_key_and_a_timeout() -> None:
     assert [(key, timeout) for key, _, timeout in session.sent] == [(key, 7.0) for key in made.routing]
     assert b"".join(body for _, body, _ in session.sent) == bytes(made.body)
     assert (writer.counts.rows, writer.counts.batches, writer.counts.in_flight) == (180, 3, 0)
-    assert session.client_protocol_handler is PackedProtocol
+    assert session.client_protocol_handler is EncodedBatchProtocol
 
 
 async def test_final_rows_overtake_early_ones_which_still_advance() -> None:
@@ -216,7 +216,7 @@ class PickySession(ScriptedSession):
         self.bad = set(bad)
         self.taken: list[int] = []
 
-    def execute_async(self, statement: PackedBatch, timeout: float) -> ScriptedFuture:
+    def execute_async(self, statement: EncodedBatch, timeout: float) -> ScriptedFuture:
         rows = statement._statements_and_parameters
         offsets = offsets_in(bytes(rows.body), rows.count)
         if self.bad & set(offsets):

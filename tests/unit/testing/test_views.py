@@ -10,7 +10,7 @@ from fluvial import Declaration
 from fluvial.errors import SchemaError
 from fluvial.stream_apps.plan.views.nodes import SIGN
 from fluvial.testing import run
-from fluvial.testing.view_tables import ViewTable
+from fluvial.testing.view_tables import MemoryViewTable
 
 pytestmark = pytest.mark.slow
 TABLES = """
@@ -58,7 +58,7 @@ def test_row_that_does_not_fit_is_refused():
 
 def test_view_sees_each_update_and_removal(monkeypatch):
     seen = []
-    monkeypatch.setattr(ViewTable, "apply", lambda _, changes: seen.extend(changes.rows.to_pylist()))
+    monkeypatch.setattr(MemoryViewTable, "apply", lambda _, changes: seen.extend(changes.rows.to_pylist()))
     tea = {"shop": 1, "item": "tea"}
     records = [tea | {"price": 2}, tea | {"price": 3}, tea | {"__deleted": True}]
     run(declare("SELECT item, sum(price) AS total FROM prices GROUP BY item"), records)

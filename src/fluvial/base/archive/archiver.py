@@ -18,7 +18,7 @@ from fluvial.base.archive.microseconds import archived_time_units, format_in_mic
 from fluvial.base.archive.reader import RECORDS, Place, TimeUnit, archived_files, archived_partitions, open_file
 from fluvial.base.archive.storage import SCHEMA_FILE, ArchiveError, ArchiveFile, ArchiveStorage, unwritable_archive
 from fluvial.base.archive.writer import FILE_BYTES, GROUP_BYTES, RAW, PartitionWriter, RowFormat
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.formats.columnar.records import EVERY_PARTITION
 from fluvial.base.transport.admin import KafkaAdmin, partition_counts
 from fluvial.base.transport.erased import NOTHING_ERASED, read_erased, read_outdated, without_erased
@@ -302,10 +302,10 @@ class Archiver:
             mine = [p for p in self._writers if p[0] == topic]
             total = sum(max(self._goals[p] - self._first[p], 0) for p in mine)
             if follow or not total:
-                self._report(ProgressStep(topic, f"{done.records:,} records in {done.files} finished files"))
+                self._report(ProgressUpdate(topic, f"{done.records:,} records in {done.files} finished files"))
             else:
                 at = sum(min(self._writers[p].next_offset or 0, self._goals[p]) - self._first[p] for p in mine)
-                self._report(ProgressStep(topic, f"{done.records:,} records", at, total))
+                self._report(ProgressUpdate(topic, f"{done.records:,} records", at, total))
 
     def _missing_records(self, gaps: Sequence[Gap]) -> ArchiveError:
         said = "; ".join(

@@ -12,7 +12,7 @@ from fluvial.base.archive.cells import RECORD, to_arrow
 from fluvial.base.archive.locations import storage_at
 from fluvial.base.archive.reader import Place, archived_files, check_chain, read_archive
 from fluvial.base.archive.storage import ArchiveStorage
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.formats.columnar.records import EVERY_PARTITION, I64, RecordColumns
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.erased import read_erased, read_outdated, select_records, without_erased
@@ -115,7 +115,7 @@ async def compare_with_log(
                 if difference := await asyncio.to_thread(_compare, comparison, rows[batch.partition], records, end):
                     comparison.differences.append(difference)
                     del rows[batch.partition]
-                report(ProgressStep(topic, f"{comparison.equal:,} equal records"))
+                report(ProgressUpdate(topic, f"{comparison.equal:,} equal records"))
     return list(found.values())
 
 

@@ -5,7 +5,7 @@ from cassandra import metadata
 from fluvial.base.formats.quoting import quote_name
 
 # What the rows were computed from: see `fluvial.deployment.stores`.
-MARKS_TABLE = "store_marks"
+SINK_PROGRESS_TABLE = "store_marks"
 
 
 def protect_name(name: str) -> str:

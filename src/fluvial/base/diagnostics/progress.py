@@ -13,7 +13,7 @@ REPORT_SECONDS = 0.25
 
 
 @dataclass(frozen=True)
-class ProgressStep:
+class ProgressUpdate:
     """One report: the subject (a server, or ``jars``), its activity, and its progress.
 
     ``done`` and ``total`` have the same unit (jars, bytes); both are 0 without countable progress.
@@ -25,10 +25,10 @@ class ProgressStep:
     total: int = 0
 
 
-ReportProgress = Callable[[ProgressStep], None]
+ReportProgress = Callable[[ProgressUpdate], None]
 
 
-def no_report(step: ProgressStep) -> None:
+def no_report(step: ProgressUpdate) -> None:
     """Ignore reports."""
 
 
@@ -58,7 +58,7 @@ class ProgressMeter:
         """Report the end, with the average rate."""
         seconds = self.seconds
         rate = f", {self.done / seconds:,.0f}/s" if seconds > REPORT_SECONDS else ""
-        self._report(ProgressStep(self._subject, f"ready: {self.done:,} {self._unit}{rate}"))
+        self._report(ProgressUpdate(self._subject, f"ready: {self.done:,} {self._unit}{rate}"))
 
     @property
     def seconds(self) -> float:
@@ -68,11 +68,11 @@ class ProgressMeter:
     def _show(self, now: float) -> None:
         rate = self.done / max(now - self._started, 1e-9)
         if not self._total:
-            self._report(ProgressStep(self._subject, f"{self.done:,} {self._unit}, {rate:,.0f}/s"))
+            self._report(ProgressUpdate(self._subject, f"{self.done:,} {self._unit}, {rate:,.0f}/s"))
             return
         left = format_duration(max(self._total - self.done, 0) / rate if rate else math.inf)
         message = f"{self._unit}, {rate:,.0f}/s, {left} left"
-        self._report(ProgressStep(self._subject, message, min(self.done, self._total - 1), self._total))
+        self._report(ProgressUpdate(self._subject, message, min(self.done, self._total - 1), self._total))
 
 
 def format_duration(seconds: float) -> str:
@@ -90,9 +90,9 @@ class ProgressMetrics:
 
     def __init__(self, report: ReportProgress) -> None:
         self._report = report
-        self._steps: dict[tuple[str, ...], ProgressStep] = {}
+        self._steps: dict[tuple[str, ...], ProgressUpdate] = {}
 
-    def __call__(self, step: ProgressStep) -> None:
+    def __call__(self, step: ProgressUpdate) -> None:
         """Forward and record one step."""
         if step.total:
             self._steps[(step.subject,)] = step

@@ -69,7 +69,7 @@ STORAGE_REGISTRATION = StoredFormat("storage registration", 1)
 DEPLOYMENT_RECORD = StoredFormat("deployment record", 5, error_class=UnknownDeploymentFormatError)
 COMMAND_LEASE = StoredFormat("command lease", 1)
 ERASURE_ENTRY = StoredFormat("erasure entry", 2)
-DEAD_LETTER_MARK = StoredFormat("dead letter mark", 1)
+DEAD_LETTER_RESOLUTION = StoredFormat("dead letter mark", 1)
 FEED_CURSOR = StoredFormat("feed cursor", 1)
 MARK = StoredFormat("mark", 3)
 ALERT_CORRECTION = StoredFormat("alert correction", 1, "version")
@@ -87,7 +87,7 @@ VIEW_LIST = StoredFormat("view list", 1)
 
 # In Cassandra.
 VIEW_LAYOUT = StoredFormat("view layout", 1)
-SINK_MARK = StoredFormat("sink mark", 1)
+SINK_PROGRESS = StoredFormat("sink mark", 1)
 
 # On local disks.
 KEY_FILE = StoredFormat("key file", 1, "version")

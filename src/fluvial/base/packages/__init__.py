@@ -17,7 +17,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.errors import FluvialError
 from fluvial.paths import cache_dir
 from fluvial.secret_texts import mask_credentials
@@ -64,7 +64,7 @@ def _fetch(packages: PackageSet, folder: Path, report: ReportProgress) -> None:
     installers = _find_installers()
     if not installers:
         raise ModuleNotFoundError(f"No module named {packages.module!r}", name=packages.module)
-    report(ProgressStep(packages.extra, f"downloading {packages.module}, once"))
+    report(ProgressUpdate(packages.extra, f"downloading {packages.module}, once"))
     folder.parent.mkdir(parents=True, exist_ok=True)
     reasons = []
     for installer in installers:
@@ -74,7 +74,7 @@ def _fetch(packages: PackageSet, folder: Path, report: ReportProgress) -> None:
             lines = error.stderr.strip().splitlines() or [f"exit code {error.returncode}"]
             reasons += [f"\n  {line.strip()}" for line in lines[-4:]]
         else:
-            report(ProgressStep(packages.extra, f"ready: {packages.module} is in the cache"))
+            report(ProgressUpdate(packages.extra, f"ready: {packages.module} is in the cache"))
             return
     raise FluvialError(
         mask_credentials(f"cannot download {packages.module}, which this command needs:{''.join(reasons)}"),

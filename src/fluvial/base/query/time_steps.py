@@ -9,7 +9,7 @@ from fluvial.base.formats.columnar.records import I64
 from fluvial.base.formats.durations import DAY_MS, HOUR_MS
 from fluvial.base.formats.parsing.timestamps import TimeFormatError, parse_duration_ms
 from fluvial.base.query.plan import QueryError
-from fluvial.base.query.views.hints import TimeStep
+from fluvial.base.query.views.hints import TimeGrid
 
 # Where DuckDB's time_bucket begins to count: on a Monday, and for months in the January of that year.
 _MONDAY_MS = 946_857_600_000
@@ -21,19 +21,19 @@ _SHORTEST_MONTH_MS = 28 * DAY_MS
 _CLOCK_CHANGE_MS = 3 * HOUR_MS
 
 
-def parse_step(text: str, known: TimeStep | None) -> TimeStep:
+def parse_step(text: str, known: TimeGrid | None) -> TimeGrid:
     """Parse a step such as ``15m`` or ``3 months``. It is aligned with the view's own step, or else as by ``time_bucket``.
 
     Raises:
         QueryError: the text is invalid.
     """
     if calendar := _CALENDAR_STEP.fullmatch(text.strip().lower()):
-        step = TimeStep(months=int(calendar[1]) * (12 if calendar[2] == "year" else 1), origin_ms=_JANUARY_MS)
+        step = TimeGrid(months=int(calendar[1]) * (12 if calendar[2] == "year" else 1), origin_ms=_JANUARY_MS)
     else:
         try:
-            step = TimeStep(parse_duration_ms(text), origin_ms=_MONDAY_MS)
+            step = TimeGrid(parse_duration_ms(text), origin_ms=_MONDAY_MS)
         except (TimeFormatError, OverflowError):
-            step = TimeStep()
+            step = TimeGrid()
     if not (step.months or 0 < step.length_ms <= _MAX_LENGTH_MS):
         raise QueryError(f"{text[:40]!r} is not a valid step", hint="use 90s, 15m, 1h, 7d, 1 month or 1 year")
     if known is None:
@@ -47,7 +47,7 @@ def parse_step(text: str, known: TimeStep | None) -> TimeStep:
 class StepWindows:
     """Implements `fluvial.base.query.fill.Windows`."""
 
-    step: TimeStep
+    step: TimeGrid
 
     @property
     def step_ms(self) -> int:

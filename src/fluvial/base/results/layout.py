@@ -35,7 +35,7 @@ RESERVED_PREFIX = "fluvial_"
 SHARD = "fluvial_shard"
 # Numbers the rows of a top N from 1. A new leader then overwrites a row, where moving it would leave a tombstone.
 PLACE = "fluvial_place"
-# The row's home: the partition that computes it in division 0. It stays when a resize gives the row to another task.
+# The row's logical partition: the partition that computes it in division 0. It stays when a resize gives the row to another task.
 PARTITION = "fluvial_partition"
 ROW_ID = "fluvial_id"
 # A JSON object with the text, or null, of each value that its cell only approximates. Never null, so WRITETIME has the version.

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Token:
+class AccessToken:
     """An access token, and when it expires, in epoch seconds."""
 
     text: str
@@ -45,14 +45,14 @@ class Token:
 class TokenSource:
     """Returns a valid token, and requests a new one after `REUSED_SHARE` of its lifetime. Thread-safe."""
 
-    def __init__(self, request: Callable[[], Token], clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, request: Callable[[], AccessToken], clock: Callable[[], float] = time.time) -> None:
         self._request = request
         self._clock = clock
         self._lock = Lock()
-        self._token: Token | None = None
+        self._token: AccessToken | None = None
         self._reused_until = 0.0
 
-    def token(self) -> Token:
+    def token(self) -> AccessToken:
         """Return a token. Blocking.
 
         Raises:
@@ -131,7 +131,7 @@ def client_credentials(settings: KafkaSettings | RegistrySettings, section: str)
         )
     form = {"grant_type": "client_credentials"} | ({"scope": settings.oauth_scope} if settings.oauth_scope else {})
 
-    def request() -> Token:
+    def request() -> AccessToken:
         import httpx  # slow to import
 
         # The secret may have been replaced since the last token.
@@ -145,7 +145,7 @@ def client_credentials(settings: KafkaSettings | RegistrySettings, section: str)
             answer = response.json()
             if response.is_success:
                 lifetime = float(answer.get("expires_in", DEFAULT_LIFETIME_SECONDS))
-                return Token(str(answer["access_token"]), time.time() + lifetime)
+                return AccessToken(str(answer["access_token"]), time.time() + lifetime)
             reason = answer.get("error_description") or answer["error"]
         except (ValueError, KeyError, TypeError, AttributeError):
             reason = "the response is not a token"
@@ -168,7 +168,7 @@ def _no_token(source: str, reason: str) -> TransportError:
     return TransportError(f"no token from {source}: {reason}", hint="check the settings oauth_*")
 
 
-def _provider(name: str) -> Callable[[], Token]:
+def _provider(name: str) -> Callable[[], AccessToken]:
     module_name, _, function_name = name.rpartition(":")
     hint = "kafka.oauth_token_provider is module:function or file.py:function"
     try:
@@ -184,10 +184,10 @@ def _provider(name: str) -> Callable[[], Token]:
     except (ImportError, OSError, AttributeError) as e:
         raise SettingsError(f"token provider {name}: {e}", hint=hint) from None
 
-    def request() -> Token:
+    def request() -> AccessToken:
         try:
             text, expires_ms = function()
-            return Token(str(text), float(expires_ms) / 1000)
+            return AccessToken(str(text), float(expires_ms) / 1000)
         except Exception as e:
             raise _no_token(name, f"{type(e).__name__}: {e}") from e
 

@@ -304,11 +304,11 @@ def store_deployment(settings: Settings, deployment: DeploymentRecord) -> None:
 
 def _control_topic(settings: Settings) -> ControlTopic[DeploymentRecord]:
     name = settings.kafka.topic(deployment_topic(settings.worker.group))
-    unpack = partial(unpack_deployment, worker_generation=settings.worker.generation)
-    return ControlTopic(settings.kafka, name, pack_deployment, unpack, has_transactions=True)
+    unpack = partial(decode_deployment, worker_generation=settings.worker.generation)
+    return ControlTopic(settings.kafka, name, encode_deployment, unpack, has_transactions=True)
 
 
-def pack_deployment(deployment: DeploymentRecord) -> bytes:
+def encode_deployment(deployment: DeploymentRecord) -> bytes:
     """Return the value of the record."""
     stored = asdict(deployment) | {"format": FORMAT}
     del stored["worker_generation"]
@@ -345,14 +345,14 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
     return json.dumps(stored, separators=(",", ":")).encode()
 
 
-def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
-    """Return what `pack_deployment` has written, for a process with this setting.
+def decode_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
+    """Return what `encode_deployment` has written, for a process with this setting.
 
     Raises:
         UnknownFormatError: a newer release has written it.
     """
     stored = DEPLOYMENT_RECORD.parse(value, "the deployment topic")
-    rebuilds = {name: _unpack_rebuild(rebuild) for name, rebuild in stored["rebuilds"].items()}
+    rebuilds = {name: _decode_rebuild(rebuild) for name, rebuild in stored["rebuilds"].items()}
     for name, losses in stored.get("losses", {}).items():
         rebuilds[name] = replace(rebuilds[name], losses=tuple(AcceptedLoss(**loss) for loss in losses))
     for name, dropped_before_ms in stored.get("dropped_before_ms", {}).items():
@@ -373,7 +373,7 @@ def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
     )
 
 
-def _unpack_rebuild(stored: Mapping[str, Any]) -> Rebuild:
+def _decode_rebuild(stored: Mapping[str, Any]) -> Rebuild:
     values: dict[str, Any] = {
         name: tuple(value) if isinstance(value, list) else value for name, value in stored.items()
     }
@@ -381,13 +381,13 @@ def _unpack_rebuild(stored: Mapping[str, Any]) -> Rebuild:
     if frozen_rows := stored.get("frozen_rows"):
         values["frozen_rows"] = FrozenRows(**frozen_rows)
     if right := stored.get("right"):
-        values["right"] = _unpack_input(right)
-    values["tables"] = tuple(map(_unpack_input, stored.get("tables", ())))
+        values["right"] = _decode_input(right)
+    values["tables"] = tuple(map(_decode_input, stored.get("tables", ())))
     values["edits"] = tuple(RecordedEdit(**edit) for edit in stored.get("edits", ()))
     return Rebuild(**values)
 
 
-def _unpack_input(stored: Mapping[str, Any]) -> RebuildInput:
+def _decode_input(stored: Mapping[str, Any]) -> RebuildInput:
     return RebuildInput(
         stored["topic"], tuple(stored["first_offsets"]), tuple(stored["end_offsets"]), stored.get("seed", 0)
     )

@@ -71,7 +71,7 @@ def raise_limits(request: FetchRequest, chosen: Container[tuple[str, int]], max_
                 partitions[place] = partition, offset, max_bytes
 
 
-class PackedFetch:
+class EncodedFetch:
     """Takes the place of one of aiokafka's fetch requests."""
 
     def __init__(self, request: FetchRequest) -> None:

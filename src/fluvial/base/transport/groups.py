@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.transport.admin import ANSWER_SECONDS, KafkaAdmin, KafkaRequestError, kafka_errors, partitions_of
 from fluvial.base.transport.client_pool import CLIENT_POOL
 from fluvial.base.transport.commit_notes import CommitNotes, read_notes
@@ -185,7 +185,7 @@ class GroupProgress:
                 break
             if all(at.notes.bad_range for at in behind):
                 await asyncio.to_thread(pause_watch.require_no_pause, behind)
-            report(ProgressStep("sink", f"{lag:,} records to go", total - least_lag, total))
+            report(ProgressUpdate("sink", f"{lag:,} records to go", total - least_lag, total))
             await asyncio.sleep(next(pauses))
             positions = await asyncio.to_thread(self.positions, group, topics)
             positions = [replace(at, end=ends.get((at.topic, at.partition), 0)) for at in positions]

@@ -110,7 +110,7 @@ class LeaseState:
     end: int = 0
 
 
-def unpack_lease(value: bytes, topic: str) -> tuple[int | None, LeaseHolder | None]:
+def decode_lease(value: bytes, topic: str) -> tuple[int | None, LeaseHolder | None]:
     """Return the offset that a record must have to count, and its holder.
 
     Raises:
@@ -138,7 +138,7 @@ class LeaseTopic:
         for tail_end in range(end, first, -TAIL_OFFSETS):
             tail = {0: (max(first, tail_end - TAIL_OFFSETS), tail_end)}
             for _, record in reversed(list(read_range(self._kafka, self.name, tail))):
-                expected_offset, holder = unpack_lease(record.value or b"{}", self.name)
+                expected_offset, holder = decode_lease(record.value or b"{}", self.name)
                 if expected_offset == record.offset:
                     return LeaseState(holder, record.offset, end)
         return LeaseState(end=end)

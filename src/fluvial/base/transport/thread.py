@@ -21,7 +21,7 @@ from faust.types import TP
 
 from fluvial.base.transport.admin import correct_committed_offsets
 from fluvial.base.transport.fetch import enable_batches
-from fluvial.base.transport.fetch_codec import PackedFetch, raise_limits
+from fluvial.base.transport.fetch_codec import EncodedFetch, raise_limits
 from fluvial.base.transport.fetch_pace import BACKLOG_WAIT_MS, IDLE_WAIT_MS, FetchPace
 from fluvial.base.transport.group_members import MARK_FORMAT_TRAILER
 from fluvial.base.transport.metadata_requests import correct_metadata_requests
@@ -170,7 +170,7 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         requests, *other_actions = plan(assignment)
         for _, request in requests:
             raise_limits(request, self.app.wide_partitions, consumer._fetch_max_bytes)
-        return [(node, PackedFetch(request)) for node, request in requests], *other_actions
+        return [(node, EncodedFetch(request)) for node, request in requests], *other_actions
 
     async def _commit_with_metadata(self, commit: Callable[[Any], Awaitable[None]], offsets: Mapping[Any, Any]) -> None:
         """Faust commits none. If it is too large, commit the offsets alone; the next commit has shorter metadata."""

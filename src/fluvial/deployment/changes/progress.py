@@ -15,7 +15,7 @@ from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.ledger.balance import has_published
 from fluvial.deployment.monitoring.paused_views import find_paused_views
 from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.rebuild.steps import Step, plan_steps
+from fluvial.pipelines.rebuild.steps import RebuildUnit, plan_steps
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
@@ -30,7 +30,7 @@ from fluvial.stream_apps.worker.usage import count_changed_rows
 # While a backlog stands still, the commits of the workers are searched for a bad range at this interval.
 PAUSE_CHECK_SECONDS = 5.0
 
-AwaitedStep = Step | TableStep | PlannedView
+AwaitedStep = RebuildUnit | TableStep | PlannedView
 
 
 @dataclass(frozen=True, slots=True)

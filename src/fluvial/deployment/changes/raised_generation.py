@@ -23,7 +23,7 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.compare import has_state
 from fluvial.deployment.changes.deployed import Deployed, read_deployed
 from fluvial.deployment.changes.rebuilds import RebuildPlanner
-from fluvial.deployment.changes.stored_rows import StoredRows
+from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.new_views import require_whole_logs
 from fluvial.deployment.changes.views.removals import refuse_to_discard_rows
 from fluvial.deployment.provision.lease import hold_command_lease
@@ -90,7 +90,7 @@ def _plan_reprocessing(
 ) -> dict[str, Rebuild]:
     try:
         with connected(settings.cassandra, "read") as session:
-            rows = StoredRows(session, settings.cassandra.keyspace)
+            rows = KeyspaceReader(session, settings.cassandra.keyspace)
             _refuse_to_undo_replays(settings, catalog, rows, deployed)
             rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, rows), deployed)
     except ChangeError:
@@ -135,7 +135,7 @@ def _plan_view(view: PlannedView, planner: RebuildPlanner, deployed: Deployed) -
     return planner.plan_view(view, deployed.deployment.raised_by(view.name), tables)
 
 
-def _refuse_to_undo_replays(settings: Settings, catalog: Catalog, rows: StoredRows, deployed: Deployed) -> None:
+def _refuse_to_undo_replays(settings: Settings, catalog: Catalog, rows: KeyspaceReader, deployed: Deployed) -> None:
     pipelines = catalog.select(settings.worker.pipelines) if deployed.manifests else ()
     if names := [p.name for p in pipelines if replays_to_repeat(p, rows.replays(p.name), None)]:
         generation = settings.worker.generation

@@ -57,7 +57,7 @@ class Cut:
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class RebuildStart:
     """Where a rebuild starts in each partition of a topic. ``cut`` is None if nothing before that was deleted."""
 
     first_offsets: tuple[int, ...] = ()
@@ -116,12 +116,12 @@ class ReachFinder:
         self._log = deployed.log(plan.topic)
         self._checkpoints = deployed.checkpoints_of(plan.topic)
 
-    async def find_reach(self, archive: str, check_history: CheckHistory) -> Reach:
+    async def find_reach(self, archive: str, check_history: CheckHistory) -> RebuildStart:
         """Return how far back the log reaches, and the ``archive`` (may be empty) where it leads into the log."""
         log = self._log
         topic = self._plan.topic
         if not any(log.first_offsets):
-            return Reach(log.first_offsets)
+            return RebuildStart(log.first_offsets)
         archived = archived_ranges(archive, topic, log) if archive else {}
         hours = -1 if topic in self._permanent_topics else self._settings.kafka.retention_hours
         expiring = now_ms() - hours * HOUR_MS + min(RETENTION_MARGIN_MS, hours * HOUR_MS // 10) if hours > 0 else 0
@@ -138,13 +138,13 @@ class ReachFinder:
         starts = {partition: first for partition, (first, _) in (in_log | archived).items()}
         first_offsets = tuple(starts.get(partition, 0) for partition in range(len(log.first_offsets)))
         if not bounds:
-            return Reach(first_offsets, None, archive)
+            return RebuildStart(first_offsets, None, archive)
         certain = _combine([limit for limit, _ in bounds])
         cut = _combine([estimate for _, estimate in bounds])
         if cut != certain:
             newest = check_history(first_offsets, cut.deleted_until)
             cut = certain if newest is None else cut.until_at_least(min(newest, certain.deleted_until))
-        return Reach(first_offsets, cut, archive if archived else "")
+        return RebuildStart(first_offsets, cut, archive if archived else "")
 
     async def find_restart(self) -> int:
         """Return the time from which a topic that was created again has the events of all its keys."""

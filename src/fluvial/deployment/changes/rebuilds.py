@@ -9,12 +9,12 @@ from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.transport.deployment import Horizon, Rebuild, RebuildInput
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.deployed import Deployed
-from fluvial.deployment.changes.reach import Cut, Reach, ReachFinder, cut_of_rows, earliest_event, horizon_of
-from fluvial.deployment.changes.stored_rows import LATEST_MS, StoredRows
+from fluvial.deployment.changes.reach import Cut, ReachFinder, RebuildStart, cut_of_rows, earliest_event, horizon_of
+from fluvial.deployment.changes.stored_rows import LATEST_MS, KeyspaceReader
 from fluvial.pipelines.plan.descriptions import declaration_digest
 from fluvial.pipelines.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.pipelines.rebuild.steps import Step, plan_steps
+from fluvial.pipelines.rebuild.steps import RebuildUnit, plan_steps
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.sources import ArchiveSource, TopicSource
 from fluvial.stream_apps.plan.digests import DIGEST
@@ -39,7 +39,7 @@ class RebuildPlanner:
         catalog: Catalog,
         registry: Registry,
         deployed: Deployed,
-        rows: StoredRows | None,
+        rows: KeyspaceReader | None,
         archive: str = "",
     ) -> None:
         """Create a planner. Without ``rows``, only broker timestamps limit the times of deleted events."""
@@ -52,17 +52,17 @@ class RebuildPlanner:
         self._deployed = deployed
         self._rows = rows
         self._archive = archive
-        self._reaches: dict[tuple[str, str], Reach] = {}
+        self._reaches: dict[tuple[str, str], RebuildStart] = {}
 
-    def event_topic(self, step: Step) -> str:
+    def event_topic(self, step: RebuildUnit) -> str:
         """Return the event topic from which a step's input is derived; of a join, the left one."""
         return self.event_topics(step)[0]
 
-    def event_topics(self, step: Step) -> tuple[str, ...]:
+    def event_topics(self, step: RebuildUnit) -> tuple[str, ...]:
         """Return all event topics from which a step's input is derived."""
         return (self.steps[step.upstream[0]] if step.upstream else step).input_topics
 
-    def reach(self, step: Step, topic: str) -> Reach:
+    def reach(self, step: RebuildUnit, topic: str) -> RebuildStart:
         """Return how far back a topic can be read for a step."""
         # Archives are read one topic after the other, so a join would have to keep a whole side in memory.
         archive = "" if self._plans[topic].upstream or len(self.event_topics(step)) > 1 else self._archive
@@ -73,7 +73,7 @@ class RebuildPlanner:
         earlier_digests = self._earlier_digests(view, self._deployed.deployment.rebuilds.get(view.name))
         return Rebuild(view.digest, raised_by, earlier_digests=earlier_digests, tables=tuple(tables))
 
-    def _find_reach(self, topic: str, archive: str) -> Reach:
+    def _find_reach(self, topic: str, archive: str) -> RebuildStart:
         if (topic, archive) not in self._reaches:
             rows = self._rows
             readers = self._plans[topic].pipelines
@@ -84,7 +84,7 @@ class RebuildPlanner:
     def expect_new_copy(self, topic: str, cut: Cut | None) -> None:
         """Plan with a topic that will be copied again. Its offsets are not known yet, and no archive has it."""
         for archive in ("", self._archive):
-            self._reaches[topic, archive] = Reach(cut=cut)
+            self._reaches[topic, archive] = RebuildStart(cut=cut)
 
     def restart_ms(self, topic: str) -> int:
         """Return the time from which a topic that was created again has the events of all its keys."""
@@ -108,7 +108,7 @@ class RebuildPlanner:
             return archived
         return min(archived, asyncio.run(read(TopicSource(self._settings.kafka, topic))))
 
-    def plan(self, step: Step, raised_by: int) -> Rebuild:
+    def plan(self, step: RebuildUnit, raised_by: int) -> Rebuild:
         """Return the rebuild of a step. Call it first for those of its upstream steps that are rebuilt."""
         nearest = self.steps[step.upstream[-1]] if step.upstream else None
         before = self._deployed.deployment.rebuilds.get(step.name)
@@ -147,7 +147,7 @@ class RebuildPlanner:
         self.limits[step.name] = limit
         return replace(rebuild, horizon=limit, deletes_from=limit.complete_from if limit else None)
 
-    def _limit_of_log(self, step: Step, nearest: Step | None, cut: Cut | None) -> Horizon | None:
+    def _limit_of_log(self, step: RebuildUnit, nearest: RebuildUnit | None, cut: Cut | None) -> Horizon | None:
         """Return the horizon of a step whose upstream steps continue."""
         own = self._horizon(step, cut) if cut else None
         if nearest is None:
@@ -158,14 +158,14 @@ class RebuildPlanner:
             return widest(own, self._limit_behind(step, nearest, writer))
         return self._limit_behind(step, nearest, widest(self._horizon(nearest, cut) if cut else None, writer))
 
-    def _limit_behind(self, step: Step, nearest: Step | None, upstream: Horizon | None) -> Horizon | None:
+    def _limit_behind(self, step: RebuildUnit, nearest: RebuildUnit | None, upstream: Horizon | None) -> Horizon | None:
         if upstream is None:
             return None
         source = nearest.declared if nearest and isinstance(nearest.declared, PlannedPipeline) else None
         own = self._horizon(step, cut_of_rows(upstream), source)
         return replace(own, skipped_before=min(own.skipped_before, upstream.skipped_before))
 
-    def _horizon(self, step: Step, cut: Cut, source: PlannedPipeline | None = None) -> Horizon:
+    def _horizon(self, step: RebuildUnit, cut: Cut, source: PlannedPipeline | None = None) -> Horizon:
         if isinstance(step.declared, PlannedPipeline):
             return horizon_of(step.declared, cut, source)
         readers = [horizon_of(pipeline, cut, source) for pipeline in self._plans[step.name].pipelines]
@@ -173,7 +173,7 @@ class RebuildPlanner:
         complete_from = (cut.baselines_until if needs_baselines else cut.deleted_until) + 1
         return Horizon(min(horizon.skipped_before for horizon in readers), complete_from)
 
-    def _earlier_digests(self, step: Step | PlannedView, before: Rebuild | None) -> tuple[str, ...]:
+    def _earlier_digests(self, step: RebuildUnit | PlannedView, before: Rebuild | None) -> tuple[str, ...]:
         digests = [*before.earlier_digests, before.digest, *before.rules.values()] if before else []
         digests.append(self._deployed.description(step.name).get(DIGEST, ""))
         for rule in self._catalog.alerts:

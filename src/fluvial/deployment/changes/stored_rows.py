@@ -20,7 +20,7 @@ from fluvial.base.query.views.versions import VERSION, scan_versions
 from fluvial.base.results.layout import ViewLayout
 from fluvial.deployment.provision.alterations import TableChange, compare_table
 from fluvial.deployment.provision.tables import TableDefinitions
-from fluvial.deployment.stores.marks import has_marks_table, read_marks
+from fluvial.deployment.stores.sink_progress import has_sink_progress_table, read_sink_progress
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.replay.ranges import WindowRange
 from fluvial.pipelines.replay.table_scan import scan_rows
@@ -51,7 +51,7 @@ class TableSummary:
     has_other_offsets: bool
 
 
-class StoredRows:
+class KeyspaceReader:
     """Reads the tables of a keyspace, which may be missing. Methods raise `QueryError` if Cassandra does not answer."""
 
     def __init__(self, session: Any, keyspace: str) -> None:
@@ -105,9 +105,9 @@ class StoredRows:
 
     def marked_generation(self, pipeline: str) -> int:
         """Return the highest generation with which a sink has started for a pipeline; −1 if none has."""
-        has_marks = has_marks_table(self.session, self._keyspace)
-        marks = read_marks(self.session, self._keyspace, pipeline) if has_marks else None
-        return marks.generation if marks else -1
+        has_progress = has_sink_progress_table(self.session, self._keyspace)
+        progress = read_sink_progress(self.session, self._keyspace, pipeline) if has_progress else None
+        return progress.generation if progress else -1
 
     def window_ms(self, name: str) -> int | None:
         """Return the length of one row's window; None if the table is empty or missing."""

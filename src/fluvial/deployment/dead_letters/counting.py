@@ -21,17 +21,18 @@ from fluvial.stream_apps.plan.graph import DEAD_LETTER
 MAX_LETTERS = 500_000
 _NUMBERS = ("partition", "offset", "timestamp")
 _TEXTS = ("topic", "error_type", "error_message")
-# The columns of a summary. ``_MARK`` is the hash of a `mark_key`, and ``_IDENTITY`` that of what repetitions have in common.
-_OFFSET, _MARK, _IDENTITY = range(3)
+# The columns of a summary. ``_RESOLUTION`` is the hash of a `resolution_key`, and ``_IDENTITY`` that of what repetitions have in
+# common.
+_OFFSET, _RESOLUTION, _IDENTITY = range(3)
 _NO_RECORDS = np.zeros((0, 3), np.int64)
 
 
 class OpenLetterCounter:
-    """Reads each dead letter and mark once, however often it counts. Blocking."""
+    """Reads each dead letter and resolution once, however often it counts. Blocking."""
 
     def __init__(self, kafka: KafkaSettings) -> None:
         self._kafka = kafka
-        self._marks_topic = kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
+        self._resolutions_topic = kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
         self._topic_ids: dict[str, str] = {}
         self._summaries: dict[PartitionId, I64] = {}
         self._next_offsets: dict[PartitionId, int] = {}
@@ -43,13 +44,13 @@ class OpenLetterCounter:
             FluvialError: Kafka or the registry does not answer.
         """
         admin = KafkaAdmin.connect(self._kafka)
-        places = partitions_of(admin.find_partition_counts({*queues, self._marks_topic}))
+        places = partitions_of(admin.find_partition_counts({*queues, self._resolutions_topic}))
         firsts = admin.first_offsets(places)
         ranges = {
             place: (firsts[place], end) for place, end in admin.end_offsets(places).items() if end > firsts[place]
         }
         topics = {topic for topic, _ in ranges}
-        filled_queues = sorted(topics - {self._marks_topic})
+        filled_queues = sorted(topics - {self._resolutions_topic})
         if not filled_queues:
             return {}
         self._forget_former_topics(admin.topic_ids(topics))
@@ -60,11 +61,11 @@ class OpenLetterCounter:
             offsets = summary[:, _OFFSET]
             is_present = (offsets >= firsts.get(place, 0)) & ~np.isin(offsets, erased.get(place, ()))
             self._summaries[place] = summary[is_present]
-        marks = self._collect(self._marks_topic)[:, _MARK]
+        resolutions = self._collect(self._resolutions_topic)[:, _RESOLUTION]
         counts = {}
         for queue in filled_queues:
             letters = self._collect(queue)
-            if open_count := len(np.unique(letters[~np.isin(letters[:, _MARK], marks), _IDENTITY])):
+            if open_count := len(np.unique(letters[~np.isin(letters[:, _RESOLUTION], resolutions), _IDENTITY])):
                 counts[queue.removesuffix(SUFFIX)] = open_count
         return counts
 
@@ -78,9 +79,9 @@ class OpenLetterCounter:
         async with LogReader(self._kafka, {topic for topic, _ in places}, wait_ms=10) as reader:
             for place, (first, end) in (await reader.bounds(places)).items():
                 topic, partition = place
-                is_mark = topic == self._marks_topic
-                begin = max(first, self._next_offsets.get(place, 0), 0 if is_mark else end - MAX_LETTERS)
-                convert = _summarize_marks if is_mark else summarize
+                is_resolution = topic == self._resolutions_topic
+                begin = max(first, self._next_offsets.get(place, 0), 0 if is_resolution else end - MAX_LETTERS)
+                convert = _summarize_resolutions if is_resolution else summarize
                 batches = read_batches(reader, topic, {partition: (begin, end)})
                 parts = [convert(batch.columns()) async for batch in batches]
                 self._summaries[place] = np.concatenate([self._summaries.get(place, _NO_RECORDS), *parts])
@@ -90,7 +91,7 @@ class OpenLetterCounter:
         return np.concatenate([_NO_RECORDS, *(one for place, one in self._summaries.items() if place[0] == topic)])
 
 
-def _summarize_marks(records: RecordColumns) -> I64:
+def _summarize_resolutions(records: RecordColumns) -> I64:
     hashes = np.fromiter(map(hash, records.key.tolist()), np.int64, len(records))
     return np.column_stack([records.offset, hashes, hashes])[records.value.length > 0]
 
@@ -107,11 +108,11 @@ def _create_letter_summarizer(schemas: SchemaSource) -> Callable[[RecordColumns]
         rows = np.flatnonzero(letters.ok)
         topics, errors, messages = (letters.spans(name).take(rows).tolist() for name in _TEXTS)
         numbers = (letters.longs(name).values[rows].tolist() for name in _NUMBERS)
-        marks = [hash(b"%s[%d]@%d %d" % record) for record in zip(topics, *numbers, strict=True)]
+        resolutions = [hash(b"%s[%d]@%d %d" % record) for record in zip(topics, *numbers, strict=True)]
         identities = [
-            hash((mark, message)) if error in report_errors else mark
-            for mark, error, message in zip(marks, errors, messages, strict=True)
+            hash((resolution, message)) if error in report_errors else resolution
+            for resolution, error, message in zip(resolutions, errors, messages, strict=True)
         ]
-        return np.array([records.offset[rows], marks, identities], np.int64).T
+        return np.array([records.offset[rows], resolutions, identities], np.int64).T
 
     return summarize

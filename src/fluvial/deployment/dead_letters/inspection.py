@@ -22,7 +22,7 @@ from fluvial.deployment.dead_letters.external import ExternalLetters
 from fluvial.deployment.dead_letters.letters import (
     DeadLetterError,
     DeadLetterLog,
-    HandledMark,
+    Resolution,
     State,
     StoredDeadLetter,
     TopicConfigs,
@@ -59,7 +59,7 @@ class DeadLetterDetails:
 
     letter: StoredDeadLetter
     state: State
-    mark: HandledMark | None
+    resolution: Resolution | None
     times: int
     schema: str
     decoded: PartialDatum | None
@@ -133,7 +133,7 @@ def dead_letter_details(
         RegistryUnavailableError: the registry does not answer.
     """
     topics = log.topics([topic])
-    marks = log.marks(topics)
+    resolutions = log.resolutions(topics)
     (name,) = topics
     found: dict[Any, tuple[StoredDeadLetter, int]] = {}
     for letter in log.letters(topics):
@@ -146,9 +146,11 @@ def dead_letter_details(
     out = []
     for letter, times in found.values():
         schema, decoded = _decode_json(letter) or decode_payload(letter.payload, dict(letter.headers), registry)
-        mark = marks.get(letter.record)
+        resolution = resolutions.get(letter.record)
         now, passes = _verdict(letter, check)
-        out.append(DeadLetterDetails(letter, state_of(letter, marks), mark, times, schema, decoded, now, passes))
+        out.append(
+            DeadLetterDetails(letter, state_of(letter, resolutions), resolution, times, schema, decoded, now, passes)
+        )
     return out
 
 

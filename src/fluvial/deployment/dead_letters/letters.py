@@ -1,4 +1,7 @@
-"""Dead letters: their records, states, filters and summaries; and reading them, and the marks of handled ones, from Kafka."""
+"""Dead letters: their records, states, filters and summaries, and reading them from Kafka.
+
+A `Resolution` records that one was redriven or discarded.
+"""
 
 import json
 import re
@@ -8,7 +11,7 @@ from typing import Any, Literal
 
 from fluvial.base.formats.avro.schema import DatumReader, load_schema
 from fluvial.base.formats.division import remove_division_number
-from fluvial.base.formats.versions import DEAD_LETTER_MARK
+from fluvial.base.formats.versions import DEAD_LETTER_RESOLUTION
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.control import ControlTopic
 from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE
@@ -108,7 +111,7 @@ class StoredDeadLetter:
 
 
 @dataclass(frozen=True, slots=True)
-class HandledMark:
+class Resolution:
     """How a dead letter was handled: when (epoch ms), why (discarded), and how often so far (redriven)."""
 
     state: Literal["redriven", "discarded"]
@@ -117,14 +120,14 @@ class HandledMark:
     times: int = 0
 
 
-Marks = Mapping[RecordId, HandledMark]
+Resolutions = Mapping[RecordId, Resolution]
 
 
-def state_of(letter: StoredDeadLetter, marks: Marks) -> State:
+def state_of(letter: StoredDeadLetter, resolutions: Resolutions) -> State:
     """Return the state of a dead letter."""
-    mark = marks.get(letter.record)
-    if mark is not None:
-        return mark.state
+    resolution = resolutions.get(letter.record)
+    if resolution is not None:
+        return resolution.state
     return "failed again" if letter.attempts else "open"
 
 
@@ -255,13 +258,13 @@ class DeadLetterSummary:
         return ordered[-self._keep :] if self._keep else []
 
 
-def mark_key(record: RecordId) -> bytes:
-    """Encode a record's identity as the key of its mark."""
+def resolution_key(record: RecordId) -> bytes:
+    """Encode a record's identity as the key of its resolution."""
     return f"{record} {record.timestamp}".encode()
 
 
 def record_of_key(key: bytes) -> RecordId | None:
-    """Parse the key of a mark; return None if it is invalid."""
+    """Parse the key of a resolution; return None if it is invalid."""
     found = re.fullmatch(r"(.+)\[(\d+)\]@(\d+) (-?\d+)", key.decode(errors="replace"))
     return None if found is None else RecordId(found[1], int(found[2]), int(found[3]), int(found[4]))
 
@@ -297,7 +300,7 @@ def in_batches(letters: Iterable[StoredDeadLetter], size: int) -> Iterable[Seque
 
 
 class DeadLetterLog:
-    """Reads dead letters and marks from Kafka. Blocking.
+    """Reads dead letters and resolutions from Kafka. Blocking.
 
     ``unreadable`` counts records that are not dead letters, ``first_unreadable`` describes the first of them.
     """
@@ -373,17 +376,21 @@ class DeadLetterLog:
         last = self._admin.end_offsets(places)
         return {at[0].removesuffix(SUFFIX) for at in last if last[at] > first[at]}
 
-    def marks(self, topics: Iterable[str]) -> dict[RecordId, HandledMark]:
-        """Return the newest mark of every handled record of the given topics.
+    def resolutions(self, topics: Iterable[str]) -> dict[RecordId, Resolution]:
+        """Return the newest resolution of every handled record of the given topics.
 
         Raises:
             TransportError: Kafka does not answer.
         """
         names = set(topics)
-        handled = ControlTopic[Any](self._kafka, self._kafka.topic(HANDLED_DEAD_LETTERS_TOPIC), mark_value, parse_mark)
-        marks = ((record_of_key(key.encode()), mark) for key, mark in handled.read_all())
+        handled = ControlTopic[Any](
+            self._kafka, self._kafka.topic(HANDLED_DEAD_LETTERS_TOPIC), resolution_value, parse_resolution
+        )
+        resolutions = ((record_of_key(key.encode()), resolution) for key, resolution in handled.read_all())
         return {
-            record: mark for record, mark in marks if record and mark and remove_division_number(record.topic) in names
+            record: resolution
+            for record, resolution in resolutions
+            if record and resolution and remove_division_number(record.topic) in names
         }
 
     def _parse_letter(self, record: PlainRecord, location: str) -> StoredDeadLetter | None:
@@ -407,18 +414,20 @@ class DeadLetterLog:
         )
 
 
-def parse_mark(value: bytes | None) -> HandledMark | None:
-    """Parse the value of a mark's record; return None if it is invalid."""
+def parse_resolution(value: bytes | None) -> Resolution | None:
+    """Parse the value of a resolution's record; return None if it is invalid."""
     try:
-        m = DEAD_LETTER_MARK.parse(value or b"", HANDLED_DEAD_LETTERS_TOPIC)
-        return HandledMark(m["state"], int(m["at"]), str(m.get("reason", "")), int(m.get("times", 0)))
+        m = DEAD_LETTER_RESOLUTION.parse(value or b"", HANDLED_DEAD_LETTERS_TOPIC)
+        return Resolution(m["state"], int(m["at"]), str(m.get("reason", "")), int(m.get("times", 0)))
     except (ValueError, KeyError, TypeError):
         return None
 
 
-def mark_value(mark: HandledMark) -> bytes:
-    """Encode a mark as the value of its record."""
-    return json.dumps({"state": mark.state, "at": mark.at, "reason": mark.reason, "times": mark.times}).encode()
+def resolution_value(resolution: Resolution) -> bytes:
+    """Encode a resolution as the value of its record."""
+    return json.dumps(
+        {"state": resolution.state, "at": resolution.at, "reason": resolution.reason, "times": resolution.times}
+    ).encode()
 
 
 @dataclass(frozen=True, slots=True)

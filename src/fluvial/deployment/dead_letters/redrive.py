@@ -1,7 +1,7 @@
 """Sending dead letters again and marking them as handled, in one transaction.
 
 All redrives and discards use the same transactional id. A new one therefore fences the previous one, and Kafka aborts
-its open transaction before the marks are read. So committed letters are marked, and marked letters are never sent
+its open transaction before the resolutions are read. So committed letters are marked, and marked letters are never sent
 again.
 """
 
@@ -25,13 +25,13 @@ from fluvial.deployment.dead_letters.letters import (
     DeadLetterLog,
     DeadLetterSummary,
     Deduplicator,
-    HandledMark,
+    Resolution,
     StoredDeadLetter,
     TopicConfigs,
     in_batches,
-    mark_key,
-    mark_value,
     provenance,
+    resolution_key,
+    resolution_value,
     state_of,
 )
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
@@ -94,10 +94,10 @@ def summarize(
     Raises:
         DeadLetterError, RegistryUnavailableError: Kafka or the registry does not answer.
     """
-    marks = log.marks(topics)
+    resolutions = log.resolutions(topics)
     distinct = Deduplicator()
     for letter in log.letters(topics):
-        state = state_of(letter, marks)
+        state = state_of(letter, resolutions)
         if distinct(letter) and wanted.matches(letter, state):
             summary.add(letter, state)
     return distinct.repeats
@@ -111,15 +111,15 @@ def pending(
     upto: Offsets | None = None,
     seen: Offsets | None = None,
 ) -> Iterator[StoredDeadLetter]:
-    """Yield each selected dead letter that is open according to the current marks, once.
+    """Yield each selected dead letter that is open according to the current resolutions, once.
 
     A first pass stores the end offsets in ``seen``; the second one reads ``upto`` them. So a letter that fails again
     meanwhile is not sent a second time.
     """
-    marks = log.marks(topics)
+    resolutions = log.resolutions(topics)
     distinct = Deduplicator()
     for letter in log.letters(topics, upto=upto, seen=seen):
-        state = state_of(letter, marks)
+        state = state_of(letter, resolutions)
         if distinct(letter) and state in OPEN and wanted.matches(letter, state):
             yield letter
 
@@ -159,7 +159,7 @@ class DeadLetterHandler:
     ) -> None:
         """``external`` is needed to redrive the records of external topics."""
         self._external = external
-        self._marks_topic = kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
+        self._resolutions_topic = kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
         self._now_ms = now_ms
         self._facts = TopicConfigs(kafka)
         self._admin = KafkaAdmin.connect(kafka)
@@ -170,11 +170,11 @@ class DeadLetterHandler:
         """Fence any other redrive or discard, and wait until its last transaction is committed or aborted.
 
         Raises:
-            DeadLetterError: Kafka refuses transactions, or the topic of the marks is missing.
+            DeadLetterError: Kafka refuses transactions, or the topic of the resolutions is missing.
             TransportError: Kafka does not answer.
         """
-        if not self._admin.topic_shapes([self._marks_topic]):
-            raise DeadLetterError(f"topic {self._marks_topic} does not exist", hint="run `fluvial init`")
+        if not self._admin.topic_shapes([self._resolutions_topic]):
+            raise DeadLetterError(f"topic {self._resolutions_topic} does not exist", hint="run `fluvial init`")
         try:
             self._run("begin", self._publisher.__aenter__())
         except BaseException:
@@ -209,15 +209,15 @@ class DeadLetterHandler:
         Raises:
             DeadLetterError: see `redrive`.
         """
-        mark = HandledMark("discarded", self._now_ms(), reason)
-        if refused := self._commit(self._mark(letter, mark) for letter in letters):
+        resolution = Resolution("discarded", self._now_ms(), reason)
+        if refused := self._commit(self._resolution(letter, resolution) for letter in letters):
             raise DeadLetterError(
                 f"Kafka rejects the marks of discarded dead letters: {refused}",
-                hint=f"give a shorter reason, or check the settings of {self._marks_topic}",
+                hint=f"give a shorter reason, or check the settings of {self._resolutions_topic}",
             )
 
     def _restore(self, letter: StoredDeadLetter) -> Iterator[AddressedRecord]:
-        """Yield the original record of a letter, and its mark."""
+        """Yield the original record of a letter, and its resolution."""
         now = self._now_ms()
         facts = self._facts.get(letter.record.topic)
         record = ProducerRecord(
@@ -230,10 +230,10 @@ class DeadLetterHandler:
             timestamp=facts.timestamp(letter.record.timestamp, now),
         )
         yield letter.record.topic, record
-        yield self._mark(letter, HandledMark("redriven", now, times=letter.attempts + 1))
+        yield self._resolution(letter, Resolution("redriven", now, times=letter.attempts + 1))
 
     def _convert(self, letter: StoredDeadLetter) -> Iterator[AddressedRecord]:
-        """Yield the events of an external record for the topic of its copy, and its mark."""
+        """Yield the events of an external record for the topic of its copy, and its resolution."""
         assert self._external is not None
         now = self._now_ms()
         conversion = self._external.convert(letter)
@@ -248,18 +248,18 @@ class DeadLetterHandler:
         events = conversion.events.spread_over(self._facts.get(topic).partitions)
         for key, value in zip(events.keys.tolist(), events.values.tolist(), strict=True):
             yield topic, ProducerRecord(key, value, headers)
-        yield self._mark(letter, HandledMark("redriven", now, times=letter.attempts + 1))
+        yield self._resolution(letter, Resolution("redriven", now, times=letter.attempts + 1))
 
-    def _mark(self, letter: StoredDeadLetter, mark: HandledMark) -> AddressedRecord:
-        return self._marks_topic, ProducerRecord(mark_key(letter.record), mark_value(mark))
+    def _resolution(self, letter: StoredDeadLetter, resolution: Resolution) -> AddressedRecord:
+        return self._resolutions_topic, ProducerRecord(resolution_key(letter.record), resolution_value(resolution))
 
     def _commit(self, records: Iterable[AddressedRecord]) -> str | None:
         """Commit records in one transaction. If Kafka rejects one, commit nothing and return the reason."""
         records_by_topic: dict[str, list[ProducerRecord]] = defaultdict(list)
         for topic, record in records:
             records_by_topic[topic].append(record)
-        # Marks come last, so that no stray commit request can store them without their records.
-        records_by_topic[self._marks_topic] = records_by_topic.pop(self._marks_topic, [])
+        # Resolutions come last, so that no stray commit request can store them without their records.
+        records_by_topic[self._resolutions_topic] = records_by_topic.pop(self._resolutions_topic, [])
         return self._run("commit a transaction", self._publish(records_by_topic))
 
     async def _publish(self, records_by_topic: Mapping[str, Sequence[ProducerRecord]]) -> str | None:

@@ -10,13 +10,13 @@ from fluvial.base.formats.columnar.records import is_null
 from fluvial.base.transport.erased import id_texts
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.log.sources import TopicSource
-from fluvial.stream_apps.worker.placement import Placement
+from fluvial.stream_apps.worker.placement import EventPlacement
 
 SAMPLE_RECORDS = 20_000
 
 
 async def sample_split_keys(
-    kafka: KafkaSettings, topic: str, key_field: str, decoder: Decoder, placements: Mapping[int, Placement]
+    kafka: KafkaSettings, topic: str, key_field: str, decoder: Decoder, placements: Mapping[int, EventPlacement]
 ) -> dict[bytes, list[int]]:
     """Return the keys that several partitions have at their start, before their last misplaced event, or at their end.
 
@@ -26,7 +26,7 @@ async def sample_split_keys(
     partitions: dict[bytes, set[int]] = defaultdict(set)
     async with TopicSource(kafka, topic) as source:
         for partition, (first, end) in (await source.extent(0)).bounds.items():
-            misplaced_end = placements.get(partition, Placement()).last_misplaced_offset + 1
+            misplaced_end = placements.get(partition, EventPlacement()).last_misplaced_offset + 1
             for begin in {first, max(misplaced_end - SAMPLE_RECORDS, first), max(end - SAMPLE_RECORDS, first)}:
                 async for batch in source.read({partition: (begin, min(begin + SAMPLE_RECORDS, end))}):
                     events = decoder.decode(batch.columns())

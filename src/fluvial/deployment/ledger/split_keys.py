@@ -40,7 +40,7 @@ from fluvial.stream_apps.log.replays import DONE, ReplayError, ReplayRecord, Rep
 from fluvial.stream_apps.log.sources import log_extent
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.plans import TopicPlan
-from fluvial.stream_apps.worker.placement import Placement, key_fields
+from fluvial.stream_apps.worker.placement import EventPlacement, key_fields
 
 log = logging.getLogger(__name__)
 
@@ -164,7 +164,7 @@ def find_split_topics(settings: Settings, catalog: Catalog) -> list[SplitTopic]:
     for topic, key_field in keyed.items():
         plan = plans[topic]
         own = [state for state in manifests if state.topic == topic]
-        placements = {state.partition: Placement.of_checkpoint(manifests[state].values) for state in own}
+        placements = {state.partition: EventPlacement.of_checkpoint(manifests[state].values) for state in own}
         misplaced = sum(placement.misplaced for placement in placements.values())
         if not misplaced:
             continue
@@ -245,7 +245,7 @@ def compare_keys(pipeline: PlannedPipeline, key_field: str, clocks: Mapping[int,
 
 
 @dataclass(frozen=True, slots=True)
-class Damage:
+class ReplayScope:
     """What a replay must include to correct a pipeline.
 
     Attributes:
@@ -273,8 +273,11 @@ class Damage:
 
 
 def assess_damage(
-    pipeline: PlannedPipeline, overlap: KeyOverlap, placements: Mapping[int, Placement], complete_from_ms: int | None
-) -> Damage:
+    pipeline: PlannedPipeline,
+    overlap: KeyOverlap,
+    placements: Mapping[int, EventPlacement],
+    complete_from_ms: int | None,
+) -> ReplayScope:
     """Return what to replay. Windows before ``complete_from_ms`` are left out, unless there are no others.
 
     A window with events in several partitions has at least one that is misplaced.
@@ -291,11 +294,14 @@ def assess_damage(
         last += pipeline.window.merge_gap_ms
     if complete_from_ms is not None and begin < complete_from_ms <= last:
         begin = complete_from_ms
-    return Damage(begin, last + 1, offsets)
+    return ReplayScope(begin, last + 1, offsets)
 
 
 def _uncorrected(
-    settings: Settings, plan: TopicPlan, overlaps: Mapping[str, KeyOverlap | None], placements: Mapping[int, Placement]
+    settings: Settings,
+    plan: TopicPlan,
+    overlaps: Mapping[str, KeyOverlap | None],
+    placements: Mapping[int, EventPlacement],
 ) -> tuple[SplitPipeline, ...]:
     """Return the pipelines with split keys that a replay can still correct."""
     split = [(pipeline, overlap) for pipeline in plan.pipelines if (overlap := overlaps[pipeline.name])]
@@ -323,7 +329,7 @@ def _uncorrected(
 
 
 def _split_views(
-    settings: Settings, catalog: Catalog, plan: TopicPlan, key_field: str, placements: Mapping[int, Placement]
+    settings: Settings, catalog: Catalog, plan: TopicPlan, key_field: str, placements: Mapping[int, EventPlacement]
 ) -> tuple[SplitPipeline, ...]:
     if not plan.keyed_views:
         return ()

@@ -15,7 +15,7 @@ from confluent_kafka.admin import (
 )
 
 from fluvial.base.cassandra import DRIVER_ERRORS
-from fluvial.base.cassandra.names import MARKS_TABLE, protect_name
+from fluvial.base.cassandra.names import SINK_PROGRESS_TABLE, protect_name
 from fluvial.base.formats.division import ROUTER_INFIX, TASK_INFIX
 from fluvial.base.formats.quoting import quote_name
 from fluvial.base.query.tables import CATALOGUE, FORMER_CATALOGUE
@@ -256,7 +256,7 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
                 _topics([erased], "Read"),
             ),
             # A worker with a generation checks that no replay has a higher one.
-            tuple(CqlGrant("SELECT", table) for table in ("replays", MARKS_TABLE, *history)),
+            tuple(CqlGrant("SELECT", table) for table in ("replays", SINK_PROGRESS_TABLE, *history)),
         ),
         ServiceRights("ticker", (_topics((t for t, p in plans.items() if p.needs_ticks), "Write"),)),
         ServiceRights("copier", tuple(acl for topic in copied for acl in _copier_acls(topic, kafka))),
@@ -270,9 +270,9 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
                 _topics([*plans, checkpoints], "Describe"),
             ),
             (
-                *(CqlGrant("MODIFY", t) for t in (*tables, MARKS_TABLE)),
+                *(CqlGrant("MODIFY", t) for t in (*tables, SINK_PROGRESS_TABLE)),
                 # To notice lost rows.
-                *(CqlGrant("SELECT", t) for t in (*result_tables, MARKS_TABLE)),
+                *(CqlGrant("SELECT", t) for t in (*result_tables, SINK_PROGRESS_TABLE)),
             ),
         ),
         ServiceRights("api", observed, (CqlGrant("SELECT"),)),

@@ -3,7 +3,7 @@
 model      what it consists of
 folder     how `storage.url` and backups store it
 capture    reads one from the running deployment
-tails      the records that its checkpoints have not read
+in-flight records      the records that its checkpoints have not read
 records    what Kafka remembers for the next one
 keeper     takes and removes those in `storage.url`, and keeps their files
 """

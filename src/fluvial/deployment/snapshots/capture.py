@@ -17,17 +17,17 @@ from fluvial.base.transport.ranges import read_range
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.provision.table_subjects import read_table_schemas
 from fluvial.deployment.snapshots.folder import format_id
+from fluvial.deployment.snapshots.in_flight import capture_in_flight
 from fluvial.deployment.snapshots.model import (
     SavedCheckpoint,
     Snapshot,
     SnapshotSummary,
-    TableSummary,
+    SnapshotTable,
     choose_tables,
     group_by_table,
 )
 from fluvial.deployment.snapshots.records import read_applied_declarations
 from fluvial.deployment.snapshots.saved_views import capture_rows
-from fluvial.deployment.snapshots.tails import capture_tails
 from fluvial.errors import LostFileError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, read_topic, select_newest
@@ -61,8 +61,9 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
     checkpoints = load_checkpoints(settings, store, deployment)
     rows = capture_rows(settings, store.storage, checkpoints, deployment)
     logs = read_logs(settings, sorted({one.topic for one in checkpoints})) if checkpoints else {}
-    tails, tail_gap = capture_tails(settings, logs, _find_tail_starts(checkpoints, logs))
-    # After the tails: an undo takes back each DELETE from this time on, so the snapshot must have none of their marks.
+    in_flight, tail_gap = capture_in_flight(settings, logs, _find_in_flight_starts(checkpoints, logs))
+    # After the in-flight records: an undo takes back each DELETE from this time on, so the snapshot must have none of their
+    # marks.
     now = time.time()
     tables = group_by_table(choose_tables(checkpoints, deployment).values())
     times = [_find_complete_time(settings, own, logs.get(own[0].topic, Log()), begun_ms) for own in tables.values()]
@@ -78,7 +79,7 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
     )
     declarations = read_applied_declarations(settings)
     schemas = _read_schemas(settings, tables)
-    return Snapshot(summary, deployment, declarations, schemas, logs, checkpoints, rows.views, lambda: tails)
+    return Snapshot(summary, deployment, declarations, schemas, logs, checkpoints, rows.views, lambda: in_flight)
 
 
 def read_erasure_number(settings: Settings, store: CheckpointStore) -> int:
@@ -120,7 +121,7 @@ def _load_other_lists(storage: FileStorage, checkpoints: Sequence[SavedCheckpoin
                 yield SavedCheckpoint(table.topic, table.partition, "list", table.as_checkpoint())
 
 
-def _find_tail_starts(checkpoints: Sequence[SavedCheckpoint], logs: Mapping[str, Log]) -> dict[PartitionId, int]:
+def _find_in_flight_starts(checkpoints: Sequence[SavedCheckpoint], logs: Mapping[str, Log]) -> dict[PartitionId, int]:
     """Return from where the running views and their tables continue, in all partitions of their topics."""
     offsets = {}
     topics = set()
@@ -134,9 +135,9 @@ def _find_tail_starts(checkpoints: Sequence[SavedCheckpoint], logs: Mapping[str,
     return {place: offset for place in places if (offset := offsets.get(place, 0)) is not None}
 
 
-def _summarize_table(partitions: Sequence[ListedTable], deployment: DeploymentRecord) -> TableSummary:
+def _summarize_table(partitions: Sequence[ListedTable], deployment: DeploymentRecord) -> SnapshotTable:
     histories = [TableHistory.from_json(one.component["history"]) for one in partitions]
-    return TableSummary(
+    return SnapshotTable(
         rows=sum(one.component.get("rows", 0) for one in partitions),
         types={name: sql_type for history in histories for name, sql_type in history.types.items()},
         retention_ms=find_accepted_retention(partitions[0].name, histories, deployment),

@@ -6,7 +6,7 @@ Kafka, the storage and Cassandra each keep it, so that it outlives the loss of a
 from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.transport.messages import write_records
 from fluvial.deployment.snapshots.capture import ERASURE_KEY, read_erasure_number
-from fluvial.deployment.stores.marks import read_erasure_mark, write_erasure_mark
+from fluvial.deployment.stores.sink_progress import read_stored_erasure_number, store_erasure_number
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
@@ -25,7 +25,7 @@ def read_folder_erasure(storage: FileStorage | None) -> int:
 def read_cassandra_erasure(settings: Settings) -> int:
     """Return the number in the keyspace, or 0."""
     with cassandra_errors(), connected(settings.cassandra, "write") as session:
-        return read_erasure_mark(session, settings.cassandra.keyspace, settings.worker.group)
+        return read_stored_erasure_number(session, settings.cassandra.keyspace, settings.worker.group)
 
 
 def spread_erasure_number(settings: Settings, least_number: int = 0) -> None:
@@ -45,4 +45,4 @@ def spread_erasure_number(settings: Settings, least_number: int = 0) -> None:
         storage.delete(f"{storage.root}/{_FOLDER}/{in_folder}")
     if in_cassandra < number:
         with cassandra_errors(), connected(settings.cassandra, "write") as session:
-            write_erasure_mark(session, settings.cassandra.keyspace, settings.worker.group, number)
+            store_erasure_number(session, settings.cassandra.keyspace, settings.worker.group, number)

@@ -1,7 +1,7 @@
 """Stores snapshots in the folder of a deployment or of a backup.
 
     snapshots/ID.state.gz      the checkpoints and declarations. It is written first, and so claims the files
-    snapshots/ID.tails.gz      the records after the checkpoints, which only a restore reads
+    snapshots/ID.in-flight records.gz      the records after the checkpoints, which only a restore reads
     snapshots/ID.summary.gz    written last and deleted first: with it, the snapshot exists
 
 All are JSON, and gzip's checksum covers them. Paths in them are relative to the folder, so that it can be copied.
@@ -21,9 +21,9 @@ from typing import Any
 
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.versions import CHECKPOINT, FORMAT_FIELD, SNAPSHOT
-from fluvial.base.transport.deployment import pack_deployment, unpack_deployment
-from fluvial.deployment.snapshots.model import SavedCheckpoint, Snapshot, SnapshotSummary, TableSummary
-from fluvial.deployment.snapshots.tails import Tails
+from fluvial.base.transport.deployment import decode_deployment, encode_deployment
+from fluvial.deployment.snapshots.in_flight import InFlightRecords
+from fluvial.deployment.snapshots.model import SavedCheckpoint, Snapshot, SnapshotSummary, SnapshotTable
 from fluvial.errors import LostFileError, StorageError
 from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
@@ -104,13 +104,13 @@ class SnapshotFolder:
         }
         return Snapshot(
             summary,
-            unpack_deployment(json.dumps(document["deployment"]).encode(), document["worker_generation"]),
+            decode_deployment(json.dumps(document["deployment"]).encode(), document["worker_generation"]),
             document["declarations"],
             document["schemas"],
             logs,
             [self._decode_checkpoint(checkpoint, document["files"]) for checkpoint in document["checkpoints"]],
             saved_views,
-            partial(self._read_tails, snapshot_id),
+            partial(self._read_in_flight, snapshot_id),
         )
 
     def read_files(self, snapshot_id: str) -> list[StoredFile]:
@@ -133,7 +133,7 @@ class SnapshotFolder:
             for name, file in snapshot.files.items()
         }
         document = {
-            "deployment": json.loads(pack_deployment(snapshot.deployment)),
+            "deployment": json.loads(encode_deployment(snapshot.deployment)),
             "worker_generation": snapshot.deployment.worker_generation,
             "declarations": snapshot.declarations,
             "schemas": snapshot.schemas,
@@ -143,7 +143,7 @@ class SnapshotFolder:
             "checkpoints": [_encode_checkpoint(checkpoint, root) for checkpoint in snapshot.checkpoints],
         }
         self._write(snapshot.summary.id, "state", document)
-        self._write(snapshot.summary.id, "tails", snapshot.read_tails().to_json())
+        self._write(snapshot.summary.id, "tails", snapshot.read_in_flight().to_json())
 
     def finish(self, summary: SnapshotSummary) -> None:
         """Let a snapshot exist, once its files do."""
@@ -187,11 +187,11 @@ class SnapshotFolder:
     def _read_summary(self, snapshot_id: str) -> SnapshotSummary | None:
         if (document := self._read_document(snapshot_id, "summary")) is None:
             return None
-        tables = {name: TableSummary(**table) for name, table in document.pop("tables").items()}
+        tables = {name: SnapshotTable(**table) for name, table in document.pop("tables").items()}
         return SnapshotSummary(**document, tables=tables)
 
-    def _read_tails(self, snapshot_id: str) -> Tails:
-        return Tails.from_json(self._read_part(snapshot_id, "tails"))
+    def _read_in_flight(self, snapshot_id: str) -> InFlightRecords:
+        return InFlightRecords.from_json(self._read_part(snapshot_id, "tails"))
 
     def _read_part(self, snapshot_id: str, part: str) -> dict[str, Any]:
         if (document := self._read_document(snapshot_id, part)) is None:

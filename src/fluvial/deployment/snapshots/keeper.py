@@ -17,7 +17,7 @@ from fluvial.deployment.snapshots.model import SnapshotSummary
 from fluvial.errors import FluvialError, StorageError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from fluvial.stream_apps.checkpoints.links import link_key, pack_link
+from fluvial.stream_apps.checkpoints.links import encode_link, link_key
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.segments import FILES_PER_LINK
@@ -118,7 +118,7 @@ class SnapshotKeeper:
         owner = self._name_owner(snapshot_id)
         for partition, own_paths in paths_by_partition.items():
             links = {
-                link_key(owner, first).decode(): pack_link(own_paths[first : first + FILES_PER_LINK])
+                link_key(owner, first).decode(): encode_link(own_paths[first : first + FILES_PER_LINK])
                 for first in range(0, len(own_paths), FILES_PER_LINK)
             }
             write_records(self._settings.kafka, self._store.topic, links, partition)

@@ -1,4 +1,4 @@
-"""The parts of a snapshot. The attributes of `TableSummary`, `SnapshotSummary` and `SavedCheckpoint` are its stored fields."""
+"""The parts of a snapshot. The attributes of `SnapshotTable`, `SnapshotSummary` and `SavedCheckpoint` are its stored fields."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.base.transport.erased import AnnouncedDeletion
-from fluvial.deployment.snapshots.tails import Tails
+from fluvial.deployment.snapshots.in_flight import InFlightRecords
 from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.table_lists import (
@@ -22,7 +22,7 @@ from fluvial.stream_apps.log.bounds import Log
 from fluvial.stream_apps.views.saved.folder import SavedView
 
 
-class TablePartition(NamedTuple):
+class TablePartitionId(NamedTuple):
     """The name of a table, and the number of a partition."""
 
     name: str
@@ -33,7 +33,7 @@ class TablePartition(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class TableSummary:
+class SnapshotTable:
     """A table of a snapshot.
 
     Attributes:
@@ -54,7 +54,7 @@ class SnapshotSummary:
         complete_through_ms: its tables have all records that Kafka had acknowledged before. None if that is unknown.
         erasure_number: that of the last erasure before it. After a later one, it may have an erased id.
         unsaved_views: why it lacks the current rows of views whose events expire, by view.
-        tail_gap: why it has no tails, so that its views cannot continue; empty if it has them.
+        tail_gap: why it has no in-flight records, so that its views cannot continue; empty if it has them.
     """
 
     id: str
@@ -62,7 +62,7 @@ class SnapshotSummary:
     taken_ms: int
     complete_through_ms: int | None
     erasure_number: int
-    tables: Mapping[str, TableSummary]
+    tables: Mapping[str, SnapshotTable]
     unsaved_views: Mapping[str, str] = field(default_factory=dict)
     tail_gap: str = "they were not recorded"
 
@@ -109,7 +109,7 @@ class Snapshot:
         schemas: the latest registered one of each table, if the registry has shown it.
         logs: the topics of its checkpoints, read after these. No checkpoint has seen a record beyond their ends.
         saved_views: the rows of the views whose events expire: all that its checkpoints have published, and maybe later ones.
-        read_tails: blocks. The tails end after all records from which the saved rows follow.
+        read_in_flight: blocks. The in-flight records end after all records from which the saved rows follow.
     """
 
     summary: SnapshotSummary
@@ -119,10 +119,10 @@ class Snapshot:
     logs: Mapping[str, Log]
     checkpoints: Sequence[SavedCheckpoint]
     saved_views: Mapping[str, SavedView] = field(default_factory=dict)
-    read_tails: Callable[[], Tails] = field(default=Tails, compare=False)
+    read_in_flight: Callable[[], InFlightRecords] = field(default=InFlightRecords, compare=False)
 
     @cached_property
-    def tables(self) -> dict[TablePartition, ListedTable]:
+    def tables(self) -> dict[TablePartitionId, ListedTable]:
         """The states from which workers would continue the tables."""
         return choose_tables(self.checkpoints, self.deployment)
 
@@ -164,12 +164,12 @@ def list_stored_files(component: Mapping[str, Any]) -> list[StoredFile]:
 
 def choose_tables(
     checkpoints: Iterable[SavedCheckpoint], deployment: DeploymentRecord
-) -> dict[TablePartition, ListedTable]:
+) -> dict[TablePartitionId, ListedTable]:
     """Return the newest state of each partition. A table may also be in a seed, or in the checkpoints of a former topic."""
     tables = sorted((table for one in checkpoints for table in one.list_tables()), key=lambda table: table.progress)
     partition_counts = {table.name: table.partitions for table in tables if table.partitions}
     return {
-        TablePartition(table.name, table.partition): table
+        TablePartitionId(table.name, table.partition): table
         for table in tables
         if table.partition < partition_counts.get(table.name, table.partition + 1)
         if not deployment.is_removed(TABLE_PREFIX + table.name)

@@ -1,6 +1,6 @@
-"""Compare the marks of pipelines and views with Kafka and with their tables.
+"""Compare the progress records of pipelines and views with Kafka and with their tables.
 
-A mark that shows a loss is not replaced. So the loss is found again by every service and command, until the pipeline has a
+A record that shows a loss is not replaced. So the loss is found again by every service and command, until the pipeline has a
 higher generation, or what was lost is back.
 """
 
@@ -23,17 +23,17 @@ from fluvial.base.transport.groups import CommittedOffsets
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.stores.marks import (
-    Marks,
-    TopicMark,
-    WrittenMark,
-    has_marks_table,
-    has_table,
-    read_all_marks,
-    read_marks,
-    write_marks,
-)
 from fluvial.deployment.stores.rows import RowSampler
+from fluvial.deployment.stores.sink_progress import (
+    SinkProgress,
+    TopicEnds,
+    WrittenOffsets,
+    has_sink_progress_table,
+    has_table,
+    read_all_sink_progress,
+    read_sink_progress,
+    write_sink_progress,
+)
 from fluvial.deployment.stores.topics import first_offsets, mark_topics, truncated_partitions
 from fluvial.errors import FluvialError
 from fluvial.settings import Settings
@@ -62,7 +62,7 @@ class Loss:
         pipeline: its name.
         kind: what has happened.
         reason: the same for people.
-        generation: that of the marks. In a higher one, the loss is over.
+        generation: that of the progress records. In a higher one, the loss is over.
         stops_services: whether further rows would be wrong. Otherwise earlier ones are missing.
         topic: the topic to which it has happened; empty for a table.
     """
@@ -134,11 +134,11 @@ def _new_check(settings: Settings, catalog: Catalog, deployment: DeploymentRecor
         yield check
 
 
-def _is_doubtful(marks: Marks | None, result_topic: str, current: Mapping[str, TopicMark]) -> bool:
-    if marks is None or result_topic not in marks.topics:
+def _is_doubtful(progress: SinkProgress | None, result_topic: str, current: Mapping[str, TopicEnds]) -> bool:
+    if progress is None or result_topic not in progress.topics:
         return True
-    has_lost_rows = marks.written is not None and marks.written.is_lost
-    return has_lost_rows or marks.topics[result_topic].id != current[result_topic].id
+    has_lost_rows = progress.written is not None and progress.written.is_lost
+    return has_lost_rows or progress.topics[result_topic].id != current[result_topic].id
 
 
 class StoreCheck:
@@ -160,9 +160,9 @@ class StoreCheck:
         self._clients = ExitStack()
         self._idle_readers: list[RecordReader] = []
         self._decoders: dict[str, Decoder] = {}
-        # A backup of the keyspace brings back older marks, which fit its rows.
-        self._last_written: dict[str, WrittenMark] = {}
-        self._marks: dict[str, Marks] = {}
+        # A backup of the keyspace brings back older progress records, which fit its rows.
+        self._last_written: dict[str, WrittenOffsets] = {}
+        self._progress: dict[str, SinkProgress] = {}
         #: Those whose part of the last `find_losses` has failed. Only a background task goes on after that.
         self.failed_names: set[str] = set()
         # Of the result topics in the running check.
@@ -171,8 +171,8 @@ class StoreCheck:
 
     @property
     def is_provisioned(self) -> bool:
-        """Whether the table of the marks exists. Without it, nothing is found."""
-        return has_marks_table(self._session, self._keyspace)
+        """Whether the table of the progress records exists. Without it, nothing is found."""
+        return has_sink_progress_table(self._session, self._keyspace)
 
     def close(self) -> None:
         """Close the connections to Kafka."""
@@ -181,7 +181,7 @@ class StoreCheck:
     def find_source_losses(self) -> list[Loss]:
         """Return the losses of source and checkpoint topics."""
         with cassandra_errors():
-            stored = self._read_marks(self._pipelines)
+            stored = self._read_progress(self._pipelines)
             if not stored:
                 return []
             current = mark_topics(self._admin, {topic for p in self._pipelines for topic in self._inputs(p)})
@@ -199,21 +199,21 @@ class StoreCheck:
             for name in former_names.intersection(self.list_names())
             if former._deployment.rebuilds.get(name) == self._deployment.rebuilds.get(name)
         }
-        self._last_written = {name: mark for name, mark in former._last_written.items() if name in unchanged_names}
+        self._last_written = {name: noted for name, noted in former._last_written.items() if name in unchanged_names}
         return [name for name in self.list_names() if name not in unchanged_names]
 
     def find_losses(self, names: Collection[str] | None = None, trusted_names: Collection[str] = ()) -> list[Loss]:
-        """Return the losses of some pipelines (None: of all), and prepare the marks that `store_marks` writes.
+        """Return the losses of some pipelines (None: of all), and prepare the progress records that `store_progress` writes.
 
-        The rows of ``trusted_names`` are only sampled if their marks are missing, or show a loss.
+        The rows of ``trusted_names`` are only sampled if their progress records are missing, or show a loss.
         """
-        self._marks = {}
+        self._progress = {}
         self.failed_names = set()
         if not self.is_provisioned:
             return []
         with cassandra_errors():
             pipelines = [p for p in self._pipelines if names is None or p.name in names]
-            stored = self._read_marks(pipelines)
+            stored = self._read_progress(pipelines)
             topics = {p.name: (*self._inputs(p), p.result_topic) for p in pipelines}
             current = mark_topics(self._admin, {topic for own in topics.values() for topic in own})
             losses = self._source_losses(stored, current)
@@ -235,7 +235,7 @@ class StoreCheck:
             return self._drop_rebuilt(losses) if any(loss.stops_services for loss in losses) else losses
 
     def _try_checking(
-        self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark], pipeline: ResultTable
+        self, stored: Mapping[str, SinkProgress], current: Mapping[str, TopicEnds], pipeline: ResultTable
     ) -> list[Loss]:
         with isolated(pipeline.name), cassandra_errors():
             return self._check_pipeline(stored, current, pipeline)
@@ -243,16 +243,16 @@ class StoreCheck:
         return []
 
     def _check_pipeline(
-        self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark], pipeline: ResultTable
+        self, stored: Mapping[str, SinkProgress], current: Mapping[str, TopicEnds], pipeline: ResultTable
     ) -> list[Loss]:
-        """Return the losses of its results, and prepare its marks. Other threads may check other pipelines."""
+        """Return the losses of its results, and prepare its progress records. Other threads may check other pipelines."""
         generation = self._deployment.generation(pipeline.name)
-        marks = stored.get(pipeline.name) or Marks(generation, {})
-        written, losses = self._check_results(pipeline, marks, current[pipeline.result_topic])
+        progress = stored.get(pipeline.name) or SinkProgress(generation, {})
+        written, losses = self._check_results(pipeline, progress, current[pipeline.result_topic])
         new_topics = {topic: current[topic] for topic in (*self._inputs(pipeline), pipeline.result_topic)}
-        new_topics |= {loss.topic: marks.topics[loss.topic] for loss in losses if loss.topic}
-        if marks.generation == generation:
-            self._marks[pipeline.name] = Marks(generation, new_topics, written)
+        new_topics |= {loss.topic: progress.topics[loss.topic] for loss in losses if loss.topic}
+        if progress.generation == generation:
+            self._progress[pipeline.name] = SinkProgress(generation, new_topics, written)
         return losses
 
     def _drop_rebuilt(self, losses: Sequence[Loss]) -> list[Loss]:
@@ -260,14 +260,14 @@ class StoreCheck:
         recorded = read_deployment(self._settings)
         return [one for one in losses if recorded.raised_by(one.pipeline) <= self._deployment.raised_by(one.pipeline)]
 
-    def store_marks(self) -> None:
-        """Write the marks of the last `find_losses`."""
+    def store_progress(self) -> None:
+        """Write the progress records of the last `find_losses`."""
         with cassandra_errors():
-            for pipeline, marks in self._marks.items():
-                write_marks(self._session, self._keyspace, pipeline, marks)
+            for pipeline, progress in self._progress.items():
+                write_sink_progress(self._session, self._keyspace, pipeline, progress)
                 self._last_written.pop(pipeline, None)
-                if marks.written is not None and not marks.written.is_lost:
-                    self._last_written[pipeline] = marks.written
+                if progress.written is not None and not progress.written.is_lost:
+                    self._last_written[pipeline] = progress.written
 
     @cached_property
     def _pipelines(self) -> tuple[ResultTable, ...]:
@@ -294,106 +294,111 @@ class StoreCheck:
         finally:
             self._idle_readers.append(reader)
 
-    def _read_marks(self, pipelines: Sequence[ResultTable]) -> dict[str, Marks]:
-        """Return the marks by pipeline, except those that a higher generation has outdated."""
+    def _read_progress(self, pipelines: Sequence[ResultTable]) -> dict[str, SinkProgress]:
+        """Return the progress records by pipeline, except those that a higher generation has outdated."""
         names = [pipeline.name for pipeline in pipelines] if self.is_provisioned else []
-        stored = read_all_marks(self._session, self._keyspace, names) if names else {}
+        stored = read_all_sink_progress(self._session, self._keyspace, names) if names else {}
         return {name: m for name, m in stored.items() if m.generation >= self._deployment.generation(name)}
 
     def _inputs(self, pipeline: ResultTable) -> list[str]:
         return [*pipeline.source_topics, self._checkpoint_topic]
 
-    def _source_losses(self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark]) -> list[Loss]:
+    def _source_losses(self, stored: Mapping[str, SinkProgress], current: Mapping[str, TopicEnds]) -> list[Loss]:
         losses: list[Loss] = []
-        changes: dict[tuple[str, TopicMark, TopicMark], tuple[LossKind, str] | None] = {}
+        changes: dict[tuple[str, TopicEnds, TopicEnds], tuple[LossKind, str] | None] = {}
         for pipeline in (p for p in self._pipelines if p.name in stored):
-            marks, sources = stored[pipeline.name], pipeline.source_topics
-            for topic in (t for t in self._inputs(pipeline) if t in marks.topics and t in current):
-                mark = marks.topics[topic]
+            progress, sources = stored[pipeline.name], pipeline.source_topics
+            for topic in (t for t in self._inputs(pipeline) if t in progress.topics and t in current):
+                noted = progress.topics[topic]
                 present = current[topic]
                 if topic in pipeline.routed_topics:
-                    present = replace(present, ends=present.ends[: len(mark.ends)])
-                if (topic, mark, present) not in changes:
-                    changes[topic, mark, present] = self._find_change(topic, mark, present)
-                change = changes[topic, mark, present]
+                    present = replace(present, ends=present.ends[: len(noted.ends)])
+                if (topic, noted, present) not in changes:
+                    changes[topic, noted, present] = self._find_change(topic, noted, present)
+                change = changes[topic, noted, present]
                 # Without checkpoints, a complete log gives the same rows again. That of a resize lacks all earlier records.
                 is_moved = bool(pipeline.routed_topics and self._deployment.division.version_base)
                 if change and (topic in sources or is_moved or self._has_deleted_records(sources, current)):
-                    losses.append(Loss(pipeline.name, *change, marks.generation, stops_services=True, topic=topic))
+                    losses.append(Loss(pipeline.name, *change, progress.generation, stops_services=True, topic=topic))
         return losses
 
-    def _find_change(self, topic: str, mark: TopicMark, current: TopicMark) -> tuple[LossKind, str] | None:
-        if mark.id != current.id:
+    def _find_change(self, topic: str, noted: TopicEnds, current: TopicEnds) -> tuple[LossKind, str] | None:
+        if noted.id != current.id:
             return "topic recreated", f"topic {topic} was lost or created again after rows were computed with it"
-        if len(mark.ends) != len(current.ends):
-            return "partitions added", f"topic {topic} has {len(current.ends)} partitions now; it had {len(mark.ends)}"
-        if topic == self._checkpoint_topic or not truncated_partitions(self._admin, topic, mark):
+        if len(noted.ends) != len(current.ends):
+            return "partitions added", f"topic {topic} has {len(current.ends)} partitions now; it had {len(noted.ends)}"
+        if topic == self._checkpoint_topic or not truncated_partitions(self._admin, topic, noted):
             return None
         time.sleep(CONFIRM_SECONDS)
-        if partitions := truncated_partitions(self._admin, topic, mark):
+        if partitions := truncated_partitions(self._admin, topic, noted):
             return "log truncated", f"{topic}{partitions} has lost its newest records, as after a restore from a backup"
         return None
 
-    def _has_deleted_records(self, topics: Sequence[str], current: Mapping[str, TopicMark]) -> bool:
+    def _has_deleted_records(self, topics: Sequence[str], current: Mapping[str, TopicEnds]) -> bool:
         return any(any(first_offsets(self._admin, t, len(current[t].ends))) for t in topics if t in current)
 
     def _check_results(
-        self, pipeline: ResultTable, marks: Marks, current: TopicMark
-    ) -> tuple[WrittenMark | None, list[Loss]]:
-        """Return the next mark of a pipeline's written rows, and the losses of its result topic and table."""
+        self, pipeline: ResultTable, progress: SinkProgress, current: TopicEnds
+    ) -> tuple[WrittenOffsets | None, list[Loss]]:
+        """Return the next offsets to record for a pipeline's written rows, and the losses of its result topic and table."""
         topic, losses = pipeline.result_topic, []
-        if topic in marks.topics and marks.topics[topic].id != current.id:
+        if topic in progress.topics and progress.topics[topic].id != current.id:
             reason = f"topic {topic} was lost or created again, perhaps with rows that were not written yet"
             losses.append(
-                Loss(pipeline.name, "topic recreated", reason, marks.generation, stops_services=False, topic=topic)
+                Loss(pipeline.name, "topic recreated", reason, progress.generation, stops_services=False, topic=topic)
             )
         if not has_table(self._session, self._keyspace, pipeline.name):
-            return marks.written, losses
+            return progress.written, losses
         with self._borrow_reader() as reader:
-            written = self._check_table(pipeline, marks, current, reader)
+            written = self._check_table(pipeline, progress, current, reader)
         if written is not None and written.is_lost:
-            losses.append(describe_lost_table(self._keyspace, pipeline.name, marks.generation))
+            losses.append(describe_lost_table(self._keyspace, pipeline.name, progress.generation))
         return written, losses
 
     def _check_table(
-        self, pipeline: ResultTable, marks: Marks, current: TopicMark, reader: RecordReader
-    ) -> WrittenMark | None:
-        """Return the first mark whose rows are missing, or else the newest one."""
+        self, pipeline: ResultTable, progress: SinkProgress, current: TopicEnds, reader: RecordReader
+    ) -> WrittenOffsets | None:
+        """Return the first offsets whose rows are missing, or else the newest ones."""
         topic, partitions = pipeline.result_topic, len(current.ends)
-        earlier = [m for m in (marks.written, self._last_written.get(pipeline.name)) if m and m.topic_id == current.id]
+        earlier = [
+            m for m in (progress.written, self._last_written.get(pipeline.name)) if m and m.topic_id == current.id
+        ]
         offsets = tuple(self._committed_offsets.get((topic, p), 0) for p in range(partitions))
         before = dict(enumerate(earlier[-1].offsets)) if earlier else {}
         advance, partition = max((offset - before.get(p, 0), p) for p, offset in enumerate(offsets))
         candidates = list(dict.fromkeys(earlier))
-        candidates += [WrittenMark(current.id, offsets, partition)] if advance > 0 else []
+        candidates += [WrittenOffsets(current.id, offsets, partition)] if advance > 0 else []
         if not candidates:
             return None
         if topic not in self._decoders:
             self._decoders[topic] = Decoder(self._catalog.schema_of(topic), self._registry)
-        tolerated_share = 0.0 if any(mark.is_lost for mark in candidates) else LOST_SHARE
+        tolerated_share = 0.0 if any(noted.is_lost for noted in candidates) else LOST_SHARE
         sampler = RowSampler(
             self._settings,
             self._session,
             reader,
             self._decoders[topic],
             pipeline,
-            marks.generation,
+            progress.generation,
             tolerated_share,
         )
-        for mark in candidates:
-            end = min(mark.offsets[mark.partition], current.ends[mark.partition])
-            share = sampler.missing_share(mark.partition, self._first_offsets[topic, mark.partition], end)
+        for noted in candidates:
+            end = min(noted.offsets[noted.partition], current.ends[noted.partition])
+            share = sampler.missing_share(noted.partition, self._first_offsets[topic, noted.partition], end)
             # A loss is only over when all rows are seen to be back.
-            is_lost = share != 0 if mark.is_lost else share is not None and share > LOST_SHARE
-            if is_lost or (share is None and not marks.topics and self._is_in_new_keyspace(pipeline)):
-                return replace(mark, is_lost=True)
+            is_lost = share != 0 if noted.is_lost else share is not None and share > LOST_SHARE
+            if is_lost or (share is None and not progress.topics and self._is_in_new_keyspace(pipeline)):
+                return replace(noted, is_lost=True)
         return replace(candidates[-1], is_lost=False)
 
     def _is_in_new_keyspace(self, result: ResultTable) -> bool:
-        """Return whether a view that sinks have written has neither rows nor marks. That needs no record of its topic."""
+        """Return whether a view that sinks have written has neither rows nor progress records.
+
+        That needs no record of its topic.
+        """
         rebuild = self._deployment.rebuilds.get(result.name)
         is_being_replaced = rebuild is not None and rebuild.status != "done" and rebuild.frozen_rows is None
-        if result.has_final_rows or is_being_replaced or read_marks(self._session, self._keyspace, result.name):
+        if result.has_final_rows or is_being_replaced or read_sink_progress(self._session, self._keyspace, result.name):
             return False
         table = f"{protect_name(self._keyspace)}.{protect_name(result.name)}"
         return self._session.execute(f"SELECT {ROW_ID} FROM {table} LIMIT 1").one() is None  # noqa: S608 (quoted)

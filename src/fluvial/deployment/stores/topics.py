@@ -1,14 +1,14 @@
-"""Ask Kafka for the marks of topics, and whether a log still is the one that a mark describes. Everything here blocks."""
+"""Ask Kafka for the ends of topics, and whether a log still is the one that had some ends. Everything here blocks."""
 
 from collections.abc import Collection
 
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.deployment.stores.marks import TopicMark
+from fluvial.deployment.stores.sink_progress import TopicEnds
 from fluvial.errors import TransportError
 
 
-def mark_topics(admin: KafkaAdmin, topics: Collection[str]) -> dict[str, TopicMark]:
-    """Return the marks of those topics that exist.
+def mark_topics(admin: KafkaAdmin, topics: Collection[str]) -> dict[str, TopicEnds]:
+    """Return the ends of those topics that exist.
 
     Raises:
         TransportError: Kafka does not answer, or denies access.
@@ -23,7 +23,7 @@ def mark_topics(admin: KafkaAdmin, topics: Collection[str]) -> dict[str, TopicMa
     except TransportError:  # brokers before Kafka 3.0 cannot tell
         newest = {}
     return {
-        topic: TopicMark(
+        topic: TopicEnds(
             shapes[topic].id,
             tuple(ends[place] for place in own),
             tuple(newest.get(place, -1) for place in own),
@@ -38,9 +38,9 @@ def first_offsets(admin: KafkaAdmin, topic: str, partitions: int) -> list[int]:
     return [offsets[topic, p] for p in range(partitions)]
 
 
-def truncated_partitions(admin: KafkaAdmin, topic: str, mark: TopicMark) -> list[int]:
-    """Return the partitions that no longer have the records before the mark's ends, even if newer ones have their offsets."""
-    ends = admin.end_offsets([(topic, p) for p in range(len(mark.ends))])
-    later = {(topic, p): ms + 1 for p, ms in enumerate(mark.newest_ms) if ms >= 0}
+def truncated_partitions(admin: KafkaAdmin, topic: str, noted: TopicEnds) -> list[int]:
+    """Return the partitions that no longer have the records before the noted ends, even if newer ones have their offsets."""
+    ends = admin.end_offsets([(topic, p) for p in range(len(noted.ends))])
+    later = {(topic, p): ms + 1 for p, ms in enumerate(noted.newest_ms) if ms >= 0}
     first_later = {p: offset for (_, p), (offset, _) in admin.first_since(later).items()}
-    return [p for p, end in enumerate(mark.ends) if ends[topic, p] < end or first_later.get(p, end) < end]
+    return [p for p, end in enumerate(noted.ends) if ends[topic, p] < end or first_later.get(p, end) < end]

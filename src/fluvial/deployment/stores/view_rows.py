@@ -22,8 +22,8 @@ from fluvial.base.results.layout import EXACT
 from fluvial.base.results.rows import find_expired, restore_rows
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.stores.losses import LOST_SHARE
-from fluvial.deployment.stores.marks import has_marks, has_table, is_refilling
 from fluvial.deployment.stores.rows import SAMPLE_RECORDS
+from fluvial.deployment.stores.sink_progress import has_sink_progress, has_table, is_refilling
 from fluvial.errors import LostFileError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.storage import FileStorage
@@ -83,20 +83,20 @@ class _TableCheck:
             return True
         history = self._read_history()
         saved = history.saved
-        # The marks go with the keyspace, and not with a table that a rebuild replaces.
-        has_lost_marks = not has_marks(self._session, self._keyspace, name, saved.generation)
+        # The progress records go with the keyspace, and not with a table that a rebuild replaces.
+        has_lost_progress = not has_sink_progress(self._session, self._keyspace, name, saved.generation)
         if not has_table(self._session, self._keyspace, name):
             has_had_rows = bool(saved.runs) or any(history.log.end_offsets)
-            return (has_had_rows or self._is_deployed) and (history.is_settled or has_lost_marks)
+            return (has_had_rows or self._is_deployed) and (history.is_settled or has_lost_progress)
         samples = list(self._draw_samples(history))
         if not samples:
             return False
         is_outdated = history.is_settled and history.is_same_log and saved.generation < history.generation
         is_being_altered = not history.is_settled and saved.layout != self._layout
         if is_outdated or is_being_altered:
-            return has_lost_marks
+            return has_lost_progress
         if stored_layouts(self._session, self._keyspace, only=name).get(name) != saved.layout:
-            return has_lost_marks or (history.is_settled and not history.gap)
+            return has_lost_progress or (history.is_settled and not history.gap)
         rows = [self._look_up(saved, sample) for sample in samples]
         if not any(map(_is_mostly_missing, rows)):
             return False
@@ -108,7 +108,7 @@ class _TableCheck:
         # Unknown records may have deleted any row that was not frozen. But they bring no earlier version back.
         is_set_back = any(row.is_missing and row.table_version is not None for sample in rows for row in sample)
         lacks_frozen_rows = any(_is_mostly_missing([row for row in sample if row.was_frozen]) for sample in rows)
-        has_other_loss = has_lost_marks or not history.is_same_log
+        has_other_loss = has_lost_progress or not history.is_same_log
         return is_set_back or lacks_frozen_rows or (has_other_loss and _is_mostly_missing(rows[-1]))
 
     def _read_history(self) -> RowHistory:

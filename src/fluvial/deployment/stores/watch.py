@@ -1,11 +1,11 @@
-"""The part of a sink that looks for losses and stores marks, before its first row and then regularly."""
+"""The part of a sink that looks for losses and stores progress records, before its first row and then regularly."""
 
 import asyncio
 import logging
 import threading
 from collections.abc import Callable, Iterator
 
-from fluvial.base.cassandra.names import MARKS_TABLE
+from fluvial.base.cassandra.names import SINK_PROGRESS_TABLE
 from fluvial.base.diagnostics import metrics
 from fluvial.base.diagnostics.metrics import MetricFamily
 from fluvial.base.transport.app import BatchApp
@@ -33,7 +33,7 @@ class StoreWatch:
         self._unchecked_names: list[str] = []
 
     def check(self) -> None:
-        """Look for losses and store the marks. Blocking. If that is not possible, only a warning follows.
+        """Look for losses and store the progress records. Blocking. If that is not possible, only a warning follows.
 
         Raises:
             StoreLostError: a loss stops services.
@@ -62,8 +62,10 @@ class StoreWatch:
         with self._checking:
             names = choose_names()
             losses = self._check.find_losses(names)
-            self._check.store_marks()
-            self._warn("" if self._check.is_provisioned else f"there is no table {MARKS_TABLE}; run `fluvial init`")
+            self._check.store_progress()
+            self._warn(
+                "" if self._check.is_provisioned else f"there is no table {SINK_PROGRESS_TABLE}; run `fluvial init`"
+            )
             require_same_log(losses)
             for cause in describe_losses([loss for loss in losses if loss not in self._losses]):
                 log.error("%s; %s", cause, APPLY_HINT)

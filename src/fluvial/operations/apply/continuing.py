@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 from fluvial.base.diagnostics import failpoints
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.columnar.records import Spans, before_offset
 from fluvial.base.formats.record_batches import null_value_longs
@@ -59,7 +59,7 @@ class ContinuedViews:
         self._plans = select_plans(catalog, self._views)
         self._settler = self._source.settler
         self._settler.keep_steps({step.name for one in self._plans.values() for step in one.steps})
-        # Workers or the seeding of tables publish the dead letters of the records after the tails.
+        # Workers or the seeding of tables publish the dead letters of the records after the in-flight records.
         self._settler.publish = lambda stage, output: self._source.rows.add_output(stage, replace(output, dead=[]))
         self._targets: dict[PartitionId, TablePartition] = {}
 
@@ -95,11 +95,11 @@ class ContinuedViews:
                 await asyncio.to_thread(self._settler.replay, select_records(records, np.flatnonzero(~is_barrier)))
                 await asyncio.to_thread(self._settler.deliver)
                 activity = f"later records of {topic}[{stage.partition}]"
-                self._report(ProgressStep(self._source.title, activity, records.next_offset - first, end - first))
+                self._report(ProgressUpdate(self._source.title, activity, records.next_offset - first, end - first))
 
     def make_seeds(self, registry: Registry) -> Iterator[tuple[Log, list[PartitionStage]]]:
         """Yield each topic with its partitions, once all tables are added."""
-        self._report(ProgressStep(self._source.title, "bringing its views up to date"))
+        self._report(ProgressUpdate(self._source.title, "bringing its views up to date"))
         follow_tables(self._settler, {place: target.table for place, target in self._targets.items()})
         deployment = self._plan.deployment
         logs = read_logs(self._settings, list(self._plans))
@@ -150,7 +150,7 @@ class ContinuedViews:
             for topic, plan in self._plans.items():
                 letters = encode_output(StageOutput(dead=self._source.rows.letters[topic]), plan, writers, {})
                 await asyncio.gather(*await publish_output(letters, publisher))
-        self._report(ProgressStep(self._source.title, "ready: the rows of its views are published"))
+        self._report(ProgressUpdate(self._source.title, "ready: the rows of its views are published"))
 
     async def _publish_view(self, view: PlannedView, writers: TopicEncoders, publisher: Publisher) -> None:
         """Each part is read and encoded while the one before is published."""
@@ -165,7 +165,7 @@ class ContinuedViews:
             )
             deliveries.append(delivery)
             row_count += len(keys)
-            self._report(ProgressStep(self._source.title, f"publishing the rows of {view.name}: {row_count:,}"))
+            self._report(ProgressUpdate(self._source.title, f"publishing the rows of {view.name}: {row_count:,}"))
             failpoints.hit("restore.amid-rows")
         await asyncio.gather(*deliveries)
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from fluvial.base.diagnostics import failpoints
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.avro.schema import DatumWriter
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.reading import LogReader
@@ -27,7 +27,7 @@ from fluvial.producers.external.conversion import Converter, new_converter
 from fluvial.producers.external.copier import FETCH_BYTES, TRANSACTION_SECONDS, announce_copied, publish_portion
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
-from fluvial.producers.external.positions import Position, read_position
+from fluvial.producers.external.positions import CopyPosition, read_position
 from fluvial.producers.external.progress import CopyCounts, offsets_between
 from fluvial.producers.external.time_order import TimeOrder
 from fluvial.services.external import new_letter_writer
@@ -48,7 +48,7 @@ def keep_copy(settings: Settings, catalog: Catalog, topic: Topic) -> None:
     with Registry(settings.registry) as registry:
         registry.register(f"{topic.name}-value", catalog.schema_of(topic.name))
 
-    def accept(position: Position) -> Position:
+    def accept(position: CopyPosition) -> CopyPosition:
         history = position.history.including(declared).retiring_all_but(declared)
         accepted = tuple(other.digest for other in history.declarations if other.digest != declared.digest)
         return replace(position, history=replace(history, accepted=accepted, is_assumed=False))
@@ -81,7 +81,7 @@ class Recopying:
             UnfinishedError: one does not.
         """
 
-        def begin(position: Position) -> Position:
+        def begin(position: CopyPosition) -> CopyPosition:
             history = replace(
                 position.history, is_being_replaced=True, former_earliest_ms=self._planned.former_earliest_ms
             )
@@ -95,7 +95,7 @@ class Recopying:
                     f"copiers of {self._topic.name} do not notice the change: on {', '.join(sorted(hosts))}",
                     hint="stop those of an earlier version; then run `fluvial apply` again",
                 )
-            self._report(ProgressStep(self._topic.name, "waiting until its copiers stand by"))
+            self._report(ProgressUpdate(self._topic.name, "waiting until its copiers stand by"))
             time.sleep(POLL_SECONDS)
         # Copiers that record no history overwrite the mark as long as they run.
         asyncio.run(_update_position(self._settings, self._topic.name, begin))
@@ -114,7 +114,7 @@ class Recopying:
             converter = new_converter(self._settings, self._catalog, registry, self._topic).without_erased(erased)
             asyncio.run(self._copy(converter, new_letter_writer(registry, self._topic.name)))
         self._encodings = converter.encodings
-        self._report(ProgressStep(self._topic.name, "ready: copied"))
+        self._report(ProgressUpdate(self._topic.name, "ready: copied"))
 
     def release(self) -> None:
         """Let copiers with the current declaration continue the new copy."""
@@ -122,7 +122,7 @@ class Recopying:
         declared = CopyDeclaration.of(self._topic, self._catalog.schema_of(name))
         topic_id = self._admin.topic_shapes([name])[name].id
 
-        def finish(former: Position) -> Position:
+        def finish(former: CopyPosition) -> CopyPosition:
             if not former.history.is_being_replaced:
                 raise ChangeError(
                     f"another process has written to the new copy {name}",
@@ -130,7 +130,7 @@ class Recopying:
                 )
             history = former.history.retiring_all_but(declared).restarted(declared, self._first_offsets)
             history = replace(history, former_earliest_ms=self._planned.former_earliest_ms)
-            return Position(
+            return CopyPosition(
                 self._source, self._planned.source.topic_id, topic_id, self._offsets, history, encodings=self._encodings
             )
 
@@ -151,7 +151,7 @@ class Recopying:
             reader.start(starts)
             order = TimeOrder(self._offsets, ends)
             while remaining := offsets_between(self._offsets, ends):
-                self._report(ProgressStep(name, f"{remaining:,} records to copy"))
+                self._report(ProgressUpdate(name, f"{remaining:,} records to copy"))
                 places = [(self._source, partition) for partition in order.partitions_to_fetch()]
                 for batch in await reader.fetch(POLL_SECONDS, places) if places else ():
                     conversion = await asyncio.to_thread(converter.convert, batch.columns())
@@ -170,7 +170,7 @@ def _new_publisher(settings: Settings, topic: str) -> TransactionalPublisher:
     return TransactionalPublisher(settings.kafka, copier_id(settings.kafka, topic), timeout_seconds=TRANSACTION_SECONDS)
 
 
-async def _update_position(settings: Settings, topic: str, update: Callable[[Position], Position]) -> None:
+async def _update_position(settings: Settings, topic: str, update: Callable[[CopyPosition], CopyPosition]) -> None:
     """Store an updated position. Until that is committed, any copier that starts or takes over fences the transaction."""
     deadline = time.monotonic() + STOP_SECONDS
     updated = None

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.cassandra.names import protect_name
 from fluvial.base.diagnostics import failpoints
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
@@ -24,7 +24,7 @@ from fluvial.deployment.changes.deployed import Deployed, delete_checkpoints, de
 from fluvial.deployment.changes.progress import RebuildProgress
 from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.rebuilds import RebuildPlanner
-from fluvial.deployment.changes.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
+from fluvial.deployment.changes.stored_rows import ALL_TIMES, LATEST_MS, KeyspaceReader
 from fluvial.deployment.provision.alterations import alter_table, replace_schema
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.table_grants import read_pending_grants, restore_grants
@@ -46,7 +46,7 @@ from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.rebuild.newest_rows import read_newest_of_several
 from fluvial.pipelines.rebuild.old_rows import OldRows
 from fluvial.pipelines.rebuild.replays import EarlierReplay, needs_written_rows, replays_to_repeat
-from fluvial.pipelines.rebuild.steps import Step, plan_steps
+from fluvial.pipelines.rebuild.steps import RebuildUnit, plan_steps
 from fluvial.pipelines.replay.plan import ReplayRequest
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
@@ -253,7 +253,7 @@ class Application:
         views = [continuation.view for continuation in self._plan.continuations.values()]
         logs = read_logs(s, [view.result_topic for view in views])
         with cassandra_errors(), connected(s.cassandra, "write") as session:
-            rows = StoredRows(session, s.cassandra.keyspace)
+            rows = KeyspaceReader(session, s.cassandra.keyspace)
             new_names = [view.name for view in views if not any(logs[view.result_topic].end_offsets)]
             self._views_without_old_rows = {name for name in new_names if not any(map(len, rows.scan_view(name)))}
         asyncio.run(ContinuedViews(s, self._catalog, self._plan, self._report).publish_rows())
@@ -314,7 +314,7 @@ class Application:
         from fluvial.deployment.changes.views.edits.recount import recount_edit  # loads DuckDB
 
         catalog = self._catalog
-        self._report(ProgressStep(TABLE_PREFIX + table, "checking its rows"))
+        self._report(ProgressUpdate(TABLE_PREFIX + table, "checking its rows"))
         with Registry(self._settings.registry) as registry:
             _, counts = recount_edit(self._settings, catalog, registry, self._deployment, catalog.tables[table])
         if counts.invalid_rows:
@@ -322,7 +322,7 @@ class Application:
                 f"table {table} has got rows that break {', '.join(counts.invalid_rows)} since the plan was made",
                 hint="run `fluvial apply` again: it asks before it removes them. To keep them, first undo the edit",
             )
-        self._report(ProgressStep(TABLE_PREFIX + table, "ready: its rows fit the declaration"))
+        self._report(ProgressUpdate(TABLE_PREFIX + table, "ready: its rows fit the declaration"))
 
     def _clean_up(self) -> None:
         """Delete unused seeds, and the files of dropped tables. Each run does so, in case another was interrupted."""
@@ -338,7 +338,7 @@ class Application:
 
     # --- the record
 
-    def _with_status(self, status: Status) -> list[Step]:
+    def _with_status(self, status: Status) -> list[RebuildUnit]:
         rebuilds = self._deployment.rebuilds
         return [step for name, step in self._steps.items() if name in rebuilds and rebuilds[name].status == status]
 
@@ -408,7 +408,7 @@ class Application:
         views = self._views_with_status("paused")
         rekeyed += [view.shuffle_topic for view in views if view.original.shuffle_topic in view.topics.values()]
         results: list[PlannedPipeline | PlannedView] = [*pipelines, *views]
-        self._report(ProgressStep("tables", "altering tables, topics and schemas"))
+        self._report(ProgressUpdate("tables", "altering tables, topics and schemas"))
         used_topics = [catalog.shuffle_topic] if self._deployment.live_former_views else []
         delete_checkpoints(s, [*rekeyed, *(topic for topic in self._plan.lost_topics if topic not in used_topics)])
         self._drop_saved_rows()
@@ -423,7 +423,7 @@ class Application:
             self._restore_frozen_rows(view)
         held_views = self._list_held_views()
         self._alter_tables([one.name for one in results if one.name not in held_views], self._plan.dropped_tables)
-        self._report(ProgressStep("tables", "ready: as declared"))
+        self._report(ProgressUpdate("tables", "ready: as declared"))
 
     def _alter_tables(self, names: Sequence[str], dropped_names: Sequence[str] = ()) -> None:
         if not names and not dropped_names:
@@ -441,12 +441,12 @@ class Application:
                 change_schema(session, f"DROP TABLE IF EXISTS {protect_name(name)}")
 
     @contextmanager
-    def _open_results(self, view: PlannedView) -> Iterator[tuple[StoredRows, Encoder]]:
+    def _open_results(self, view: PlannedView) -> Iterator[tuple[KeyspaceReader, Encoder]]:
         """Yield the reader of a view's rows in Cassandra, and the encoder of its result topic."""
         s = self._settings
         schema = self._catalog.schema_of(view.result_topic)
         with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
-            rows = StoredRows(session, s.cassandra.keyspace)
+            rows = KeyspaceReader(session, s.cassandra.keyspace)
             encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
             yield rows, encoder
 
@@ -551,7 +551,7 @@ class Application:
             closing(build_sink(s, catalog, registry, deployment=self._deployment)) as sink,
         ):
             for pipeline in pipelines:
-                self._report(ProgressStep("corrected rows", f"writing those of {pipeline.name}"))
+                self._report(ProgressUpdate("corrected rows", f"writing those of {pipeline.name}"))
                 await self._write_ahead(pipeline, Decoder(catalog.schema_of(pipeline.result_topic), registry), sink)
 
     async def _write_ahead(self, pipeline: PlannedPipeline, decoder: Decoder, sink: "Sink") -> None:
@@ -572,10 +572,10 @@ class Application:
         has_rules |= any(view.declared.alert for view in self._views_with_status("log"))
         self._services.wait_for_sinks([*topics, *([self._settings.kafka.topic(ALERTS_TOPIC)] if has_rules else [])])
 
-    def _replays_to_repeat(self, step: Step, pipeline: PlannedPipeline) -> list[EarlierReplay]:
+    def _replays_to_repeat(self, step: RebuildUnit, pipeline: PlannedPipeline) -> list[EarlierReplay]:
         s, rebuild = self._settings, self._deployment.rebuilds[step.name]
         with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
-            rows = StoredRows(session, s.cassandra.keyspace)
+            rows = KeyspaceReader(session, s.cassandra.keyspace)
             generation = self._deployment.generation(step.name)
             replays = replays_to_repeat(pipeline, rows.replays(step.name), generation)
             if rebuild.combines_partitions:
@@ -584,7 +584,7 @@ class Application:
                 replays += [EarlierReplay(begin, end, "unlimited", across_partitions=True)] if begin < LATEST_MS else []
         return replays
 
-    def _repeat_replays(self, steps: Sequence[Step], replays: Mapping[str, Sequence[EarlierReplay]]) -> None:
+    def _repeat_replays(self, steps: Sequence[RebuildUnit], replays: Mapping[str, Sequence[EarlierReplay]]) -> None:
         """Repeat the replays of some steps, and wait until workers have repaired what reads their rows."""
         replayed = [step for step in steps if replays.get(step.name)]
         for step in replayed:
@@ -595,12 +595,12 @@ class Application:
         if readers := [step for step in self._with_status("log") if not names.isdisjoint(step.upstream)]:
             self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, readers))
 
-    def _replay(self, step: Step, replay: EarlierReplay, archive: str | None) -> None:
+    def _replay(self, step: RebuildUnit, replay: EarlierReplay, archive: str | None) -> None:
         from fluvial.pipelines.replay.run import ReplayRun  # slow to import
 
         if not self._deployment.is_held(step.name):  # it compares its rows with the table's
             self._wait_for_sinks()
-        self._report(ProgressStep("replay", f"{step.name} from {iso_from_ms(replay.begin)}"))
+        self._report(ProgressUpdate("replay", f"{step.name} from {iso_from_ms(replay.begin)}"))
         request = ReplayRequest(
             step.name,
             replay.begin,
@@ -617,7 +617,7 @@ class Application:
                 f"several partitions. When they are closed, run `fluvial replay {step.name} --across-partitions --from …`"
             )
 
-    def _replay_sources(self, step: Step, replay: EarlierReplay) -> list[tuple[int, str | None]]:
+    def _replay_sources(self, step: RebuildUnit, replay: EarlierReplay) -> list[tuple[int, str | None]]:
         """Return from when to repeat a replay, and with which archive; the log comes last, because it has the newest records."""
         rebuild = self._deployment.rebuilds[step.name]
         begin = max(replay.begin, rebuild.horizon.complete_from) if rebuild.horizon else replay.begin
@@ -628,10 +628,10 @@ class Application:
             sources = [(begin, rebuild.archive), (max(begin, in_log.complete_from) if in_log else begin, None)]
         return [(begin, archive) for begin, archive in sources if begin < replay.end]
 
-    def _delete_old_rows(self, pipelines: Sequence[tuple[Step, PlannedPipeline]]) -> None:
+    def _delete_old_rows(self, pipelines: Sequence[tuple[RebuildUnit, PlannedPipeline]]) -> None:
         s = self._settings
         with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
-            planner, rows = self._planner(registry), StoredRows(session, s.cassandra.keyspace)
+            planner, rows = self._planner(registry), KeyspaceReader(session, s.cassandra.keyspace)
             old_rows = {step.name: self._old_rows(step, planner, rows) for step, _ in pipelines}
             for _, pipeline in pipelines:
                 schema = self._catalog.schema_of(pipeline.result_topic)
@@ -665,7 +665,7 @@ class Application:
             # Workers drop the state of a rule. If it were declared again before that, it would not fire again.
             self._services.correct_alerts()
         with cassandra_errors(), connected(s.cassandra, "write") as session:
-            RemovedAlerts(s, self._catalog, self._deployment, StoredRows(session, s.cassandra.keyspace)).resolve()
+            RemovedAlerts(s, self._catalog, self._deployment, KeyspaceReader(session, s.cassandra.keyspace)).resolve()
 
     def _mark_replacements(self, views: Sequence[PlannedView]) -> None:
         from fluvial.operations.apply.views.alerts import mark_replacement  # loads DuckDB
@@ -680,12 +680,12 @@ class Application:
         s = self._settings
         with cassandra_errors(), connected(s.cassandra, "read") as session:
             for view in views:
-                alerts = read_active_alerts(StoredRows(session, s.cassandra.keyspace), view.name)
+                alerts = read_active_alerts(KeyspaceReader(session, s.cassandra.keyspace), view.name)
                 plan = self._catalog.plans(view.name)[view.shuffle_topic]
                 asyncio.run(hand_over_alerts(s.kafka, plan, view.name, self._deployment.generation(view.name), alerts))
         self._services.wait_for_workers(RebuildProgress(s, self._deployment, views))
 
-    def _old_rows(self, step: Step, planner: RebuildPlanner, rows: StoredRows) -> OldRows:
+    def _old_rows(self, step: RebuildUnit, planner: RebuildPlanner, rows: KeyspaceReader) -> OldRows:
         name, rebuilds = step.name, self._deployment.rebuilds
         first = rebuilds.get((*step.upstream, name)[0])
         find_earliest = partial(self._find_earliest, planner, planner.event_topic(step), first.archive if first else "")
@@ -700,7 +700,7 @@ class Application:
         return min([planner.earliest_event_ms(topic, archive, enough_ms), *(ms for ms in former if ms is not None)])
 
     def _report_deleted(self, pipeline: str, deleted: int) -> None:
-        self._report(ProgressStep("old rows", f"{pipeline}: deleting {deleted:,}"))
+        self._report(ProgressUpdate("old rows", f"{pipeline}: deleting {deleted:,}"))
 
     def _planner(self, registry: Registry) -> RebuildPlanner:
         logs = read_logs(self._settings, self._catalog.plans(self._settings.worker.pipelines))

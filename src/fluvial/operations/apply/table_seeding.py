@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from fluvial.base.diagnostics import failpoints
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.transport.admin import KafkaAdmin, TopicShape
 from fluvial.base.transport.dead_letters import DeadLetter
@@ -290,7 +290,7 @@ class TableSeeding:
         shape = TopicShape("" if self._gets_new_log else self._former.log.topic_id, self._partition_count)
         stages = (self._begin_views(partition, forks) for partition in partitions)
         offsets = _write_seeds(self._settings, number, shape, stages)
-        self._report(ProgressStep(self._step.name, "ready: the workers can begin with its rows"))
+        self._report(ProgressUpdate(self._step.name, "ready: the workers can begin with its rows"))
         names = [*forks, *([self._step.name] if recipe.is_recorded else [])]
         ends = self._former.log.end_offsets
         return {

@@ -8,7 +8,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from fluvial.base.cassandra import connected
-from fluvial.base.diagnostics.progress import ProgressMeter, ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressMeter, ProgressUpdate, ReportProgress
 from fluvial.base.formats.columnar.records import EVERY_PARTITION
 from fluvial.base.formats.division import SLOT_BITS
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime
@@ -29,7 +29,7 @@ from fluvial.deployment.monitoring.incomplete import find_incomplete_views
 from fluvial.deployment.stores.losses import find_losses
 from fluvial.deployment.stores.saved_views import SavedViews
 from fluvial.errors import AuditError
-from fluvial.operations.audit.options import RowAuditOptions, RowSelection, WindowStarts
+from fluvial.operations.audit.options import AuditSelection, RowAuditOptions, WindowStarts
 from fluvial.operations.audit.pipeline_tables import (
     AuditedRows,
     AuditedTable,
@@ -407,7 +407,7 @@ class Auditor:
                 f"the sink is {rows:,} rows behind the result topics",
                 hint="wait until it has caught up, or increase --wait",
             )
-        self._report(ProgressStep("sink", f"ready: {f'{rows:,} rows not written yet' if rows else 'no lag'}"))
+        self._report(ProgressUpdate("sink", f"ready: {f'{rows:,} rows not written yet' if rows else 'no lag'}"))
         return {t: [p for p in behind if p.topic == t] for t in topics}
 
     def _replays(self, session: Any, pipeline: PlannedPipeline) -> list[ReplayRecord]:
@@ -422,7 +422,7 @@ class Auditor:
         self,
         ledger: Mapping[tuple[str, int, str], LedgerLine],
         positions: Mapping[tuple[str, int], GroupPosition],
-        selection: RowSelection,
+        selection: AuditSelection,
         replays: Mapping[str, Sequence[ReplayRecord]],
     ) -> list[tuple[PlannedPipeline, Recomputed]]:
         worker = self._settings.worker

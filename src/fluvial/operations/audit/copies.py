@@ -37,7 +37,7 @@ from fluvial.producers.convert.privacy import PrivacyRules, dry_run_keys, topic_
 from fluvial.producers.external.conversion import Converter, record_format
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
-from fluvial.producers.external.positions import Position, read_positions
+from fluvial.producers.external.positions import CopyPosition, read_positions
 from fluvial.producers.external.progress import offsets_between
 from fluvial.producers.external.sampling import read_cleanup_policy
 from fluvial.settings import Settings
@@ -139,7 +139,7 @@ class _SourceScan:
         self,
         comparison: CopyComparison,
         converters: Sequence[Converter],
-        position: Position,
+        position: CopyPosition,
         letters: Mapping[int, Mapping[int, int]],
     ) -> None:
         """``letters`` has the timestamp of each record with a dead letter, by partition and offset."""
@@ -198,7 +198,7 @@ class _CopyAuditor:
         registry: Registry,
         topic: Topic,
         schema: Mapping[str, Any],
-        position: Position,
+        position: CopyPosition,
         report: ReportProgress,
     ) -> None:
         self._kafka = settings.kafka

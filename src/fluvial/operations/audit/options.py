@@ -15,7 +15,7 @@ class WindowStarts:
 
 
 @dataclass(frozen=True, slots=True)
-class RowSelection:
+class AuditSelection:
     """The rows to audit: of all keys or of ``sample`` keys chosen by ``seed``, with windows in ``span``."""
 
     sample: int | None = None
@@ -27,7 +27,7 @@ class RowSelection:
 class RowAuditOptions:
     """Options for comparing rows: which ones, how to read them, how many differences to report, how long to wait."""
 
-    selection: RowSelection = field(default_factory=RowSelection)
+    selection: AuditSelection = field(default_factory=AuditSelection)
     consistency: str = "LOCAL_QUORUM"
     replicas: bool = False
     limit: int = 20

@@ -14,7 +14,7 @@ from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import bucket_from_ms
 from fluvial.base.transport.groups import GroupPosition
 from fluvial.errors import AuditError
-from fluvial.operations.audit.options import RowSelection
+from fluvial.operations.audit.options import AuditSelection
 from fluvial.pipelines.audit.log import AuditReader, Recomputed
 from fluvial.pipelines.oracle.comparison import (
     NODE_LOCAL,
@@ -103,7 +103,7 @@ class AuditedTable:
             ) from None
         self._everywhere = view.host is None or self._has_all()
 
-    def rows(self, selection: RowSelection, recomputed: Recomputed) -> Iterator[FoundRow]:
+    def rows(self, selection: AuditSelection, recomputed: Recomputed) -> Iterator[FoundRow]:
         """Yield the rows of the selected keys, from the partitions that can have selected windows.
 
         Raises:
@@ -142,7 +142,7 @@ class AuditedTable:
         key: bytes = self._reader.prepared.bind([values[name] for name in self._reader.partition_key]).routing_key
         return key
 
-    def _candidates(self, selection: RowSelection, recomputed: Recomputed) -> Iterator[FoundRow]:
+    def _candidates(self, selection: AuditSelection, recomputed: Recomputed) -> Iterator[FoundRow]:
         if recomputed.sample is None and selection.span.begin is None and selection.span.end is None:
             yield from self._reader.rows()
             return
@@ -150,7 +150,7 @@ class AuditedTable:
             if self._may_hold(tuple(partition), selection, recomputed):
                 yield from self._reader.partition(tuple(partition))
 
-    def _may_hold(self, partition: tuple[Any, ...], selection: RowSelection, recomputed: Recomputed) -> bool:
+    def _may_hold(self, partition: tuple[Any, ...], selection: AuditSelection, recomputed: Recomputed) -> bool:
         """Return whether a partition may contain selected rows, judging by its key."""
         named = dict(zip(self._reader.partition_key, map(plain, partition), strict=True))
         if kind := self._pipeline.table.bucket:
@@ -190,7 +190,7 @@ class AuditedRows:
 def compare_table(
     table: AuditedTable,
     view: ReadView,
-    selection: RowSelection,
+    selection: AuditSelection,
     recomputed: Recomputed,
     circumstances: AuditContext,
     limit: int,

@@ -14,7 +14,7 @@ from fluvial.base.archive.locations import file_client_at
 from fluvial.base.diagnostics.housekeeping import Housekeeping
 from fluvial.deployment.snapshots.capture import capture_snapshot
 from fluvial.deployment.snapshots.folder import SnapshotFolder
-from fluvial.deployment.snapshots.model import Snapshot, SnapshotSummary, TablePartition
+from fluvial.deployment.snapshots.model import Snapshot, SnapshotSummary, TablePartitionId
 from fluvial.deployment.snapshots.records import LastBackup, record_backup
 from fluvial.errors import LostFileError, StorageError
 from fluvial.operations.backups.checking import FileChecker
@@ -58,7 +58,7 @@ class CopiedPartition:
         failure: why the backup could not be updated.
     """
 
-    partition: TablePartition
+    partition: TablePartitionId
     table: ListedTable | None = None
     new_files: Sequence[StoredFile] = ()
     repaired_files: int = 0
@@ -177,7 +177,7 @@ class Backup:
         finally:
             self._remove_unwanted_files(snapshot)
 
-    def _copy_partition(self, partition: TablePartition, table: ListedTable | None) -> CopiedPartition:
+    def _copy_partition(self, partition: TablePartitionId, table: ListedTable | None) -> CopiedPartition:
         """Copy a partition unless that would lose rows. A failure leaves the other partitions their backup."""
         if self._is_ahead(partition, table):
             failure = (
@@ -211,7 +211,7 @@ class Backup:
                 raise
             self.refusal = self.refusal or error.message
 
-    def _is_ahead(self, partition: TablePartition, table: ListedTable | None) -> bool:
+    def _is_ahead(self, partition: TablePartitionId, table: ListedTable | None) -> bool:
         try:
             previous = read_list(self._target, self._target.table_folder(*partition))
         except LostFileError:  # the new list replaces the damaged one

@@ -107,6 +107,6 @@ class FileChecker:
                 yield LostFile(f"snapshot {summary.id}", problem)
             elif not summary.tail_gap:
                 try:
-                    folder.read(summary.id).read_tails()
+                    folder.read(summary.id).read_in_flight()
                 except LostFileError as error:
                     yield LostFile(f"snapshot {summary.id}", error.message)

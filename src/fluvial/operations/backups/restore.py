@@ -23,7 +23,7 @@ from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.deployment.snapshots.model import (
     RestoredTable,
     Snapshot,
-    TablePartition,
+    TablePartitionId,
     choose_tables,
     group_by_table,
     list_stored_files,
@@ -395,7 +395,7 @@ class Survey:
     def _find_present_erasure(self, table: ListedTable) -> int:
         """A checkpoint has had the erasures of the lists, unless these are further, and are chosen instead."""
         of_lists = self._folder_erasures.get(self.storage, 0)
-        has_checkpoint = TablePartition(table.name, table.partition) in self._checkpointed
+        has_checkpoint = TablePartitionId(table.name, table.partition) in self._checkpointed
         return max(self._kafka_erasure, of_lists) if has_checkpoint else of_lists
 
     def _require_erased(self, chosen: Sequence[_Candidate]) -> None:
@@ -445,7 +445,7 @@ class Survey:
         is_whole_log = table.topic_id == topic_log.topic_id and not any(topic_log.first_offsets[number : number + 1])
         if is_whole_log and not (rebuild and rebuild.differs_from_log):
             return False
-        if not sibling.is_foreign and (present := self.present.get(TablePartition(table.name, number))):
+        if not sibling.is_foreign and (present := self.present.get(TablePartitionId(table.name, number))):
             return bool(present.component["history"]["periods"])
         folders = [storage for storage, is_foreign in self._folders.items() if is_foreign == sibling.is_foreign]
         return any(storage.list_sizes(storage.table_folder(table.name, number)) for storage in folders)
@@ -466,11 +466,11 @@ class Survey:
 
     def _is_ahead_of_checkpoint(self, candidate: _Candidate) -> bool:
         table = candidate.table
-        checkpointed = self._checkpointed.get(TablePartition(table.name, table.partition))
+        checkpointed = self._checkpointed.get(TablePartitionId(table.name, table.partition))
         return not candidate.is_foreign and checkpointed is not None and table.progress > checkpointed.progress
 
     @cached_property
-    def _checkpointed(self) -> dict[TablePartition, ListedTable]:
+    def _checkpointed(self) -> dict[TablePartitionId, ListedTable]:
         return choose_tables((one for one in self._checkpoints if one.source != "list"), self.deployment)
 
     def _is_intact(self, component: Mapping[str, Any]) -> bool:

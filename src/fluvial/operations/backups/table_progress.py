@@ -18,7 +18,7 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.groups import GroupPosition, GroupProgress
 from fluvial.base.transport.ranges import read_range
 from fluvial.deployment.snapshots.capture import changes_rows
-from fluvial.deployment.snapshots.model import TablePartition
+from fluvial.deployment.snapshots.model import TablePartitionId
 from fluvial.errors import FluvialError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId
@@ -118,7 +118,7 @@ class TableProgress:
         failures = (failure for position in positions for failure in position.notes.failures)
         return next((failure.error for failure in failures if failure.consequence == NO_CHECKPOINT), None)
 
-    def find_lag(self, partition: TablePartition, table: ListedTable | None) -> Lag | None:
+    def find_lag(self, partition: TablePartitionId, table: ListedTable | None) -> Lag | None:
         """Return what the state of a partition lacks, if anything. ``table`` is None if nothing is stored."""
         history = TableHistory.from_json(table.component["history"]) if table else TableHistory()
         lags = [self._find_task_lag(partition, table)]
@@ -138,7 +138,7 @@ class TableProgress:
         stored_offset = dict(enumerate(history.origin_offsets)).get(position.partition, position.begin)
         return self._compare_with_log(position, max(stored_offset, position.committed))
 
-    def _find_task_lag(self, partition: TablePartition, table: ListedTable | None) -> Lag | None:
+    def _find_task_lag(self, partition: TablePartitionId, table: ListedTable | None) -> Lag | None:
         position = self.positions.get(partition)
         if position is None and self._router_positions.get(partition.name):
             return Lag("its task topic is lost, so it needs `fluvial apply`")
@@ -178,7 +178,7 @@ class TableProgress:
             )
         return None
 
-    def _find_checkpointed_tables(self) -> dict[TablePartition, StateId]:
+    def _find_checkpointed_tables(self) -> dict[TablePartitionId, StateId]:
         components = [
             (component["generation"], name.removeprefix(TABLE_PREFIX), stored.place)
             for stored in read_all_checkpoints(self._settings)
@@ -189,12 +189,12 @@ class TableProgress:
         ]
         # A table that has got another topic is still in the checkpoints of the former one, with a lower generation.
         components.sort(key=itemgetter(0))
-        return {TablePartition(name, place.partition): place for _, name, place in components}
+        return {TablePartitionId(name, place.partition): place for _, name, place in components}
 
-    def _read_positions(self, topics: Mapping[str, str]) -> dict[TablePartition, GroupPosition]:
+    def _read_positions(self, topics: Mapping[str, str]) -> dict[TablePartitionId, GroupPosition]:
         positions = GroupProgress(self._settings.kafka).positions(self._settings.worker.group, set(topics.values()))
         return {
-            TablePartition(name, position.partition): position
+            TablePartitionId(name, position.partition): position
             for name, topic in topics.items()
             for position in positions
             if position.topic == topic and not self._deployment.is_removed(TABLE_PREFIX + name)

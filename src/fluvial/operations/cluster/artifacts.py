@@ -21,7 +21,7 @@ from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Protocol
 
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.errors import ClusterError
 from fluvial.paths import cache_dir
 from fluvial.secret_texts import mask_credentials
@@ -206,7 +206,7 @@ def unpack(
     if target.is_dir():
         return target
     (archive,) = resolve([artifact], report, cache=cache, source=source)
-    report(ProgressStep("jars", f"unpacking {artifact.file_name}"))
+    report(ProgressUpdate("jars", f"unpacking {artifact.file_name}"))
     with locked(cache / "download.lock"):
         if not target.is_dir():
             partial = target.with_name(target.name + ".partial")
@@ -222,14 +222,14 @@ def unpack(
 
 def _fetch_all(artifacts: Sequence[Artifact], repository: Path, source: ArtifactSource, report: ReportProgress) -> None:
     total = len(artifacts)
-    report(ProgressStep("jars", f"downloading {total} files", 0, total))
+    report(ProgressUpdate("jars", f"downloading {total} files", 0, total))
     with ThreadPoolExecutor(PARALLEL_DOWNLOADS) as pool:
         futures = {pool.submit(_fetch, a, repository, source): a for a in artifacts}
         try:
             for done, future in enumerate(as_completed(futures), 1):
                 future.result()
                 report(
-                    ProgressStep(
+                    ProgressUpdate(
                         "jars", futures[future].file_name if done < total else f"{total} files downloaded", done, total
                     )
                 )

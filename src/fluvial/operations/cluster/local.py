@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP
 
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.errors import ClusterError
 from fluvial.operations.cluster.artifacts import read_lock, resolve, unpack
 from fluvial.operations.cluster.java import ClassArchive, find_java
@@ -126,15 +126,15 @@ class Starter:
             except ClusterError as e:
                 if not tries_left or not any(reason in str(e) for reason in JOIN_FAILURES):
                     raise
-            self.report(ProgressStep(server.name, "the other nodes did not respond in time, retrying"))
+            self.report(ProgressUpdate(server.name, "the other nodes did not respond in time, retrying"))
 
     def _start_once(self, server: Server) -> None:
         started = time.monotonic()
-        self.report(ProgressStep(server.name, "starting"))
+        self.report(ProgressUpdate(server.name, "starting"))
         server.prepare()
         launch = server.launch()
         classes = ClassArchive(launch.program or server.name.partition("-")[0], launch.argv)
-        argv = classes.recording_command(lambda message: self.report(ProgressStep(server.name, message)))
+        argv = classes.recording_command(lambda message: self.report(ProgressUpdate(server.name, message)))
         self._give_up_when_aborted()
         log = self.log_of(server.name)
         rotate_log(log)
@@ -170,7 +170,7 @@ class Starter:
                 f"{server.name} is not ready after {seconds}: {e}{quote_log(log)}", hint=f"see its log {log}"
             ) from None
         classes.save()
-        self.report(ProgressStep(server.name, f"ready after {time.monotonic() - started:.1f} s"))
+        self.report(ProgressUpdate(server.name, f"ready after {time.monotonic() - started:.1f} s"))
 
     def settle(self, servers: Mapping[str, Server]) -> None:
         """Wait until all brokers have joined, and all nodes see each other.
@@ -262,10 +262,10 @@ class LocalCluster:
             self._save(replace(state, settings={}))
             running = [name for name in state.servers if self.is_running(name)]
             for name in running:
-                report(ProgressStep(name, "stopping"))
+                report(ProgressUpdate(name, "stopping"))
             self._end(state.servers)
             for name in running:
-                report(ProgressStep(name, "stopped"))
+                report(ProgressUpdate(name, "stopped"))
         return running
 
     def wipe(self, report: ReportProgress = no_report) -> list[str]:
@@ -352,7 +352,7 @@ class LocalCluster:
                     avoided_ports |= {port for server in servers for port in server.ports.values()}
                 if is_new:  # no ring has stored its ports yet
                     self._save(replace(self._state(), servers={}))
-                report(ProgressStep("ports", "another program has taken a port meanwhile, starting again"))
+                report(ProgressUpdate("ports", "another program has taken a port meanwhile, starting again"))
 
     def _start_on_free_ports(
         self,
@@ -375,7 +375,7 @@ class LocalCluster:
                     nodes = [name for name in idle if name.startswith("cassandra-")]
                     if len(nodes) < 2:
                         raise
-                    report(ProgressStep("cassandra", "the nodes do not see each other, starting them again"))
+                    report(ProgressUpdate("cassandra", "the nodes do not see each other, starting them again"))
                     self._end(nodes)
                     starter.start_all({name: servers[name] for name in nodes})
                     settle(starter, servers)
@@ -411,7 +411,7 @@ class LocalCluster:
         had = {name: s.ports for name, s in before.servers.items()}
         ports = plan_ports(spec, had, set(running), picker, avoided_ports)
         for change in moved_ports(had, ports):
-            report(ProgressStep("ports", change))
+            report(ProgressUpdate("ports", change))
         servers = {name: running.get(name) or ServerState(ports[name]) for name in spec.names}
         state = replace(before, spec=spec, servers=servers)
         self._save(state)

@@ -24,7 +24,7 @@ from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
-from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from fluvial.stream_apps.views.messages.deletion_marks import DELETION_FORMAT, DeletionMark
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
 from fluvial.stream_apps.views.tables.completeness import TableLacks
@@ -78,7 +78,7 @@ class EventDeletion:
         self._catalog = self._catalog.with_division(deployment.division)
         self._table = self._catalog.tables[name]
         route_acknowledged_records(self._settings, self._catalog, name)
-        with TableReader(self._settings, self._catalog, name) as reader:
+        with StoredTableReader(self._settings, self._catalog, name) as reader:
             partitions = list(reader.read_tasks().values())
             tables = [partition.table for partition in partitions]
             selected = select_events(tables, reader.find_lacks(tables))
@@ -130,7 +130,7 @@ class EventDeletion:
             for partition, mark in marks:
                 await (await publisher.publish_records(topic, [mark.as_record(plan, partition)]))
 
-    def _count_removed(self, reader: TableReader) -> int:
+    def _count_removed(self, reader: StoredTableReader) -> int:
         """Apply the marks as workers do, because an expiry may have come before them."""
         counts = []
 

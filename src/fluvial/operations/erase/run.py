@@ -12,7 +12,7 @@ import numpy as np
 from fluvial.base.archive.erasing import count_archived, erase_archived
 from fluvial.base.archive.reader import Place
 from fluvial.base.cassandra import DRIVER_ERRORS, cassandra_errors, connected
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.formats.columnar.records import I64, RecordColumns
 from fluvial.base.query import describe_table, describe_tables
 from fluvial.base.query.tables import CATALOGUE, no_answer
@@ -46,10 +46,10 @@ from fluvial.operations.erase.remaining import (
     list_server_copies,
     remaining_in_topics,
 )
-from fluvial.operations.erase.tables import ExpectedRows, SubjectTables, TableRows
+from fluvial.operations.erase.tables import ErasedTableRows, ExpectedRows, SubjectTables
 from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics, upstream_topics
+from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows
 from fluvial.operations.erase.views.run import ViewErasure
-from fluvial.operations.erase.views.stored_rows import StoredRows
 from fluvial.pipelines.erasure import AggregateErasure
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import stored_ids
@@ -88,7 +88,7 @@ class Erasure:
             SettingsError: pseudonyms of the value cannot be computed.
             FluvialError: Kafka does not answer.
         """
-        self._stored = StoredRows(settings, catalog, name)
+        self._stored = CheckpointedRows(settings, catalog, name)
         if catalog.tables and not self._stored.types:
             self._stored.read_checkpoints()  # only these know a column that is no longer declared
         column_types = list(self._stored.types.values() or former_types)
@@ -110,7 +110,7 @@ class Erasure:
         self._existing_topics: frozenset[str] = frozenset()
         self._ids_in_use: set[bytes] = set()
         self._expected = ExpectedRows(name)
-        self._tables: list[TableRows] = []
+        self._tables: list[ErasedTableRows] = []
         self._unsearched_tables: list[str] = []
         self._archived: list[tuple[Place, str]] = []
         # The record keys of its versions, by the topic of each lookup.
@@ -159,7 +159,7 @@ class Erasure:
         store_erased_ids(kafka, self._catalog, self._subject.field, self._subject.ids)
         with self._matchers() as matchers:
             for place, topic in self._archived:
-                report(ProgressStep("archive", f"{topic} in {place}"))
+                report(ProgressUpdate("archive", f"{topic} in {place}"))
                 erase_archived(place, topic, matchers[topic].in_archived)
             for partition, arrivals in self._views.mark(matchers):
                 self._offsets[partition].append(np.setdiff1d(arrivals, self._erased_before.get(partition, ())))
@@ -325,7 +325,7 @@ class Erasure:
             async for batch in source.read(bounds):
                 count += await asyncio.to_thread(self._add_records, matcher, await asyncio.to_thread(batch.columns))
                 done += batch.next_offset - batch.first_offset
-                report(ProgressStep(matcher.topic.name, "reading", min(done, total), total))
+                report(ProgressUpdate(matcher.topic.name, "reading", min(done, total), total))
         return count
 
     def _add_records(self, matcher: RecordMatcher, records: RecordColumns) -> int:
@@ -407,7 +407,7 @@ class Erasure:
                 if isinstance(table, ViewQueryTable):
                     self._has_views = True
                     continue
-                report(ProgressStep("tables", table.name))
+                report(ProgressUpdate("tables", table.name))
                 try:
                     rows = tables.find(table, lifetime_of(table.name, lifetimes))
                 except DRIVER_ERRORS as e:
@@ -429,7 +429,7 @@ class Erasure:
         with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
             tables = SubjectTables(session, self._subject, self._catalog.select_results())
             for rows in self._tables:
-                report(ProgressStep("tables", rows.table.name))
+                report(ProgressUpdate("tables", rows.table.name))
                 rows.expect(self._expected.offsets[rows.table.name], self._generation_of(rows.table.name))
                 try:
                     generation = tables.delete(rows, until_ms, self._generation_of(rows.table.name))
@@ -450,7 +450,7 @@ class Erasure:
     def _find_in_archives(self, matchers: dict[str, RecordMatcher], report: ReportProgress) -> Iterator[Found]:
         for place in self._archives:
             for topic, matcher in matchers.items():
-                report(ProgressStep("archive", f"{topic} in {place}"))
+                report(ProgressUpdate("archive", f"{topic} in {place}"))
                 if count := count_archived(place, topic, matcher.in_archived):
                     self._archived.append((place, topic))
                     yield Found(f"{topic} in {place}", "archived records", count)

@@ -43,7 +43,7 @@ Key = tuple[Any, ...]
 
 
 @dataclass(slots=True)
-class TableRows:
+class ErasedTableRows:
     """The rows of an id in one table.
 
     Attributes:
@@ -75,7 +75,7 @@ class TableRows:
         self.written = max(self.written, written or 0)
         self.newest_ms = max(self.newest_ms, ms_from_datetime(moment))
 
-    def merge(self, other: "TableRows") -> None:
+    def merge(self, other: "ErasedTableRows") -> None:
         """Add other rows of the same table."""
         self.keys |= other.keys
         self.last_written |= other.last_written
@@ -92,14 +92,14 @@ class SubjectTables:
         self._subject = subject
         self._pipelines = pipelines
 
-    def find(self, table: QueryTable, lifetime: Lifetime | None) -> TableRows | None:
+    def find(self, table: QueryTable, lifetime: Lifetime | None) -> ErasedTableRows | None:
         """Return the subject's rows of a table; None if the table has no key column with ids."""
         is_partitioned_by_id = self._subject.field in _key_names(table)
         if not is_partitioned_by_id and self._subject.field not in table.then and table.name != ALERTS:
             return None
         expired = expired_range(self._session, table, lifetime)
         read = self._find_partitions if is_partitioned_by_id and table.bucket else self._find_single_rows
-        rows = TableRows(table)
+        rows = ErasedTableRows(table)
         parts = read_around_expired(partial(read, table), expired)
         for part in parts:
             rows.merge(part)
@@ -110,7 +110,7 @@ class SubjectTables:
             rows.keys |= _partitions_between(table, rows.series, *expired)
         return rows
 
-    def delete(self, rows: TableRows, until_ms: int, worker_generation: int) -> int:
+    def delete(self, rows: ErasedTableRows, until_ms: int, worker_generation: int) -> int:
         """Delete rows and series up to a time. Return the highest generation that cannot write them again."""
         delete = self._delete_windows if rows.table.bucket else self._delete_latest
         generation = delete(rows, until_ms, worker_generation)
@@ -119,7 +119,7 @@ class SubjectTables:
             delete_series(self._session, rows.table.keyspace, rows.table.name, text, max(until_ms, 365 * DAY_MS))
         return generation
 
-    def _delete_latest(self, rows: TableRows, until_ms: int, worker_generation: int) -> int:
+    def _delete_latest(self, rows: ErasedTableRows, until_ms: int, worker_generation: int) -> int:
         table = rows.table
         where = " AND ".join(f"{protect_name(name)} = ?" for name in (*table.partition_columns, *table.then))
         statement = self._session.prepare(f"DELETE FROM {table.cql_name} USING TIMESTAMP ? WHERE {where}")  # noqa: S608 (quoted)
@@ -127,7 +127,7 @@ class SubjectTables:
         execute_concurrent_with_args(self._session, statement, values, CONCURRENCY)
         return max(worker_generation, generation_of(rows.written))
 
-    def _delete_windows(self, rows: TableRows, until_ms: int, worker_generation: int) -> int:
+    def _delete_windows(self, rows: ErasedTableRows, until_ms: int, worker_generation: int) -> int:
         table = rows.table
         by_row = self._subject.field not in _key_names(rows.table)
         conditions = [f"{protect_name(name)} = ?" for name in table.partition_columns]
@@ -148,8 +148,8 @@ class SubjectTables:
         execute_concurrent_with_args(self._session, statement, values, CONCURRENCY)
         return generation
 
-    def _find_partitions(self, table: QueryTable, times: TimeSlice) -> TableRows:
-        rows = TableRows(table)
+    def _find_partitions(self, table: QueryTable, times: TimeSlice) -> ErasedTableRows:
+        rows = ErasedTableRows(table)
         position = _key_names(table).index(self._subject.field)
         partitions = select_partitions(self._session, table, times)
         rows.keys = {key for key in partitions if str(key[position]) in self._subject.ids}
@@ -159,8 +159,8 @@ class SubjectTables:
                 rows.add(moment, written)
         return rows
 
-    def _find_single_rows(self, table: QueryTable, times: TimeSlice) -> TableRows:
-        rows = TableRows(table)
+    def _find_single_rows(self, table: QueryTable, times: TimeSlice) -> ErasedTableRows:
+        rows = ErasedTableRows(table)
         primary_key = [*table.partition_columns, *table.clustering_columns]
         names = list(dict.fromkeys([*primary_key, table.time, *(["pipeline"] if table.name == ALERTS else [])]))
         for *values, written in times.read_rows(self._session, CqlSelect(table, names, [_write_time(table)])):
@@ -195,7 +195,7 @@ class SubjectTables:
 
 
 class ExpectedRows:
-    """The keys of the rows that an id's records lead to, by table, in the form of `TableRows`.
+    """The keys of the rows that an id's records lead to, by table, in the form of `ErasedTableRows`.
 
     They must be deleted too, although a worker or sink may only write them later. Of tables of latest events, ``offsets`` has
     the last offset of each primary key instead.

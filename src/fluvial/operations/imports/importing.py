@@ -32,11 +32,18 @@ from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.event_order import EventSorter
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportPlan, ImportRequest, plan_import
-from fluvial.producers.files.importing import FileProgress, FileSummary, Importer, Series, SeriesCounter, dry_run_file
+from fluvial.producers.files.importing import (
+    FileProgress,
+    FileSummary,
+    ImportedSeries,
+    Importer,
+    SeriesCounter,
+    dry_run_file,
+)
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
-from fluvial.producers.ticks import BrokerClock, broker_clock, clock_from, completion_ticks, read_newest_timestamp
+from fluvial.producers.ticks import TopicClock, broker_clock, clock_from, completion_ticks, read_newest_timestamp
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.current_horizons import read_current_horizons
@@ -59,7 +66,7 @@ class ImportSummary:
     ticks: int
     seconds: float
     pseudonyms: Sequence[str]
-    series: Sequence[Series] = ()
+    series: Sequence[ImportedSeries] = ()
     notes: Sequence[str] = ()
 
     @property
@@ -139,7 +146,7 @@ async def import_files(
         encoder = Encoder(into.schema, into.schema_id(registry))
     # Events after a lost one would advance the watermark. The lost one would then be late when the import is repeated.
     async with Publisher(settings.kafka, gapless=True) as publisher:
-        worker_check, clock = None, BrokerClock()
+        worker_check, clock = None, TopicClock()
         if into.declared:
             clock = await broker_clock(publisher, into.topic)
             worker_check = build_worker_check(settings, catalog, into.topic, clock)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.bad_ranges import BadRangeError
 from fluvial.base.transport.deployment import read_deployment
@@ -104,11 +104,11 @@ class Services:
                     f"services do not notice the change: {', '.join(running)}",
                     hint=f"stop those of an earlier version, and those started with `faust`; {_AGAIN}",
                 )
-            self._report(ProgressStep("services", "waiting until they follow the change"))
+            self._report(ProgressUpdate("services", "waiting until they follow the change"))
             time.sleep(next(pauses))
         self._outdated_patience_seconds = 0.0  # only checkpoints of the new revision count
         if members:
-            self._report(ProgressStep("services", "ready: they follow the change"))
+            self._report(ProgressUpdate("services", "ready: they follow the change"))
 
     def wait_for_workers(
         self, progress: RebuildProgress, title: str = "rebuild", written_views: Sequence[str] = ()
@@ -142,9 +142,9 @@ class Services:
                 activity = "waiting for workers with the current declarations"
             elif backlog.pause:
                 activity = f"paused: {backlog.pause}"
-            self._report(ProgressStep(title, f"{backlog.name}: {activity}", backlog.done, backlog.total))
+            self._report(ProgressUpdate(title, f"{backlog.name}: {activity}", backlog.done, backlog.total))
             time.sleep(next(pauses))
-        self._report(ProgressStep(title, "ready: the workers have caught up"))
+        self._report(ProgressUpdate(title, "ready: the workers have caught up"))
 
     def correct_alerts(self) -> None:
         """Do what running workers do by themselves: correct the alerts that have waited for rows to be in their tables."""

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from fluvial.errors import FluvialError
-from fluvial.stream_apps.views.deployment.table_reader import PendingRead, TableReader
+from fluvial.stream_apps.views.deployment.table_reader import PendingRead, StoredTableReader
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 
@@ -13,7 +13,7 @@ class FormerRows:
     Writing must work without access to the stored table, so only its methods raise a `FluvialError`.
     """
 
-    def __init__(self, open_reader: Callable[[], TableReader]) -> None:
+    def __init__(self, open_reader: Callable[[], StoredTableReader]) -> None:
         self._open_reader = open_reader
         self._state: PendingRead | list[StoredTable] | FluvialError
         self.may_have_horizon = True

@@ -40,7 +40,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.table_schemas import find_event_time
-from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
@@ -57,7 +57,7 @@ class _Destination:
     privacy: PrivacyRules
     check: WorkerCheck | None
     decoder: Decoder
-    open_reader: Callable[[], TableReader]
+    open_reader: Callable[[], StoredTableReader]
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +174,7 @@ class TableWriter:
             privacy,
             build_worker_check(settings, self._catalog, name, clock_ms),
             Decoder(topic.schema, StaticSchemas({schema_id: topic.schema})),
-            cache(lambda: self._readers.enter_context(TableReader(settings, self._catalog, table.name))),
+            cache(lambda: self._readers.enter_context(StoredTableReader(settings, self._catalog, table.name))),
         )
 
     async def _publish(self, topic: str, batches: Sequence[EncodedEvents]) -> None:

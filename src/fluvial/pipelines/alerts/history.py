@@ -20,7 +20,7 @@ from fluvial.base.query.tables import all_series
 from fluvial.base.transport.groups import GroupProgress, Patience
 from fluvial.pipelines.declare.alert_rules import AlertRule
 from fluvial.pipelines.engine.layout import NO_TIME
-from fluvial.pipelines.operators.alerts.corrections.evaluation import StoredRows
+from fluvial.pipelines.operators.alerts.corrections.evaluation import FinalKeyRows
 from fluvial.pipelines.operators.alerts.state import ALERT_ROW, AlertRows
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.serving.alerts.stored import TABLE
@@ -62,7 +62,7 @@ class StoredHistory:
 
     def final_rows(
         self, pipeline: PlannedPipeline, column: str, key: Sequence[str], begin: int, end: int
-    ) -> StoredRows:
+    ) -> FinalKeyRows:
         """Return the rows of a key that start in a range.
 
         Raises:
@@ -71,15 +71,15 @@ class StoredHistory:
         fields = dict(zip(pipeline.key, key, strict=True))
         clustering = pipeline.table.clustering
         names = list(dict.fromkeys(["window_start", "window_end", column, "final", *clustering]))
-        parts = [StoredRows(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0))]
+        parts = [FinalKeyRows(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0))]
         for rows in self._read(pipeline.table.name, _series(pipeline, key), names, begin, end):
             is_selected = pc.and_(rows["final"], rows[column].is_valid())
             for name in clustering:
                 is_selected = pc.and_(is_selected, pc.equal(rows[name].cast(pa.string()), fields[name]))
             rows = rows.filter(is_selected)
             start, stop = (rows[name].cast(pa.int64()).to_numpy() for name in ("window_start", "window_end"))
-            parts.append(StoredRows(start, stop, rows[column].to_numpy().astype(np.float64)))
-        return StoredRows(*(np.concatenate(arrays) for arrays in zip(*parts, strict=True)))
+            parts.append(FinalKeyRows(start, stop, rows[column].to_numpy().astype(np.float64)))
+        return FinalKeyRows(*(np.concatenate(arrays) for arrays in zip(*parts, strict=True)))
 
     def first_start(self, pipeline: PlannedPipeline, key: Sequence[str]) -> int | None:
         """Return the start of the hour of a key's first row, from the catalogue of series.

@@ -20,7 +20,7 @@ from fluvial.base.transport.groups import GroupPosition
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.ledger.balance import SideTopicCount
 from fluvial.errors import AuditError
-from fluvial.operations.audit.options import RowSelection, WindowStarts
+from fluvial.operations.audit.options import AuditSelection, WindowStarts
 from fluvial.pipelines.oracle.from_kafka import (
     KafkaMessage,
     RegistryUnreachableError,
@@ -236,7 +236,7 @@ class SourceRecompute:
     upstream_partitions: int
     max_ahead_ms: int
     deployment: DeploymentRecord
-    selection: RowSelection
+    selection: AuditSelection
     replayed: Mapping[str, Sequence[WindowStarts]] = field(default_factory=dict)
     repaired: Collection[tuple[str, int]] = ()
     samples: dict[str, Sample] = field(default_factory=dict)

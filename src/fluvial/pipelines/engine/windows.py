@@ -19,7 +19,7 @@ from fluvial.pipelines.aggregates.named import state_column
 from fluvial.pipelines.declare.pipelines import UPSTREAM_IDENTITY
 from fluvial.pipelines.declare.windows import Latest, Session, Window
 from fluvial.pipelines.engine.aligned_windows import AlignedWindows
-from fluvial.pipelines.engine.dirty import NEVER_FLUSHED, DirtyMarks
+from fluvial.pipelines.engine.dirty import NEVER_FLUSHED, DirtyFlags
 from fluvial.pipelines.engine.key_ids import IdTranslation
 from fluvial.pipelines.engine.latest import LatestEvents
 from fluvial.pipelines.engine.layout import (
@@ -139,8 +139,8 @@ class Aggregation:
         # Previews have already waited upstream.
         self._table = Destination(pipeline.name, 0.0 if previews else pipeline.early_ms / 1000)
         # The revision of a window is its count. That of a key is the offset after its last batch.
-        self._window_marks = DirtyMarks() if pipeline.early_ms and kind is AlignedWindows else None
-        self._key_marks: dict[Destination, DirtyMarks] = defaultdict(DirtyMarks)
+        self._window_flags = DirtyFlags() if pipeline.early_ms and kind is AlignedWindows else None
+        self._key_flags: dict[Destination, DirtyFlags] = defaultdict(DirtyFlags)
         self._key_revisions = no_places(0)
         self._has_batches = False
         # The windows that the end of a backlog has published as of `last_offset`.
@@ -155,7 +155,7 @@ class Aggregation:
         self._note_published(rows)
         deleted = self._delete_former_starts(inputs)
         # Until keys have marks, they need no revisions: the first flush publishes all of them.
-        if self._key_marks:
+        if self._key_flags:
             self._key_revisions = grown(self._key_revisions, self._keys.count, no_places)
             self._key_revisions[inputs.key[inputs.key >= 0]] = self.last_offset + 1
         states = {name: rows.aggregates[name] for name in self._state_columns}
@@ -172,7 +172,7 @@ class Aggregation:
         rows["key"], rows["offset"] = inputs.key[records], inputs.offset[records]
         rows["start"], rows["end"] = starts, self.pipeline.window.end_of(starts)
         # A session whose row is deleted must not be missing for a whole interval.
-        self._key_marks[self._table].mark_urgent(rows["key"])
+        self._key_flags[self._table].mark_urgent(rows["key"])
         return self.columns(Rows(rows, {}))
 
     def process_backlog(self, batch: StageBatch) -> Aggregated:
@@ -223,8 +223,8 @@ class Aggregation:
                 return None
             case FlushReason.TIMER if self.has_previews or (self.pipeline.window.is_merging and self.pipeline.early_ms):
                 source, rows = self._flush_keys(request.now, self._table)
-            case FlushReason.TIMER if self._window_marks:
-                rows = self._flush_windows(request.now, self._window_marks)
+            case FlushReason.TIMER if self._window_flags:
+                rows = self._flush_windows(request.now, self._window_flags)
             case FlushReason.TIMER | FlushReason.END_OF_BACKLOG:
                 rows = self._flush_backlog()
             case FlushReason.END_OF_RUN:
@@ -232,30 +232,30 @@ class Aggregation:
                 rows = source._flush_all()
         return source.columns(rows) if rows else None
 
-    def _flush_windows(self, now: float, marks: DirtyMarks) -> Rows | None:
+    def _flush_windows(self, now: float, flags: DirtyFlags) -> Rows | None:
         """Return the rows of the windows that have been dirty for ``early_ms`` (R37)."""
         windows = self.windows.arrays.windows
         revisions = np.where(windows["key"] >= 0, windows["count"], 0)
-        slots = marks.take_due(revisions, now - self.pipeline.early_ms / 1000 - GRACE_SECONDS)
+        slots = flags.take_due(revisions, now - self.pipeline.early_ms / 1000 - GRACE_SECONDS)
         if self._has_batches:  # the first one may have waited for long
-            marks.flushed_at = now
+            flags.flushed_at = now
         return self._early_rows(slots)
 
     def _flush_keys(self, now: float, destination: Destination) -> tuple["Aggregation", Rows | None]:
         """Return the rows of all open windows of dirty keys (R37, R49), with the aggregation that made them."""
-        marks = self._key_marks[destination]
+        flags = self._key_flags[destination]
         copy_seconds = self.state_bytes() / COPIED_BYTES_PER_SECOND if self.has_previews else 0.0
         deadline = now - max(destination.interval_seconds, copy_seconds)
-        if marks.flushed_at > deadline:
-            return self, self._rows_of_keys(marks.take_urgent())
-        keys = marks.take_due(self._key_revisions, deadline)
-        if marks.flushed_offset == NEVER_FLUSHED:
+        if flags.flushed_at > deadline:
+            return self, self._rows_of_keys(flags.take_urgent())
+        keys = flags.take_due(self._key_revisions, deadline)
+        if flags.flushed_offset == NEVER_FLUSHED:
             keys = np.arange(self._keys.count)
-        elif not len(keys) and (self._previews is None or self._previews.newest <= marks.flushed_offset):
+        elif not len(keys) and (self._previews is None or self._previews.newest <= flags.flushed_offset):
             return self, None
-        source, preview_keys = self._with_previews(marks.flushed_offset)
-        marks.flushed_at = now
-        marks.flushed_offset = self.last_offset
+        source, preview_keys = self._with_previews(flags.flushed_offset)
+        flags.flushed_at = now
+        flags.flushed_offset = self.last_offset
         return source, source._rows_of_keys(np.append(keys, preview_keys))
 
     def _flush_backlog(self) -> Rows | None:
@@ -276,9 +276,9 @@ class Aggregation:
         return self._early_rows(np.flatnonzero(is_due))
 
     def _note_published(self, rows: Rows) -> None:
-        if self._window_marks and rows:
+        if self._window_flags and rows:
             # The next window in the slot of a final one begins with no events.
-            self._window_marks.note_published(rows["slot"], np.where(rows["final"], 0, rows["count"]))
+            self._window_flags.note_published(rows["slot"], np.where(rows["final"], 0, rows["count"]))
 
     def _rows_of_keys(self, keys: I64) -> Rows | None:
         return (
@@ -363,8 +363,8 @@ class Aggregation:
         self._record_keys = record_keys
         self.windows.keep_keys(ids, owners)
         self._key_revisions = grown(self._key_revisions, self._keys.count, no_places)[ids]
-        for marks in self._key_marks.values():
-            marks.keep(ids)
+        for flags in self._key_flags.values():
+            flags.keep(ids)
         columns = self.key_columns(ids)
         self._keys = Interner(self._keys.fields)
         self._keys.ids(columns)

@@ -16,7 +16,7 @@ from fluvial.base.formats.row_versions import MAX_OFFSET
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.deployment import Rebuild
 from fluvial.base.transport.publisher import Publisher
-from fluvial.deployment.changes.stored_rows import ALL_TIMES, LATEST_MS, StoredRows, numbers
+from fluvial.deployment.changes.stored_rows import ALL_TIMES, LATEST_MS, KeyspaceReader, numbers
 from fluvial.pipelines.alerts.check import publish_alerts
 from fluvial.pipelines.operators.alerts.corrections.messages import request_records
 from fluvial.pipelines.plan.planned import PlannedPipeline
@@ -36,7 +36,7 @@ class OldRows:
     """The rows of older generations in the range that a finished rebuild has computed. Methods block."""
 
     def __init__(
-        self, settings: Settings, rows: StoredRows, rebuild: Rebuild, generation: int, find_earliest: FindEarliest
+        self, settings: Settings, rows: KeyspaceReader, rebuild: Rebuild, generation: int, find_earliest: FindEarliest
     ) -> None:
         self._settings = settings
         self._rows = rows

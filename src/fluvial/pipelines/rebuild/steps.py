@@ -9,7 +9,7 @@ from fluvial.pipelines.plan.steps import reader_of
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class RebuildUnit:
     """A pipeline, or a declared rekeyed topic.
 
     Attributes:
@@ -33,14 +33,14 @@ class Step:
         return (self.input_topic, self.right_topic) if self.right_topic else (self.input_topic,)
 
 
-def plan_steps(pipelines: Sequence[PlannedPipeline]) -> dict[str, Step]:
+def plan_steps(pipelines: Sequence[PlannedPipeline]) -> dict[str, RebuildUnit]:
     """Return the steps of some pipelines by name, each after those that it reads."""
     declared: dict[str, PlannedPipeline | PlannedRekey] = {
         p.rekey.topic: p.rekey for p in pipelines if p.rekey is not None
     }
     declared |= {p.name: p for p in pipelines}
     sources = {p.result_topic: p.source for p in pipelines}
-    steps: dict[str, Step] = {}
+    steps: dict[str, RebuildUnit] = {}
     for pipeline in pipelines:
         names = _steps_of(pipeline, pipelines)
         for place, name in enumerate(names):
@@ -52,12 +52,12 @@ def plan_steps(pipelines: Sequence[PlannedPipeline]) -> dict[str, Step]:
             )
             join = step.stream_join if isinstance(step, PlannedPipeline) else None
             inputs = join.topics if join else (sources.get(topic, topic),)
-            steps.setdefault(name, Step(name, step, tuple(names[:place]), *inputs))
+            steps.setdefault(name, RebuildUnit(name, step, tuple(names[:place]), *inputs))
     return steps
 
 
 def with_dependents(
-    steps: Mapping[str, Step], reasons: Mapping[str, Sequence[str]], same_rows: Collection[str] = ()
+    steps: Mapping[str, RebuildUnit], reasons: Mapping[str, Sequence[str]], same_rows: Collection[str] = ()
 ) -> dict[str, list[str]]:
     """Return the reasons for rebuilding each step, including that it reads a rebuilt one.
 

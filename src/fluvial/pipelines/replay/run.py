@@ -12,7 +12,7 @@ from typing import Any
 
 from fluvial.base.cassandra import close, connect
 from fluvial.base.cassandra.future_timestamps import require_writable_generation
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, format_duration, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, format_duration, no_report
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.query import QueryTable, describe_table
 from fluvial.base.transport.admin import partition_counts
@@ -159,7 +159,7 @@ class ReplayRun:
                 if not dry and not record.finished:  # there is nothing to resume
                     await asyncio.to_thread(records.update, replace(record, status=REFUSED))
                 raise
-            self._report(ProgressStep("compare", f"with the rows of {table.name}"))
+            self._report(ProgressUpdate("compare", f"with the rows of {table.name}"))
             is_settled = await scan
             destination = None if dry else await self._open_destination(stack, registry)
             merges_sessions = pipeline.window.is_merging and not self._side
@@ -342,7 +342,7 @@ class ReplayRun:
     def _report_reading(self, progress: ReadProgress) -> None:
         left = progress.total - progress.done
         text = f"{progress.per_second:,.0f} records/s, {left:,} to go, {format_duration(progress.eta_seconds)} left"
-        self._report(ProgressStep("read", text if left else "ready: all records", progress.done, progress.total))
+        self._report(ProgressUpdate("read", text if left else "ready: all records", progress.done, progress.total))
 
 
 async def _cancel(task: "asyncio.Task[Any]") -> None:

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.columnar.records import I64, Column, Longs, Mask, take_columns
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
@@ -58,13 +58,13 @@ async def publish_in_chunks(destination: Destination, recomputed: Correction, ch
 async def wait_for_sink(settings: Settings, topic: str, verb: str, report: ReportProgress) -> bool:
     """Wait until the sink has written the current records of a result topic; return False if it is stopped or stuck."""
 
-    def report_step(step: ProgressStep) -> None:
+    def report_step(step: ProgressUpdate) -> None:
         report(replace(step, message=f"{verb} {topic}: {step.message}"))
 
     patience = Patience(stalled_seconds=STUCK_SECONDS, memberless_seconds=MEMBERLESS_SECONDS)
     if await GroupProgress(settings.kafka).wait_for_sink(settings.sink.group, [topic], patience, report_step):
         return False
-    report(ProgressStep("sink", f"ready: all records of {topic}"))
+    report(ProgressUpdate("sink", f"ready: all records of {topic}"))
     return True
 
 
@@ -155,7 +155,7 @@ class RowWriter:
                 record = await asyncio.to_thread(self._records.update, record)
             verb = "" if self._destination is not None else "would be "
             message = f"{verb}{len(rows):,} rows of partition {partition}"
-            self._report(ProgressStep("write", message, done, len(spool.partitions)))
+            self._report(ProgressUpdate("write", message, done, len(spool.partitions)))
         return record
 
     def _compare(self, columns: Columns, present: pa.Table, record: ReplayRecord) -> tuple[I64, pa.Table]:

@@ -38,7 +38,7 @@ def count_scan_threads(threads: int) -> int:
     return max(2, threads // 2)
 
 
-class Lane:
+class ThreadShare:
     """The threads for one kind of work, which are a part of a pool."""
 
     def __init__(self, pool: ThreadPoolExecutor, queue: FairQueue) -> None:
@@ -68,11 +68,11 @@ class Lane:
             cancelled.set()
 
 
-class ScanLane(Lane):
+class ScanLane(ThreadShare):
     """The threads for scans, which also take turns with SQL statements while there are lookups."""
 
     async def run(self, key: str | None, work: Callable[..., T], *arguments: Any) -> T:
-        """See `Lane.run`."""
+        """See `ThreadShare.run`."""
         return await super().run(key, SCAN_TURNS.run, partial(work, *arguments))
 
 
@@ -90,7 +90,7 @@ class Capacity:
 
     def __init__(self, pool: ThreadPoolExecutor, threads: int, max_open: int) -> None:
         self.lookups = LookupQueue(LOOKUP_SLOTS, WAIT_SECONDS, _refuse_waiting)
-        self.queries = Lane(pool, FairQueue(threads, WAIT_SECONDS, _refuse_waiting))
+        self.queries = ThreadShare(pool, FairQueue(threads, WAIT_SECONDS, _refuse_waiting))
         # A stream waits for each of its chunks, and must not end because others are slow.
         self.scans = ScanLane(pool, FairQueue(count_scan_threads(threads), None, _refuse_waiting))
         self._max_open = max_open

@@ -39,7 +39,7 @@ from fluvial.base.query.plan import NoAnswerError, QueryTooLargeError
 from fluvial.errors import FluvialError
 from fluvial.pipelines.declare.windows import AlignedWindow, Window
 from fluvial.serving.api.access import ReadAccess
-from fluvial.serving.api.capacity import Lane
+from fluvial.serving.api.capacity import ThreadShare
 from fluvial.serving.api.formats import MEDIA_TYPES, Format, join_texts, json_columns
 from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
 from fluvial.serving.api.problems import ApiError
@@ -477,7 +477,7 @@ def _is_settled(planned: PlannedQuery, found: list[Page]) -> bool:
 class ChunkReader:
     """An iterator whose steps run in threads, one at a time. It can be closed during a step."""
 
-    def __init__(self, made: Iterator[bytes], lane: Lane, key_name: str | None) -> None:
+    def __init__(self, made: Iterator[bytes], lane: ThreadShare, key_name: str | None) -> None:
         self._made = made
         self._lane = lane
         self._key_name = key_name

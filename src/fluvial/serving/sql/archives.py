@@ -19,7 +19,7 @@ from fluvial.serving.sql.conditions import MAX_MS, MIN_MS, Alternative, Conditio
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import has_prefix
-from fluvial.serving.sql.sources import BATCH_ROWS, Advance, Permissions, Scan, Source
+from fluvial.serving.sql.sources import BATCH_ROWS, Advance, Permissions, Source, TableScan
 from fluvial.stream_apps.declare.topics import Topic
 
 # The estimate is based on at most so many files.
@@ -45,7 +45,7 @@ def may_be_archived(location: str, topic: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class ArchivedTopic:
+class ArchiveFiles:
     """The files of a topic at a path or URL. ``content`` is what they must contain, ``command`` what writes such files."""
 
     location: str
@@ -59,7 +59,7 @@ class ArchivedResults(Source):
 
     def __init__(self, location: str, topic: str, stored: ResultSource) -> None:
         command = f"fluvial archive --results {stored.table.name}"
-        self._archive = ArchivedTopic(location, topic, "results", command)
+        self._archive = ArchiveFiles(location, topic, "results", command)
         self.schema = stored.schema
         # All versions of a row have the same key and time, so conditions on these keep all of them or none.
         self.key, self.time, self.zone = stored.key, stored.time, stored.zone
@@ -70,7 +70,7 @@ class ArchivedResults(Source):
             f"(PARTITION BY {identity} ORDER BY generation DESC, source_offset DESC, final NULLS FIRST)"
         )
 
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """List the files."""
         columns = demand.columns | {*self._identity, *_VERSION}
         schema = pa.schema([field for field in self.schema if field.name in columns])
@@ -86,7 +86,7 @@ class ArchivedEvents(Source):
         from fluvial.base.formats.avro.sql_values import column_of
         from fluvial.base.formats.avro.tables import TableRules
 
-        self._archive = ArchivedTopic(location, name, "events", f"fluvial archive {name} --to ARCHIVE --decoded")
+        self._archive = ArchiveFiles(location, name, "events", f"fluvial archive {name} --to ARCHIVE --decoded")
         if table := TableRules.of(avro):
             declared = {**table.types, TOMBSTONE: parse_sql_type("BOOLEAN")} if table.primary_key else table.types
             types = {column_name(name): sql_array(column_of([], kind), kind).type for name, kind in declared.items()}
@@ -99,7 +99,7 @@ class ArchivedEvents(Source):
         time = column_name(topic.event_time)
         self.time = time if isinstance(types.get(time), pa.TimestampType) else None
 
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """List the files."""
         columns = demand.columns | {*self.key, *filter(None, [self.time])}
         schema = pa.schema([field for field in self.schema if field.name in columns])
@@ -118,12 +118,12 @@ def _event_type(avro: Any) -> pa.DataType | None:
     return pa.binary() if kind == "text" and base in ("bytes", "fixed") else _TYPES.get(kind)
 
 
-class ArchiveScan(Scan):
+class ArchiveScan(TableScan):
     """Reads the columns of ``schema``. ``in_files`` has their names in the files, where these differ."""
 
     def __init__(
         self,
-        archive: ArchivedTopic,
+        archive: ArchiveFiles,
         source: Source,
         schema: pa.Schema,
         condition: Condition,

@@ -15,7 +15,7 @@ from typing import Any, Self
 import pyarrow as pa
 
 from fluvial.base.cassandra import connected
-from fluvial.base.diagnostics.progress import REPORT_SECONDS, ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import REPORT_SECONDS, ProgressUpdate, ReportProgress, no_report
 from fluvial.base.formats.quoting import quote_name
 from fluvial.base.query.key_lookups.rows import LookupRows
 from fluvial.base.query.key_lookups.statements import BlockingSession, LoopSession, run_blocking
@@ -34,10 +34,10 @@ from fluvial.serving.sql.functions import refuse_calls
 from fluvial.serving.sql.gaps import FilledResultTable
 from fluvial.serving.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
 from fluvial.serving.sql.saved import Parse, SavedDefinitions
-from fluvial.serving.sql.sources import Permissions, Scan, Source, WholeTable
+from fluvial.serving.sql.sources import Permissions, Source, TableScan, WholeTable
 from fluvial.serving.sql.statements import References, check_text, find_position, find_references, nested_too_deeply
-from fluvial.serving.sql.store import CassandraStore, Store
-from fluvial.serving.sql.tables import SqlTable, StoredTables, find_tables
+from fluvial.serving.sql.store import CassandraStore, ResultStore
+from fluvial.serving.sql.tables import QueryableTable, StoredTables, find_tables
 from fluvial.serving.sql.views.key_lookups import look_up_statement
 from fluvial.serving.sql.views.lookup_text import Dialect, parse_lookup
 from fluvial.serving.sql.views.saved_readers import list_view_readers
@@ -140,7 +140,7 @@ class Database:
         settings: Settings,
         catalog: Catalog,
         *,
-        store: Store | None = None,
+        store: ResultStore | None = None,
         functions: Sequence[Function[..., Any]] = (),
         declared_views: Collection[str] = (),
     ) -> None:
@@ -157,7 +157,7 @@ class Database:
         # By the name of a saved query and the columns of its tables.
         self._saved_schemas: dict[tuple[str, tuple[pa.Schema, ...]], pa.Schema] = {}
         self._deployment = (settings, catalog)
-        self._tables: tuple[float, Mapping[str, SqlTable]] = (-math.inf, {})
+        self._tables: tuple[float, Mapping[str, QueryableTable]] = (-math.inf, {})
         self._sandboxes = SandboxPool(settings.sql.memory_mb, settings.sql.concurrency, functions)
         self._session = None if store else session
         self._key_lookups: dict[bool, KeyLookups] = {}
@@ -381,7 +381,7 @@ class Database:
             sources[call.name] = FilledResultTable(readable[call.table.lower()].source(), call)
         return sources
 
-    def _readable(self, permissions: Permissions) -> dict[str, SqlTable]:
+    def _readable(self, permissions: Permissions) -> dict[str, QueryableTable]:
         if time.monotonic() >= self._tables[0]:
             # Statements that were written before tables were stored must keep their meaning.
             existing = self._stored.tables | self._find_tables()
@@ -391,7 +391,7 @@ class Database:
         tables = sorted(self._tables[1].items())
         return {name: table for name, table in tables if not table.permission or permissions.may_read(table.permission)}
 
-    def _missing(self, name: str, readable: Mapping[str, SqlTable], position: int | None) -> StatementError:
+    def _missing(self, name: str, readable: Mapping[str, QueryableTable], position: int | None) -> StatementError:
         hint = f"the tables are {', '.join(other for other in readable if not other.startswith(RAW_PREFIX))}"
         if name in self._tables[1]:
             if (permission := self._tables[1][name].permission or "").startswith(RAW_PREFIX):
@@ -412,7 +412,7 @@ class _Reader:
         self._options = options
         self._deadline = deadline
         self._max_read = options.max_read or 0
-        self._scans: dict[str, Scan] = {
+        self._scans: dict[str, TableScan] = {
             name: sources[name].scan(demand, options.permissions, lambda _: deadline.check())
             for name, demand in demands.items()
         }
@@ -465,7 +465,7 @@ class _Reader:
             if time.monotonic() >= due:
                 due, has_reported = time.monotonic() + REPORT_SECONDS, True
                 self._options.report(
-                    ProgressStep(table, f"{rows:,} rows read, per cent", min(int(100 * done), 99), 100)
+                    ProgressUpdate(table, f"{rows:,} rows read, per cent", min(int(100 * done), 99), 100)
                 )
 
         for batch in scan.batches(advance):
@@ -476,7 +476,7 @@ class _Reader:
                 raise self._refusal(f"has read {rows:,} rows of {table}", name, scan.estimate_rows())
             yield batch
         if has_reported:
-            self._options.report(ProgressStep(table, f"ready: {rows:,} rows read"))
+            self._options.report(ProgressUpdate(table, f"ready: {rows:,} rows read"))
 
     def _refusal(self, what: str, name: str, rows: float) -> TooMuchToReadError:
         source = self._sources[name]
@@ -535,7 +535,7 @@ def _create_table(name: str, source: Source) -> str:
     return f"CREATE TABLE {quote_name(name)} ({', '.join(columns)});"
 
 
-def _select_rows(source: Source, scan: Scan, registered: str) -> str | None:
+def _select_rows(source: Source, scan: TableScan, registered: str) -> str | None:
     """Return the query that makes a table of the rows that are read for it; None if they need none."""
     select = source.view and source.view.format(rows=quote_name(registered))
     if not source.sql_types:

@@ -16,8 +16,8 @@ from fluvial.serving.sql.conditions import MAX_MS, MIN_MS
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.errors import StatementError
 from fluvial.serving.sql.results import ResultSource, table_schema
-from fluvial.serving.sql.series import Series, catalogued_series, series_filter
-from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
+from fluvial.serving.sql.series import DistinctSeries, catalogued_series, series_filter
+from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
 from fluvial.serving.sql.statements import FilledTable
 from fluvial.serving.sql.store import SERIES_SCHEMA
 
@@ -46,7 +46,7 @@ class FilledResultTable(Source):
         self.time = stored.table.time
         self.zone = stored.zone
 
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Find the series, including those without rows in the range."""
         if any(alternative.begin == MIN_MS or alternative.end == MAX_MS for alternative in demand.condition):
             raise StatementError(
@@ -62,8 +62,8 @@ class FilledResultTable(Source):
         return _FilledScan(self, demand, catalogued_series(table, pa.concat_tables(shards), condition, prefix))
 
 
-class _FilledScan(Scan):
-    def __init__(self, source: FilledResultTable, demand: Demand, series: Series) -> None:
+class _FilledScan(TableScan):
+    def __init__(self, source: FilledResultTable, demand: Demand, series: DistinctSeries) -> None:
         self._source = source
         self._series = series
         self._columns = tuple(name for name in source.schema.names if name in demand.columns or name == source.time)

@@ -17,9 +17,9 @@ from fluvial.pipelines.declare.windows import Window
 from fluvial.serving.alerts.stored import TABLE as ALERTS
 from fluvial.serving.sql.conditions import Condition, listed_keys
 from fluvial.serving.sql.demands import Demand
-from fluvial.serving.sql.series import Series, catalogued_series, listed_series, series_filter
-from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
-from fluvial.serving.sql.store import Partitions, Reading, Store
+from fluvial.serving.sql.series import DistinctSeries, catalogued_series, listed_series, series_filter
+from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
+from fluvial.serving.sql.store import Partitions, ResultStore, ScanOptions
 from fluvial.stream_apps.declare.tables import MAX_PARTITION_ROWS
 
 # Up to this number of buckets per key, reading them all is quicker than asking the catalogue which ones exist.
@@ -40,7 +40,7 @@ def table_schema(table: QueryTable) -> pa.Schema:
 class ResultSource(Source):
     """A table in Cassandra. ``window`` is that of its pipeline, if that is declared."""
 
-    def __init__(self, store: Store, table: QueryTable, window: Window | None) -> None:
+    def __init__(self, store: ResultStore, table: QueryTable, window: Window | None) -> None:
         self.store = store
         self.table = table
         self.window = window
@@ -49,11 +49,11 @@ class ResultSource(Source):
         self.time = table.time or None
         self.zone = window.time_zone if window else None
 
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Find the partitions to read."""
         return ResultScan(self, demand, permissions, advance)
 
-    def spread_series(self, series: Series) -> Series:
+    def spread_series(self, series: DistinctSeries) -> DistinctSeries:
         """Return each series once for each range of partitions that can have its rows."""
         return series
 
@@ -69,7 +69,7 @@ class ResultSource(Source):
 class _Reads:
     """The partitions of some series: of each, ``counts`` buckets from the bucket number ``first``."""
 
-    def __init__(self, source: ResultSource, series: Series) -> None:
+    def __init__(self, source: ResultSource, series: DistinctSeries) -> None:
         self._table = table = source.table
         self._unit = BUCKET_DTYPES[table.bucket or "day"]
         series = source.spread_series(series)
@@ -123,7 +123,7 @@ class _Reads:
         return None if self._table.bucket is None else start
 
 
-class ResultScan(Scan):
+class ResultScan(TableScan):
     """Reads the cells of the partitions that can have demanded rows."""
 
     def __init__(self, source: ResultSource, demand: Demand, permissions: Permissions, advance: Advance) -> None:
@@ -160,7 +160,7 @@ class ResultScan(Scan):
         needed |= {"pipeline", "key"} if self._filters_alerts else set()
         # In the table's order, so that there are fewer statements to prepare.
         columns = [name for name in table.cell_types if name in needed]
-        reading = Reading(table, columns, lambda done: advance(done / reads.total), self._demand.stops_early)
+        reading = ScanOptions(table, columns, lambda done: advance(done / reads.total), self._demand.stops_early)
         for batch in self._source.store.read(reading, reads.grouped()):
             if self._filters_alerts:
                 alerts = zip(batch["pipeline"].to_pylist(), batch["key"].to_pylist(), strict=True)

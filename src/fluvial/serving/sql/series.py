@@ -16,8 +16,8 @@ from fluvial.base.formats.parsing.timestamps import datetime_from_ms
 from fluvial.base.query import QueryError, QueryTable, key_text, parse_key
 from fluvial.serving.sql.conditions import MAX_MS, MIN_MS, Condition, listed_keys, time_ranges
 from fluvial.serving.sql.demands import Demand
-from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
-from fluvial.serving.sql.store import SERIES_SCHEMA, SeriesFilter, Store
+from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
+from fluvial.serving.sql.store import SERIES_SCHEMA, ResultStore, SeriesFilter
 
 MAX_PREFIXES = 8
 # Keys of other types have several text forms.
@@ -25,7 +25,7 @@ _ONE_TEXT_FORM = ("text", "int", "bigint")
 
 
 @dataclass(frozen=True, slots=True)
-class Series:
+class DistinctSeries:
     """Distinct series of a table, with the times (epoch ms) of their rows and of those that a condition can select.
 
     Attributes:
@@ -43,10 +43,10 @@ class Series:
     def __len__(self) -> int:
         return len(self.first)
 
-    def filter(self, keep: Mask) -> "Series":
+    def filter(self, keep: Mask) -> "DistinctSeries":
         """Return some of the series."""
         keys = self.keys.filter(pa.array(keep)) if self.keys.num_columns else self.keys
-        return Series(keys, self.first[keep], self.after[keep], self.begin[keep], self.end[keep])
+        return DistinctSeries(keys, self.first[keep], self.after[keep], self.begin[keep], self.end[keep])
 
     def key_tuples(self) -> list[tuple[Any, ...]]:
         """Return the keys."""
@@ -69,13 +69,15 @@ def series_filter(table: QueryTable, condition: Condition, prefix: str) -> Serie
     return SeriesFilter(prefixes=sorted(key_text([text]) for text in prefixes))
 
 
-def listed_series(table: QueryTable, keys: Sequence[tuple[Any, ...]], condition: Condition, prefix: str) -> Series:
+def listed_series(
+    table: QueryTable, keys: Sequence[tuple[Any, ...]], condition: Condition, prefix: str
+) -> DistinctSeries:
     """Return those of some keys that pass, without knowing whether they have rows."""
     columns = {name: pa.array([key[i] for key in keys], arrow_type(kind)) for i, (name, kind) in enumerate(table.key)}
     return _select(pa.table(columns), np.full(len(keys), MIN_MS), np.full(len(keys), MAX_MS), condition, prefix)
 
 
-def catalogued_series(table: QueryTable, entries: pa.Table, condition: Condition, prefix: str) -> Series:
+def catalogued_series(table: QueryTable, entries: pa.Table, condition: Condition, prefix: str) -> DistinctSeries:
     """Return the series among entries of the catalogue that pass.
 
     Raises:
@@ -105,12 +107,12 @@ def has_prefix(ids: Any, prefix: str) -> Any:
     return pc.starts_with(ids.cast(pa.string()), prefix)
 
 
-def _select(keys: pa.Table, first: I64, after: I64, condition: Condition, prefix: str) -> Series:
+def _select(keys: pa.Table, first: I64, after: I64, condition: Condition, prefix: str) -> DistinctSeries:
     begin, end = time_ranges(condition, keys, len(first))
     keep = begin < end
     if prefix:
         keep &= np.asarray(has_prefix(keys.column(0), prefix), np.bool_) if keys.num_columns else False
-    return Series(keys, first, after, begin, end).filter(keep)
+    return DistinctSeries(keys, first, after, begin, end).filter(keep)
 
 
 def _parse(texts: pa.Array, kind: str, table: str) -> pa.Array:
@@ -140,11 +142,11 @@ class SeriesList(Source):
         min(first_seen) FILTER (has_hours) AS first_seen, max(last_seen) FILTER (has_hours) AS last_seen
         FROM (SELECT *, (first_seen > last_seen) IS NOT TRUE AS has_hours FROM {rows}) GROUP BY ALL"""
 
-    def __init__(self, store: Store, tables: Sequence[QueryTable]) -> None:
+    def __init__(self, store: ResultStore, tables: Sequence[QueryTable]) -> None:
         self._store = store
         self._tables = tables
 
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Plan the reading of the catalogue for the demanded tables."""
         names = pa.table({"table_name": pa.array([table.name for table in self._tables], pa.string())})
         begin, end = time_ranges(demand.condition, names, len(names))
@@ -157,8 +159,8 @@ class SeriesList(Source):
         return _SeriesScan(self._store, tables, key_text([permissions.prefix]))
 
 
-class _SeriesScan(Scan):
-    def __init__(self, store: Store, tables: Sequence[QueryTable], prefix: str) -> None:
+class _SeriesScan(TableScan):
+    def __init__(self, store: ResultStore, tables: Sequence[QueryTable], prefix: str) -> None:
         self._store = store
         self._tables = tables
         self._prefix = prefix

@@ -32,7 +32,7 @@ class Permissions:
     may_read_alert: Callable[[str, str], bool] = lambda _pipeline, _key: True
 
 
-class Scan(ABC):
+class TableScan(ABC):
     """The planned reading of a table.
 
     Attributes:
@@ -81,7 +81,7 @@ class Source(ABC):
         return nullcontext()
 
     @abstractmethod
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Plan the reading of at least the demanded rows, and of none that the caller may not read.
 
         Raises:
@@ -96,12 +96,12 @@ class WholeTable(Source):
         self.schema = schema
         self._load = load
 
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Load the table."""
         return _LoadedScan(self._load().select(self.schema.names).cast(self.schema))
 
 
-class _LoadedScan(Scan):
+class _LoadedScan(TableScan):
     def __init__(self, rows: pa.Table) -> None:
         self._rows = rows
         self.most_rows = len(rows)

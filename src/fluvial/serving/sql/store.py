@@ -70,7 +70,7 @@ class Partitions:
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class ScanOptions:
     """How partitions are read. ``done`` is told the number of partitions of each completed request."""
 
     table: QueryTable
@@ -79,7 +79,7 @@ class Reading:
     stops_early: bool = False
 
 
-class Store(Protocol):
+class ResultStore(Protocol):
     """The result tables. All methods raise `fluvial.base.query.QueryError` if they cannot be read."""
 
     def tables(self) -> Sequence[QueryTable]:
@@ -91,7 +91,7 @@ class Store(Protocol):
     def count(self, table: QueryTable, partitions: Sequence[Partitions]) -> int:
         """Return the number of rows in the partitions of the first keys."""
 
-    def read(self, reading: Reading, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
+    def read(self, reading: ScanOptions, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
         """Yield the rows of some partitions."""
 
     def pages(self, query: Query) -> Iterator[Page]:
@@ -102,7 +102,7 @@ class Store(Protocol):
 
 
 class CassandraStore:
-    """Implements `Store`."""
+    """Implements `ResultStore`."""
 
     def __init__(self, session: Any, keyspace: str) -> None:
         self._session = session
@@ -161,7 +161,7 @@ class CassandraStore:
                 reader = KeyRangeReader(self._session, CqlSelect(table, table.with_primary_key()))
                 return sum(page.rows for _, page in read_ahead(reader.read, ranges, AHEAD))
 
-    def read(self, reading: Reading, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
+    def read(self, reading: ScanOptions, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
         """Yield the rows of some partitions, of which `AHEAD` requests are read at a time."""
         table = reading.table
         needed = dict.fromkeys((*reading.columns, *table.clustering_columns))
@@ -274,7 +274,7 @@ def _key_range(table: QueryTable, group: Partitions, keys: Sequence[tuple[Any, .
 
 
 def _decode(
-    reading: Reading, regular: Sequence[str], varying: int | None, pages: Sequence[tuple[tuple[Any, ...], RawPage]]
+    reading: ScanOptions, regular: Sequence[str], varying: int | None, pages: Sequence[tuple[tuple[Any, ...], RawPage]]
 ) -> pa.RecordBatch:
     """Return the rows of some pages, each with a key. The parts of keys that a page lacks are the same in all its rows."""
     table = reading.table

@@ -15,7 +15,7 @@ from fluvial.serving.sql.archives import ArchivedEvents, ArchivedResults, may_be
 from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import SeriesList
 from fluvial.serving.sql.sources import Source, WholeTable
-from fluvial.serving.sql.store import Store
+from fluvial.serving.sql.store import ResultStore
 from fluvial.serving.sql.views.saved_readers import LazyViewReader
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -27,7 +27,7 @@ SERIES = "series"
 
 
 @dataclass(frozen=True, slots=True)
-class SqlTable:
+class QueryableTable:
     """A table, and the name under which an API key must include it; None if all may read their part of it.
 
     ``is_listed`` returns whether lists of tables include it; blocking.
@@ -52,14 +52,14 @@ class StoredTables:
         self._catalog = catalog
         self._sources: dict[str, StoredTableSource] = {}
         self._lock = threading.Lock()
-        self.tables: dict[str, SqlTable] = {}
+        self.tables: dict[str, QueryableTable] = {}
         self.external_names = {raw_permission(name) for name, table in catalog.tables.items() if table.source}
         for name, table in catalog.tables.items():
             source = partial(self._open, name)
-            self.tables[name.lower()] = SqlTable(source, raw_permission(name))
+            self.tables[name.lower()] = QueryableTable(source, raw_permission(name))
             topic = table.topic.removeprefix(settings.kafka.topic_prefix).lower()
             for alias in (topic, raw_permission(name)):
-                self.tables.setdefault(alias, SqlTable(source, raw_permission(name), is_listed=lambda: False))
+                self.tables.setdefault(alias, QueryableTable(source, raw_permission(name), is_listed=lambda: False))
 
     def close(self) -> None:
         """Close the connections of all sources."""
@@ -77,8 +77,8 @@ class StoredTables:
 
 
 def find_tables(
-    store: Store, settings: Settings, catalog: Catalog, readers: Mapping[str, LazyViewReader]
-) -> dict[str, SqlTable]:
+    store: ResultStore, settings: Settings, catalog: Catalog, readers: Mapping[str, LazyViewReader]
+) -> dict[str, QueryableTable]:
     """Return all tables but the `StoredTables` by their names, which are in lower case.
 
     Raises:
@@ -86,7 +86,7 @@ def find_tables(
     """
     stored = store.tables()
     pipelines = {pipeline.table.name: pipeline for pipeline in catalog.pipelines}
-    tables = {SERIES: SqlTable(partial(SeriesList, store, stored), None)}
+    tables = {SERIES: QueryableTable(partial(SeriesList, store, stored), None)}
     for table in stored:
         if isinstance(table, ViewQueryTable):
             of_view = _view_tables(store, table, settings, catalog, readers.get(table.name))
@@ -95,32 +95,32 @@ def find_tables(
             continue
         pipeline = pipelines.get(table.name)
         result = cache(partial(ResultSource, store, table, pipeline.window if pipeline else None))
-        tables[table.name.lower()] = SqlTable(result, table.name)
+        tables[table.name.lower()] = QueryableTable(result, table.name)
         if (location := settings.cassandra.results_archive) and pipeline and table.bucket is not None:
             archived = partial(ArchivedResults, location, pipeline.result_topic, result())
             is_listed = cache(partial(may_be_archived, location, pipeline.result_topic))
-            tables.setdefault(f"archived_{table.name.lower()}", SqlTable(archived, table.name, is_listed))
+            tables.setdefault(f"archived_{table.name.lower()}", QueryableTable(archived, table.name, is_listed))
     for name, lookup in catalog.lookups.items():
-        tables.setdefault(name.lower(), SqlTable(partial(_lookup_table, settings, catalog, lookup), name))
+        tables.setdefault(name.lower(), QueryableTable(partial(_lookup_table, settings, catalog, lookup), name))
     if location := settings.sql.events_archive:
         for full_name, topic in catalog.event_topics.items():
             name = "events_" + re.sub(r"\W", "_", full_name.removeprefix(settings.kafka.topic_prefix)).lower()
             events = partial(ArchivedEvents, location, full_name, topic, catalog.schema_of(full_name))
-            tables.setdefault(name, SqlTable(events, name, cache(partial(may_be_archived, location, full_name))))
+            tables.setdefault(name, QueryableTable(events, name, cache(partial(may_be_archived, location, full_name))))
     return tables
 
 
 def _view_tables(
-    store: Store, table: QueryTable, settings: Settings, catalog: Catalog, reader: LazyViewReader | None
-) -> dict[str, SqlTable]:
+    store: ResultStore, table: QueryTable, settings: Settings, catalog: Catalog, reader: LazyViewReader | None
+) -> dict[str, QueryableTable]:
     from fluvial.serving.sql.views.sql import ArchivedView, ViewTable  # loads DuckDB
 
-    tables = {table.name.lower(): SqlTable(partial(ViewTable, store, table, reader), table.name)}
+    tables = {table.name.lower(): QueryableTable(partial(ViewTable, store, table, reader), table.name)}
     topic = next((view.result_topic for view in catalog.views if view.name == table.name), None)
     if (location := settings.cassandra.results_archive) and topic:
         archived = partial(ArchivedView, location, topic, store, table)
         is_listed = cache(partial(may_be_archived, location, topic))
-        tables[f"archived_{table.name.lower()}"] = SqlTable(archived, table.name, is_listed)
+        tables[f"archived_{table.name.lower()}"] = QueryableTable(archived, table.name, is_listed)
     return tables
 
 

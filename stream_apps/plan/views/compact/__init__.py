@@ -1,7 +1,7 @@
 """The *compact plan* of a view keeps no row for each event, where the regular plan of version 6 would. It allows a retention.
 
-It summarizes events right after their scan, so its first steps have frozen states. That takes further steps, and saves nothing
-if a summary has few events, so a view only runs it if a retention needs it. Neither plan depends on the retention.
+It summarizes events right after their scan, so its first stateful nodes have frozen states. That takes further steps, and saves
+nothing if a summary has few events, so a view only runs it if a retention needs it. Neither plan depends on the retention.
 
 event_paths     the nodes between events and the step that summarizes them
 event_values    which values of the events these nodes need

@@ -5,9 +5,9 @@ t >= date_trunc('month', now())     becomes     the day of t >= date_trunc('mont
 
 from dataclasses import replace
 
-from fluvial.stream_apps.plan.views.clock_steps import measure_step
 from fluvial.stream_apps.plan.views.compact.event_values import EventValues, is_bucket
 from fluvial.stream_apps.plan.views.nodes import Access, ClockFilter, Map, replace_columns
+from fluvial.stream_apps.plan.views.rounded_clocks import measure_step
 from fluvial.stream_apps.plan.views.syntax import column_of, parse_expression
 
 _START = "time_bucket({step}, {time})"

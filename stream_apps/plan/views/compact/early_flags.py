@@ -5,9 +5,9 @@ sales → join with shops → flag of the last hour      becomes     sales → f
 
 from dataclasses import replace
 
-from fluvial.stream_apps.plan.views.clock_steps import moves_in_steps
 from fluvial.stream_apps.plan.views.compact.event_paths import list_paths
 from fluvial.stream_apps.plan.views.nodes import ClockFilter, Map, Node, Recompute
+from fluvial.stream_apps.plan.views.rounded_clocks import moves_in_steps
 from fluvial.stream_apps.plan.views.syntax import parse_expression
 
 

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from fluvial.stream_apps.plan.views.builder import exchange, measure_interval
-from fluvial.stream_apps.plan.views.clock_steps import compares_calendar_parts
 from fluvial.stream_apps.plan.views.compact.clock_buckets import compare_buckets
 from fluvial.stream_apps.plan.views.compact.event_values import EventValues, NotCompactError
 from fluvial.stream_apps.plan.views.joins import plan_join
@@ -26,6 +25,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     columns_in,
     freezes_matches,
 )
+from fluvial.stream_apps.plan.views.rounded_clocks import compares_calendar_parts
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     arguments_of,

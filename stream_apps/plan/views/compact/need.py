@@ -1,6 +1,5 @@
 """Finds the regular plans that the compact rules may improve. Most views need not be planned a second time."""
 
-from fluvial.stream_apps.plan.views.clock_steps import moves_in_steps
 from fluvial.stream_apps.plan.views.compact.event_paths import has_events
 from fluvial.stream_apps.plan.views.compact.event_values import is_bucket
 from fluvial.stream_apps.plan.views.compact.stored_times import lacks_scope_time
@@ -8,6 +7,7 @@ from fluvial.stream_apps.plan.views.compact.wide_sums import is_wide
 from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.nodes import SUMMARIZING_KINDS, ClockFilter, Join, Recompute, ViewScan, is_time
 from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.rounded_clocks import moves_in_steps
 
 
 def stores_avoidable_events(view: PlannedView) -> bool:

@@ -2,7 +2,8 @@
 
     SELECT p.t FROM devices d, LATERAL (SELECT * FROM readings … LIMIT 1) p       reads only t and the key
 
-Otherwise a new column of the table would change the first step of the view, which could then not continue its frozen state.
+Otherwise a new column of the table would change the first stateful node of the view, which could then not continue its frozen
+state.
 """
 
 from collections.abc import Set

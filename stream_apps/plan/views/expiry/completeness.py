@@ -1,10 +1,10 @@
-"""Which rows of a view follow from the events that its tables still have, and from the frozen states of its first steps."""
+"""Which rows of a view follow from the events that its tables still have, and from its frozen states."""
 
 from collections.abc import Mapping, Sequence
 
 from fluvial.base.transport.deployment import FrozenRows
 from fluvial.stream_apps.plan.views.expiry.bounds import Bounds, find_next_value, fold_bounds, map_bounds, scan_bounds
-from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers, bound_event_time
 from fluvial.stream_apps.plan.views.expiry.frozen_matches import limit_to_unfrozen
 from fluvial.stream_apps.plan.views.expiry.links import (
@@ -28,7 +28,7 @@ from fluvial.stream_apps.plan.views.nodes import (
 )
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
-# For each frozen state, by the digest of its step: the time from which its rows are complete. None: all are.
+# For each frozen state, by the digest of its node: the time from which its rows are complete. None: all are.
 FrozenTimes = Mapping[str, int | None]
 
 
@@ -52,7 +52,11 @@ class Completeness:
         self.bounds: dict[Node, Bounds | None] = {}
         cutoffs = Frontiers(view, horizons, clock_ms).cutoffs if view.has_frozen_joins else {}
         for part in view.parts:
-            frozen_times = {step.node: frozen[step.digest] for step in list_first_steps(part) if step.digest in frozen}
+            frozen_times = {
+                stateful.node: frozen[stateful.digest]
+                for stateful in list_first_stateful_nodes(part)
+                if stateful.digest in frozen
+            }
             for node in part.nodes:
                 if node in given:
                     self.bounds[node] = given[node]

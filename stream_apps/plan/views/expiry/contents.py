@@ -1,4 +1,6 @@
-"""Says what the frozen state of a first step holds, in terms of its table. So an edited view can take from it what it needs.
+"""Says what the frozen state of a first stateful node holds, in terms of its table.
+
+So an edited view can take from it what it needs.
 
     SELECT meter, avg(power) … WHERE ok        totals of the events with field('ok'), by field('meter'):
                                                count(1), count(field('power')), sum(field('power'))
@@ -15,7 +17,7 @@ from typing import Any, NamedTuple, Self
 
 from fluvial.base.formats.quoting import quote_text
 from fluvial.stream_apps.plan.views.expiry.cutoffs import NodeCutoffs
-from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import FirstStatefulNode
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.mergeable import VARIANCES
 from fluvial.stream_apps.plan.views.nodes import (
@@ -71,8 +73,8 @@ class Value(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class StepContents:
-    """What a step stores.
+class FrozenContents:
+    """What a node stores.
 
     Attributes:
         has_events: whether it has single events. Otherwise it has the partial results of each group, or its last running totals.
@@ -91,7 +93,7 @@ class StepContents:
     required_fields: tuple[str, ...]
 
     def has_other_groups(self, target: Self) -> bool:
-        """Return whether several of its totals may belong to one group of another step."""
+        """Return whether several of its totals may belong to one group of another node."""
         return not set(self.groups) <= set(target.groups)
 
     def to_json(self) -> str:
@@ -116,24 +118,24 @@ class _Branch(NamedTuple):
         return _COLUMN.sub(lambda column: self.meanings.get(column[0], column[0]), text)
 
 
-def describe_contents(step: FirstStep, former_names: Mapping[str, str] = {}) -> StepContents | None:
-    """Return None for a step whose state only an equal step can use. The table's columns may have had other names."""
-    return _describe_contents(step, tuple(former_names.items()))
+def describe_contents(stateful: FirstStatefulNode, former_names: Mapping[str, str] = {}) -> FrozenContents | None:
+    """Return None for a node whose state only an equal node can use. The table's columns may have had other names."""
+    return _describe_contents(stateful, tuple(former_names.items()))
 
 
-def stores_events(step: FirstStep) -> bool:
-    """Return whether a step stores single events. Running totals only do so within a time bucket."""
-    if isinstance(step.node, RunningWindow):
-        frontiers = Frontiers(step.plan, {step.scan.table: _ANY_HORIZON_MS}, 0)
-        cutoff = frontiers.cutoffs.get(step.node, NodeCutoffs(())).output
+def stores_events(stateful: FirstStatefulNode) -> bool:
+    """Return whether a node stores single events. Running totals only do so within a time bucket."""
+    if isinstance(stateful.node, RunningWindow):
+        frontiers = Frontiers(stateful.plan, {stateful.scan.table: _ANY_HORIZON_MS}, 0)
+        cutoff = frontiers.cutoffs.get(stateful.node, NodeCutoffs(())).output
         return cutoff is None or not cutoff.kept_rows
-    return not isinstance(step.node, Accumulate | Fold | Reduce)
+    return not isinstance(stateful.node, Accumulate | Fold | Reduce)
 
 
-def list_stored_columns(step: FirstStep) -> list[str]:
-    """Return the columns that `StepContents.values` describes."""
-    node = step.node
-    if stores_events(step):
+def list_stored_columns(stateful: FirstStatefulNode) -> list[str]:
+    """Return the columns that `FrozenContents.values` describes."""
+    node = stateful.node
+    if stores_events(stateful):
         ranks = node.columns if isinstance(node, Leaders) else ()
         return list(dict.fromkeys([*node.inputs[0].columns, *ranks]))
     if isinstance(node, Accumulate):
@@ -141,23 +143,23 @@ def list_stored_columns(step: FirstStep) -> list[str]:
     return [column for column in node.select if _COLUMN.fullmatch(column)]
 
 
-def explain_inputs(step: FirstStep, former_names: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the meaning of each column from which a step computes its rows."""
-    branches = _trace_inputs(step.part, step.node, former_names)
-    columns = step.node.inputs[0].columns
-    if isinstance(step.node, Fold):
-        columns = (*step.node.groups, *step.node.arguments)
+def explain_inputs(stateful: FirstStatefulNode, former_names: Mapping[str, str]) -> Mapping[str, str]:
+    """Return the meaning of each column from which a node computes its rows."""
+    branches = _trace_inputs(stateful.part, stateful.node, former_names)
+    columns = stateful.node.inputs[0].columns
+    if isinstance(stateful.node, Fold):
+        columns = (*stateful.node.groups, *stateful.node.arguments)
     return {column: _BRANCH.join(branch.explain(column) for branch in branches) for column in columns}
 
 
 @lru_cache(1024)
-def _describe_contents(step: FirstStep, renames: tuple[tuple[str, str], ...]) -> StepContents | None:
-    part = step.part
-    node = step.node
+def _describe_contents(stateful: FirstStatefulNode, renames: tuple[tuple[str, str], ...]) -> FrozenContents | None:
+    part = stateful.part
+    node = stateful.node
     former_names = dict(renames)
     branches = _trace_inputs(part, node, former_names)
-    columns = list_stored_columns(step)
-    if stores_events(step):
+    columns = list_stored_columns(stateful)
+    if stores_events(stateful):
         [branch] = branches
         values = [Value(branch.meanings.get(column, "rank"), part.types[column]) for column in columns]
     elif isinstance(node, RunningWindow):
@@ -177,8 +179,8 @@ def _describe_contents(step: FirstStep, renames: tuple[tuple[str, str], ...]) ->
         return None
     scans = [one for one in list_nodes(node) if isinstance(one, Scan)]
     fields = {former_names.get(name, name): (scan, column) for scan in scans for column, name in scan.fields.items()}
-    return StepContents(
-        stores_events(step),
+    return FrozenContents(
+        stores_events(stateful),
         _BRANCH.join(selections),
         tuple(_BRANCH.join(branch.explain(column) for branch in branches) for column in groups),
         tuple(values),

@@ -18,7 +18,7 @@ from fluvial.stream_apps.plan.views.expiry.bounds import (
     scan_bounds,
 )
 from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff, NodeCutoffs
-from fluvial.stream_apps.plan.views.expiry.first_steps import reads_input_again, skip_maps
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import reads_input_again, skip_maps
 from fluvial.stream_apps.plan.views.expiry.frozen_matches import freeze_join, freeze_total
 from fluvial.stream_apps.plan.views.expiry.links import TimeLink, find_clock_bound, list_links, list_output_times
 from fluvial.stream_apps.plan.views.nodes import (

@@ -2,7 +2,7 @@
 
 readings → median by site        becomes        readings → keep meter, site, power → median by site
 
-That node is a first step, so erasures, rebuilds and snapshots reach the expired events through its frozen state.
+That node is a first stateful node, so erasures, rebuilds and snapshots reach the expired events through its frozen state.
 It is planned even while the table has no retention, because adding or removing one must not change a plan.
 """
 

@@ -6,7 +6,7 @@ from functools import lru_cache
 from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff, NodeCutoffs
-from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.expiry.links import find_clock_bound, rejects_old_rows
 from fluvial.stream_apps.plan.views.nodes import SUMMARIZING_KINDS, ClockFilter, KeptEvents, Node, Recompute, Scan
@@ -98,9 +98,16 @@ class Lifetimes:
         view = self._view
         horizons = {table.name: clock_ms - table.retention_ms for table in self._tables}
         frontiers = Frontiers(view, horizons, clock_ms)
-        steps = [step for part in view.parts for step in list_first_steps(part) if step.node in self.derived]
-        cutoffs = {step.digest: frontiers.cutoffs.get(step.node, NodeCutoffs(())).output for step in steps}
-        if not any(cutoffs[step.digest] and step.node.kind in SUMMARIZING_KINDS for step in steps):
+        stateful_nodes = [
+            stateful
+            for part in view.parts
+            for stateful in list_first_stateful_nodes(part)
+            if stateful.node in self.derived
+        ]
+        cutoffs = {
+            stateful.digest: frontiers.cutoffs.get(stateful.node, NodeCutoffs(())).output for stateful in stateful_nodes
+        }
+        if not any(cutoffs[stateful.digest] and stateful.node.kind in SUMMARIZING_KINDS for stateful in stateful_nodes):
             return False
         frozen = {digest: cutoff.time if cutoff else None for digest, cutoff in cutoffs.items()}
         completeness = Completeness(view, horizons, frozen, clock_ms)
@@ -110,7 +117,7 @@ class Lifetimes:
 
 
 def list_lasting_totals(views: Iterable[PlannedView]) -> set[str]:
-    """Return the digests of the first steps whose frozen totals some views need for ever."""
+    """Return the digests of the first stateful nodes whose frozen totals some views need for ever."""
     return {digest for view in views for digest in _list_lasting_totals(view)}
 
 
@@ -118,5 +125,5 @@ def list_lasting_totals(views: Iterable[PlannedView]) -> set[str]:
 def _list_lasting_totals(view: PlannedView) -> tuple[str, ...]:
     if not Lifetimes(view).needs_all_totals():
         return ()
-    steps = (step for part in view.parts for step in list_first_steps(part))
-    return tuple(step.digest for step in steps if step.node.kind in SUMMARIZING_KINDS)
+    stateful_nodes = (stateful for part in view.parts for stateful in list_first_stateful_nodes(part))
+    return tuple(stateful.digest for stateful in stateful_nodes if stateful.node.kind in SUMMARIZING_KINDS)

@@ -39,7 +39,7 @@ class ResetGroups:
 
 
 def plan_orphan_removal(node: Node, id_columns: IdColumns, frontiers: Frontiers) -> RemoveInput | ResetGroups | None:
-    """Return how a node that is no first step gets rid of an id's orphans; None if it has none, or cannot."""
+    """Return how a node that is no first stateful node gets rid of an id's orphans; None if it has none, or cannot."""
     by_input = [id_columns[source] for source in node.inputs]
     if not isinstance(node, Recompute) or not any(by_input):
         return None

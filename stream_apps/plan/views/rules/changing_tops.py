@@ -7,7 +7,7 @@ rows → Exchange by day → top by day     becomes     rows → TopN → Exchan
 from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import Builder
-from fluvial.stream_apps.plan.views.expiry.first_steps import has_own_events
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import has_own_events
 from fluvial.stream_apps.plan.views.expiry.links import list_links
 from fluvial.stream_apps.plan.views.nodes import (
     ID,
@@ -29,7 +29,7 @@ def bound_top(builder: Builder, node: Node) -> Node:
     """Replace a top N that stores its input."""
     if type(node) is not Recompute or not node.top_rows:
         return node
-    # A rebuild must continue the frozen state of a first step. Without a time, it allows no retention, and so has none.
+    # A rebuild must continue the frozen state of a first stateful node. Without a time, it allows no retention, and so has none.
     if has_own_events(node.inputs[0]) and any(list_links(node, builder.types)):
         return node
     [source] = node.inputs
@@ -48,7 +48,7 @@ def bound_top(builder: Builder, node: Node) -> Node:
     if not node.rank_limit or not isinstance(source, Exchange) or not has_one_busy_scope:
         return top
     [rows] = source.inputs
-    # A local top N of events that can expire would be a first step, for which a rebuild has no frozen state.
+    # A local top N of events that can expire would be a first stateful node, for which a rebuild has no frozen state.
     if isinstance(rows, Leaders) or (not rows.traits.is_changing and any(list_links(node, builder.types))):
         return top
     select = {SCOPE: SCOPE, POSITION: "0", IDENTITY: ID} | {column: column for column in rows.columns}

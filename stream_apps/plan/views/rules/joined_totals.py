@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import Builder
-from fluvial.stream_apps.plan.views.expiry.first_steps import has_own_events
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import has_own_events
 from fluvial.stream_apps.plan.views.infallible import cannot_fail
 from fluvial.stream_apps.plan.views.nodes import (
     OPTIONAL_SIDES,

@@ -21,26 +21,26 @@ from fluvial.base.formats import versions
 from fluvial.base.formats.columnar.columns import longs
 from fluvial.base.formats.columnar.records import EventColumns
 from fluvial.base.transport.deletions import is_deletion
-from fluvial.base.transport.deployment import open_worker_records, unpack_deployment
+from fluvial.base.transport.deployment import decode_deployment, open_worker_records
 from fluvial.base.transport.erased import erased_list
-from fluvial.base.transport.lease_topic import unpack_lease
+from fluvial.base.transport.lease_topic import decode_lease
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.web.keys import KeyFile
 from fluvial.client import outbox
 from fluvial.deployment.changes import services
-from fluvial.deployment.dead_letters.letters import parse_mark
+from fluvial.deployment.dead_letters.letters import parse_resolution
 from fluvial.deployment.provision.tables import stored_table
 from fluvial.deployment.snapshots.folder import SnapshotFolder
-from fluvial.deployment.stores.marks import read_marks
+from fluvial.deployment.stores.sink_progress import read_sink_progress
 from fluvial.errors import FluvialError, UnknownFormatError
 from fluvial.operations.cluster import state as cluster_state
 from fluvial.pipelines.operators.alerts.corrections.messages import _read_messages
 from fluvial.producers.external import positions
-from fluvial.producers.feeds.connector import _unpack_cursor
+from fluvial.producers.feeds.connector import _decode_cursor
 from fluvial.producers.gateway.mqtt import SubscriptionFile
 from fluvial.producers.gateway.sparkplug import BirthFile
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.checkpoints.format import Manifest, StoredArray, pack_manifest, unpack_manifest
+from fluvial.stream_apps.checkpoints.format import Manifest, StoredArray, decode_manifest, encode_manifest
 from fluvial.stream_apps.checkpoints.index import StoredRecord
 from fluvial.stream_apps.checkpoints.registration import require_same_storage
 from fluvial.stream_apps.checkpoints.table_lists import select_listed
@@ -49,7 +49,7 @@ from fluvial.stream_apps.views.freshness.positions import decode_positions, deco
 from fluvial.stream_apps.views.messages.bundles import route_bundles
 from fluvial.stream_apps.views.messages.shuffle import Sender, decode_message
 from fluvial.stream_apps.views.saved.folder import ViewFolder
-from fluvial.stream_apps.views.storage.file_format import unpack_rows
+from fluvial.stream_apps.views.storage.file_format import decompress_rows
 from fluvial.stream_apps.worker.validation import decode_and_validate
 from support.checkpoint_owners import Bucket
 from support.stages import Stages
@@ -113,7 +113,7 @@ def read_layout(text):
 
 
 def read_manifest(values, arrays):
-    unpack_manifest(pack_manifest(Manifest(0, values, arrays)))
+    decode_manifest(encode_manifest(Manifest(0, values, arrays)))
 
 
 READERS = [
@@ -123,12 +123,12 @@ READERS = [
         "storage registration",
         lambda: require_same_storage(None, lambda _: [StoredRecord(0, 0, b"@storage|by-1", NEWER)]),
     ),
-    ("deployment record", lambda: unpack_deployment(NEWER, 0)),
+    ("deployment record", lambda: decode_deployment(NEWER, 0)),
     ("deployment record", lambda: open_worker_records(Settings()).decode(NEWER)),
-    ("command lease", lambda: unpack_lease(NEWER, "workers.lease")),
+    ("command lease", lambda: decode_lease(NEWER, "workers.lease")),
     ("erasure entry", lambda: erased_list(KafkaSettings()).decode(NEWER)),
-    ("dead letter mark", lambda: parse_mark(NEWER)),
-    ("feed cursor", lambda: _unpack_cursor(NEWER)),
+    ("dead letter mark", lambda: parse_resolution(NEWER)),
+    ("feed cursor", lambda: _decode_cursor(NEWER)),
     ("mark", process_mark),
     ("pack", receive_pack),
     ("alert correction", lambda: list(_read_messages(make_mark("fluvial-alert-correction", NEWER), np.arange(1), 0))),
@@ -140,12 +140,12 @@ READERS = [
     ("storage folder", lambda: open_storage_with("group/1/_deployment").has_marker()),
     ("snapshot", list_snapshots),
     ("table list", look_for_unused_files),
-    ("row file", lambda: unpack_rows(write_parquet({"fluvial": NEWER}))),
-    ("row file", lambda: unpack_rows(pa.py_buffer(b"ARROW1"))),
+    ("row file", lambda: decompress_rows(write_parquet({"fluvial": NEWER}))),
+    ("row file", lambda: decompress_rows(pa.py_buffer(b"ARROW1"))),
     ("view list", lambda: ViewFolder(open_storage_with(f"group/1/views/sales/{1:020}.json"), "sales")),
     ("view layout", lambda: read_layout(NEWER.decode())),
     ("view layout", lambda: read_layout('{"name": "sales", "tiers": 2}')),
-    ("sink mark", lambda: read_marks(make_session(topics="{}", written=NEWER), "keyspace", "sales")),
+    ("sink mark", lambda: read_sink_progress(make_session(topics="{}", written=NEWER), "keyspace", "sales")),
 ]
 FILE_WRITERS = [
     ("key file", NEWER, lambda path: KeyFile(path).revoke("pump")),
@@ -172,7 +172,7 @@ def test_file_of_a_newer_format_is_not_rewritten(name, content, update, tmp_path
 
 def test_running_service_does_not_ignore_a_newer_deployment_record(monkeypatch):
     monkeypatch.setattr(services.KafkaAdmin, "connect", Mock(return_value=AsyncMock()))
-    monkeypatch.setattr(services, "_follow_revisions", lambda *_: unpack_deployment(NEWER, 0))
+    monkeypatch.setattr(services, "_follow_revisions", lambda *_: decode_deployment(NEWER, 0))
     with pytest.raises(UnknownFormatError):
         asyncio.run(asyncio.wait_for(services.wait_for_revision(Settings(), 0), 30))
 

@@ -13,7 +13,7 @@ from fluvial.base.results.rows import cells_to_fields, find_expired, store_rows
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.cli.explain_views import describe_view, format_view
 from fluvial.errors import PipelineError
-from fluvial.operations.audit.options import RowSelection
+from fluvial.operations.audit.options import AuditSelection
 from fluvial.operations.audit.views.comparison import ViewComparison
 from fluvial.serving.api.live_topics import LiveViewEncoder
 from fluvial.settings import WorkerSettings
@@ -90,7 +90,7 @@ def test_audit_accepts_either_outcome_only_near_the_expiry(stored, kinds):
     times = [datetime.now(UTC) - timedelta(days=days) for days in range(3)]
     beats = pa.table({"device": ["current", "expiring", "expired"], "t": times})
     with reference_database().cursor() as cursor:
-        comparison = ViewComparison(cursor, view, RowSelection())
+        comparison = ViewComparison(cursor, view, AuditSelection())
         comparison.reference.add_records("beats", beats)
         comparison.compute_expected()
         comparison.add_actual(beats.rename_columns(["device", "seen"])[:stored])

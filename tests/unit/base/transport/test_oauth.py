@@ -11,7 +11,7 @@ from urllib.parse import parse_qs
 import pytest
 
 from fluvial.base.formats.avro.schema import RegistryUnavailableError
-from fluvial.base.transport.connection import Token, TokenSource, client_credentials
+from fluvial.base.transport.connection import AccessToken, TokenSource, client_credentials
 from fluvial.base.transport.registry import Registry
 from fluvial.errors import SettingsError, TransportError
 from fluvial.settings import KafkaSettings, RegistrySettings
@@ -84,9 +84,9 @@ def test_secret_is_read_again_for_every_token(endpoint: Endpoint, tmp_path: Path
 def test_token_is_replaced_before_clients_request_a_new_one() -> None:
     now, requests = 1000.0, []
 
-    def request() -> Token:
+    def request() -> AccessToken:
         requests.append(now)
-        return Token(str(len(requests)), now + 100)
+        return AccessToken(str(len(requests)), now + 100)
 
     source = TokenSource(request, clock=lambda: now)
     assert (source.token().text, source.token().text) == ("1", "1")

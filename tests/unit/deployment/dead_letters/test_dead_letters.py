@@ -15,17 +15,17 @@ from fluvial.deployment.dead_letters.letters import (
     DeadLetterFilter,
     DeadLetterSummary,
     Deduplicator,
-    HandledMark,
     RecordId,
+    Resolution,
     StoredDeadLetter,
     TopicConfig,
     in_batches,
-    mark_key,
-    mark_value,
     parse_at,
-    parse_mark,
+    parse_resolution,
     provenance,
     record_of_key,
+    resolution_key,
+    resolution_value,
     state_of,
 )
 from fluvial.deployment.dead_letters.redrive import RedriveOutcome, RedriveRules, limit_rate, sendable
@@ -58,11 +58,11 @@ def test_cause_is_the_message_without_record_and_topic() -> None:
     assert letter(error_message="something else").cause == "something else"
 
 
-def test_state_follows_from_mark_and_attempts() -> None:
+def test_state_follows_from_resolution_and_attempts() -> None:
     assert state_of(letter(), {}) == "open"
-    assert state_of(letter(), {letter().record: HandledMark("redriven", NOW)}) == "redriven"
+    assert state_of(letter(), {letter().record: Resolution("redriven", NOW)}) == "redriven"
     assert state_of(redriven(1), {}) == "failed again"
-    assert state_of(redriven(1), {letter().record: HandledMark("discarded", NOW)}) == "discarded"
+    assert state_of(redriven(1), {letter().record: Resolution("discarded", NOW)}) == "discarded"
 
 
 @pytest.mark.parametrize("text", [b"", b"x", b"-1", b"1" * 30, None])
@@ -72,7 +72,7 @@ def test_invalid_attempts_header_counts_as_zero(text: bytes | None) -> None:
 
 def test_same_offset_in_recreated_topic_is_a_different_record() -> None:
     first, second = letter(), letter(record=RecordId("iot.readings", 1, 7, NOW + HOUR))
-    assert state_of(second, {first.record: HandledMark("redriven", NOW)}) == "open"
+    assert state_of(second, {first.record: Resolution("redriven", NOW)}) == "open"
 
 
 @pytest.mark.parametrize(
@@ -125,16 +125,16 @@ def test_summary_counts_all_and_keeps_the_newest(order: list[int], keep: int) ->
 @given(
     st.from_regex(r"[a-zA-Z0-9._-]{1,60}", fullmatch=True), st.integers(0, 2**31), st.integers(0, 2**62), st.integers()
 )
-def test_mark_round_trip(topic: str, partition: int, offset: int, timestamp: int) -> None:
+def test_resolution_round_trip(topic: str, partition: int, offset: int, timestamp: int) -> None:
     place = RecordId(topic, partition, offset, timestamp)
-    mark = HandledMark("discarded", NOW, 'because of "ä"', 3)
-    assert record_of_key(mark_key(place)) == place
-    assert parse_mark(mark_value(mark)) == mark
+    resolution = Resolution("discarded", NOW, 'because of "ä"', 3)
+    assert record_of_key(resolution_key(place)) == place
+    assert parse_resolution(resolution_value(resolution)) == resolution
 
 
 @pytest.mark.parametrize("value", [None, b"", b"{}", b"[]", b"null", b'{"state": "redriven"}'])
-def test_invalid_mark_is_none(value: bytes | None) -> None:
-    assert parse_mark(value) is None
+def test_invalid_resolution_is_none(value: bytes | None) -> None:
+    assert parse_resolution(value) is None
     assert record_of_key(b"no place") is None
 
 

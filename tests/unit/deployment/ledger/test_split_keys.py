@@ -11,8 +11,8 @@ from fluvial.base.formats.parsing.timestamps import datetime_from_ms
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.deployment.ledger.partitioners import crc32_partition, explain_placement, fnv1a_partition
 from fluvial.deployment.ledger.split_keys import (
-    Damage,
     KeyOverlap,
+    ReplayScope,
     SplitPipeline,
     SplitTopic,
     assess_damage,
@@ -27,7 +27,7 @@ from fluvial.pipelines.oracle.split_windows import CombiningReplay, find_split_w
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.log.replays import DONE, PARTIAL
-from fluvial.stream_apps.worker.placement import Placement
+from fluvial.stream_apps.worker.placement import EventPlacement
 
 KEYS = [b"meter-%d" % number for number in range(60)]
 SECONDS = PlannedPipeline(
@@ -42,8 +42,10 @@ SECONDS = PlannedPipeline(
 )
 SESSIONS = replace(SECONDS, window=Session(100))
 PLACEMENTS = {
-    0: Placement(first_event_ms=10),
-    1: Placement(5, first_misplaced_ms=2_500, last_misplaced_ms=7_500, last_misplaced_offset=40, first_event_ms=20),
+    0: EventPlacement(first_event_ms=10),
+    1: EventPlacement(
+        5, first_misplaced_ms=2_500, last_misplaced_ms=7_500, last_misplaced_offset=40, first_event_ms=20
+    ),
 }
 
 
@@ -79,18 +81,18 @@ def test_message_escapes_the_key_and_counts_other_record_keys() -> None:
 @pytest.mark.parametrize(
     ("pipeline", "until_ms", "complete_from_ms", "expected"),
     [
-        (SECONDS, None, None, Damage(2_500, 7_501, {1: 40})),
-        (SECONDS, 9_000, None, Damage(2_500, 7_501, {1: 40})),
+        (SECONDS, None, None, ReplayScope(2_500, 7_501, {1: 40})),
+        (SECONDS, 9_000, None, ReplayScope(2_500, 7_501, {1: 40})),
         # All producers have changed to the other partitioner.
-        (SECONDS, 4_000, None, Damage(2_500, 4_001, {})),
-        (SECONDS, None, 5_000, Damage(5_000, 7_501, {1: 40})),
+        (SECONDS, 4_000, None, ReplayScope(2_500, 4_001, {})),
+        (SECONDS, None, 5_000, ReplayScope(5_000, 7_501, {1: 40})),
         # Historic events in a log whose beginning is deleted.
-        (SECONDS, None, 10**12, Damage(2_500, 7_501, {1: 40})),
-        (SESSIONS, None, None, Damage(10, 7_601, {1: 40})),
+        (SECONDS, None, 10**12, ReplayScope(2_500, 7_501, {1: 40})),
+        (SESSIONS, None, None, ReplayScope(10, 7_601, {1: 40})),
     ],
 )
 def test_damage(
-    pipeline: PlannedPipeline, until_ms: int | None, complete_from_ms: int | None, expected: Damage
+    pipeline: PlannedPipeline, until_ms: int | None, complete_from_ms: int | None, expected: ReplayScope
 ) -> None:
     assert assess_damage(pipeline, KeyOverlap(1, {}, until_ms), PLACEMENTS, complete_from_ms) == expected
 
@@ -117,7 +119,9 @@ def test_only_a_complete_replay_across_partitions_corrects_the_damage(change: di
         "range_end": datetime_from_ms(8_000),
         "ends": {0: 0, 1: 41},
     }
-    assert Damage(2_500, 7_501, {1: 40}).is_corrected_by(SimpleNamespace(**replay | change), SECONDS) == (not change)
+    assert ReplayScope(2_500, 7_501, {1: 40}).is_corrected_by(SimpleNamespace(**replay | change), SECONDS) == (
+        not change
+    )
 
 
 def recompute(pipeline: PlannedPipeline, *times_by_partition: list[int]) -> list[Recompute]:

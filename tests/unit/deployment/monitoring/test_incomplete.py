@@ -11,8 +11,8 @@ from fluvial.base.transport.deployment import (
     DeploymentRecord,
     Rebuild,
     RebuildInput,
-    pack_deployment,
-    unpack_deployment,
+    decode_deployment,
+    encode_deployment,
 )
 from fluvial.deployment.monitoring.incomplete import describe_losses, describe_table_lacks, describe_worker_gaps
 from fluvial.settings import Settings
@@ -24,8 +24,8 @@ from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE_HISTORY
 
 def test_losses_are_stored_where_earlier_versions_ignore_them():
     deployment = DeploymentRecord(0, {"v": Rebuild("digest", 1, losses=(AcceptedLoss("lost", "sales", "records"),))})
-    value = pack_deployment(deployment)
-    assert unpack_deployment(value, 0) == deployment
+    value = encode_deployment(deployment)
+    assert decode_deployment(value, 0) == deployment
     assert "losses" not in json.loads(value)["rebuilds"]["v"]
 
 

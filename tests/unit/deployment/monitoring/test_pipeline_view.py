@@ -20,7 +20,7 @@ from fluvial.deployment.monitoring.pipeline import (
 from fluvial.errors import FluvialError
 from fluvial.services.api import CachedPipelineView
 from fluvial.settings import CassandraSettings, Settings, SinkSettings
-from fluvial.stream_apps.checkpoints.format import Manifest, pack_manifest
+from fluvial.stream_apps.checkpoints.format import Manifest, encode_manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, manifest_key
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.checkpoints.store import StoredRecord
@@ -130,9 +130,9 @@ def test_checkpoints_are_read_from_the_previous_end() -> None:
 
     manifests = CheckpointFollower(None, "c", 2, [place], read)  # type: ignore[arg-type]
     assert manifests.poll() == {}
-    log.append(StoredRecord(1, 0, manifest_key(place, "w", 0), pack_manifest(manifest(10))))
+    log.append(StoredRecord(1, 0, manifest_key(place, "w", 0), encode_manifest(manifest(10))))
     assert manifests.poll()[place].next_offset == 10
-    log.append(StoredRecord(1, 5, manifest_key(place, "w", 1), pack_manifest(manifest(20))))
+    log.append(StoredRecord(1, 5, manifest_key(place, "w", 1), encode_manifest(manifest(20))))
     assert manifests.poll()[place].next_offset == 20
     assert [spans[1][0] for spans in asked] == [0, 0, 1]
 

@@ -10,7 +10,7 @@ import pytest
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.deployment.snapshots.folder import SnapshotFolder, format_id
-from fluvial.deployment.snapshots.model import SavedCheckpoint, Snapshot, SnapshotSummary, TableSummary
+from fluvial.deployment.snapshots.model import SavedCheckpoint, Snapshot, SnapshotSummary, SnapshotTable
 from fluvial.errors import LostFileError, StorageError, UnknownFormatError
 from fluvial.operations.backups.backup import open_backup
 from fluvial.stream_apps.checkpoints.groups import StoredGroup
@@ -19,7 +19,7 @@ from fluvial.stream_apps.log.bounds import Log
 
 TAKEN_MS = 20_000 * DAY_MS
 ID = format_id(TAKEN_MS / 1_000)
-SUMMARY = SnapshotSummary(ID, "daily", TAKEN_MS, None, 5, {"orders": TableSummary(2, {"id": "BIGINT"}, 3 * DAY_MS)})
+SUMMARY = SnapshotSummary(ID, "daily", TAKEN_MS, None, 5, {"orders": SnapshotTable(2, {"id": "BIGINT"}, 3 * DAY_MS)})
 LOGS = {"shuffle": Log("id", (0,), (9,))}
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.base.diagnostics.progress import ProgressStep
+from fluvial.base.diagnostics.progress import ProgressUpdate
 from fluvial.errors import ClusterError
 from fluvial.operations.cluster.artifacts import Artifact, read_lock, resolve, unpack
 from fluvial.paths import cache_dir
@@ -75,7 +75,7 @@ def test_file_with_wrong_checksum_is_rejected_and_deleted(tmp_path: Path) -> Non
 
 
 def test_progress_is_reported_for_each_file(tmp_path: Path) -> None:
-    steps: list[ProgressStep] = []
+    steps: list[ProgressUpdate] = []
     resolve([JAR], steps.append, cache=tmp_path, source=FakeRepository(tmp_path))
     assert [(s.done, s.total) for s in steps] == [(0, 1), (1, 1)]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.errors import ClusterError
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.operations.cluster.local import Starter
@@ -131,7 +131,7 @@ def test_port_that_is_taken_during_the_start_is_replaced(
     def find_port() -> int:
         return next(status.ports[purpose] for status in cluster.status() if status.name == server)
 
-    def take_port(step: ProgressStep) -> None:
+    def take_port(step: ProgressUpdate) -> None:
         if (step.subject, step.message) == (server, "starting") and fake.commands.pop(server, None):
             other_program.bind(("127.0.0.1", find_port()))
             other_program.listen()
@@ -201,7 +201,7 @@ def test_ctrl_c_during_start_stops_all_servers(
 ) -> None:
     fake.commands["registry"] = "exec sleep 120"
 
-    def interrupt(step: ProgressStep) -> None:
+    def interrupt(step: ProgressUpdate) -> None:
         if step.subject == "kafka-1" and step.message.startswith("ready"):
             os.kill(os.getpid(), signal.SIGINT)
 
@@ -306,7 +306,7 @@ def test_wipe_stops_servers_of_an_unreadable_state(cluster: LocalCluster, damage
 
 
 def test_concurrent_starts_are_rejected(cluster: LocalCluster) -> None:
-    def second(step: ProgressStep) -> None:
+    def second(step: ProgressUpdate) -> None:
         LocalCluster(cluster.directory, SPEC).start()
 
     with pytest.raises(ClusterError, match="another command is starting or stopping"):

@@ -2,11 +2,11 @@
 
 import numpy as np
 
-from fluvial.pipelines.engine.dirty import DirtyMarks
+from fluvial.pipelines.engine.dirty import DirtyFlags
 
 
 def test_further_events_do_not_postpone_a_dirty_row() -> None:
-    marks = DirtyMarks()
+    marks = DirtyFlags()
     marks.flushed_at = 10
     assert marks.take_due(np.array([1, 0]), deadline=9).tolist() == []
     marks.flushed_at = 20
@@ -15,7 +15,7 @@ def test_further_events_do_not_postpone_a_dirty_row() -> None:
 
 
 def test_marks_follow_their_keys_to_new_ids() -> None:
-    marks = DirtyMarks()
+    marks = DirtyFlags()
     marks.flushed_at = 10
     marks.note_published(np.arange(3), np.array([1, 5, 7]))
     marks.mark_urgent(np.array([2]))

@@ -21,7 +21,7 @@ from fluvial.pipelines.lookups.storing import compare_versions
 from fluvial.pipelines.lookups.versions import effective_versions, valid_at, versions_schema
 from fluvial.pipelines.plan.row_schemas import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, stored_ids
-from fluvial.producers.files.formats import ReadOptions, open_sources
+from fluvial.producers.files.formats import FileOptions, open_sources
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.gateway.http_app import http_app
@@ -43,7 +43,7 @@ RULES = FileRules(ImportRequest(), 0, NO_PRIVACY_RULES)
 def read(path: Path, text: str | None = None, rules: FileRules = RULES) -> pa.Table:
     if text is not None:
         path.write_text(text)
-    return read_files(METERS, open_sources(input_files([path]), ReadOptions(may_have_units=False)), rules)[0]
+    return read_files(METERS, open_sources(input_files([path]), FileOptions(may_have_units=False)), rules)[0]
 
 
 def version(meter: str, building: str | None, valid_from: datetime = EPOCH, **more: Any) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, ErasedIds
 from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.producers.external.positions import Position
+from fluvial.producers.external.positions import CopyPosition
 from fluvial.producers.external.resuming import continue_history
 from support.external import NOON_MS, schema_with, source_records
 
@@ -61,7 +61,7 @@ def test_order_and_documentation_are_no_change() -> None:
 def test_a_declaration_is_remembered_once_it_has_copied_something() -> None:
     first = declare()
     second = declare(time_zone="UTC")
-    empty = Position("orders", "s1", "t1", {0: 4})
+    empty = CopyPosition("orders", "s1", "t1", {0: 4})
     empty = replace(empty, history=continue_history(None, empty, first))
     assert continue_history(empty, empty, second).differing_from(second) == []
     filled = replace(empty, offsets={0: 5})

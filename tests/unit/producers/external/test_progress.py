@@ -9,15 +9,15 @@ from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.errors import PipelineError
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.producers.external.positions import Position
-from fluvial.producers.external.progress import QUIET_MS, Completeness, CopyCounts
+from fluvial.producers.external.positions import CopyPosition
+from fluvial.producers.external.progress import QUIET_MS, CopyCounts, SourceWatermark
 from fluvial.producers.external.resuming import SourceLostError, resume
 from support.external import NOON, NOON_MS, schema_with, source_records
 
-CURRENT, ENDS = Position("orders", "s1", "t1", {0: 10, 1: 0}), {0: 50, 1: 20}
+CURRENT, ENDS = CopyPosition("orders", "s1", "t1", {0: 10, 1: 0}), {0: 50, 1: 20}
 
 
-def resumed(stored: Position | None, *accepted: str) -> dict[int, int]:
+def resumed(stored: CopyPosition | None, *accepted: str) -> dict[int, int]:
     return dict(resume(stored, CURRENT, ENDS, "earliest", AcceptedGaps(accepted)).offsets)
 
 
@@ -27,7 +27,7 @@ def test_the_first_copier_begins_where_the_declaration_says() -> None:
 
 
 def test_each_new_copy_begins_at_the_time_of_start_but_none_skips_records_later() -> None:
-    def resume_with_time(stored: Position | None) -> dict[int, int]:
+    def resume_with_time(stored: CopyPosition | None) -> dict[int, int]:
         return dict(resume(stored, CURRENT, ENDS, "2026-03-01", AcceptedGaps(), {0: 40, 1: 20}).offsets)
 
     assert resume_with_time(None) == resume_with_time(replace(CURRENT, topic_id="t0")) == {0: 40, 1: 20}
@@ -61,14 +61,14 @@ def test_missing_records_need_a_decision(offset: int, message: str, next_offset:
 
 
 def test_a_recreated_source_needs_a_decision_but_a_lost_copy_is_made_again() -> None:
-    stored = Position("orders", "s0", "t1", {0: 30, 1: 5})
+    stored = CopyPosition("orders", "s0", "t1", {0: 30, 1: 5})
     with pytest.raises(SourceLostError, match="orders was recreated"):
         resumed(stored)
     assert resumed(stored, "all") == resumed(replace(stored, source_id="s1", topic_id="t0")) == {0: 10, 1: 0}
 
 
 def test_a_time_is_announced_when_all_that_the_source_had_then_is_copied() -> None:
-    progress = Completeness(lambda: NOON_MS)
+    progress = SourceWatermark(lambda: NOON_MS)
     progress.note_commit({0: 0, 1: 0})
     progress.note_ends(NOON_MS - 9_000, {0: 5, 1: 5})
     progress.note_ends(NOON_MS - 1_000, {0: 9, 1: 5})
@@ -80,7 +80,7 @@ def test_a_time_is_announced_when_all_that_the_source_had_then_is_copied() -> No
 
 def test_ticks_wait_while_history_arrives() -> None:
     now_ms = NOON_MS
-    progress = Completeness(lambda: now_ms)
+    progress = SourceWatermark(lambda: now_ms)
     progress.note_commit({0: 5}, NOON_MS - 86_400_000)
     progress.note_ends(now_ms, {0: 5})
     assert progress.tick_ms() == NOON_MS - 86_400_000

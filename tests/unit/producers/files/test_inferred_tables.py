@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial.producers.files.formats import ReadOptions, open_sources
+from fluvial.producers.files.formats import FileOptions, open_sources
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.files.source_files import ImportFileError
@@ -18,7 +18,7 @@ from support.table_imports import infer_and_import, write_column, write_lines, w
 
 
 def infer_file(path: Path) -> FileTable:
-    return infer_table("sales", open_sources(input_files([path], None), ReadOptions()), ImportRequest())
+    return infer_table("sales", open_sources(input_files([path], None), FileOptions()), ImportRequest())
 
 
 def infer_lines(folder: Path, *lines: str) -> FileTable:

@@ -84,7 +84,7 @@ class MemoryPublisher(AbstractAsyncContextManager):
 
 
 class MemoryReader:
-    """Stands for the `TableReader` of a table with one partition."""
+    """Stands for the `StoredTableReader` of a table with one partition."""
 
     def __init__(self, table):
         self._table = table
@@ -122,7 +122,7 @@ def kafka(catalog, monkeypatch):
     monkeypatch.setattr(table_writer, "Publisher", lambda *_, **__: publisher)
     monkeypatch.setattr(table_writer, "Registry", lambda _: nullcontext(registry))
     monkeypatch.setattr(
-        table_writer, "TableReader", lambda *args: nullcontext(MemoryReader(publisher.tables[args[-1]]))
+        table_writer, "StoredTableReader", lambda *args: nullcontext(MemoryReader(publisher.tables[args[-1]]))
     )
     monkeypatch.setattr(table_writer, "partition_counts", lambda *_: {})
     monkeypatch.setattr(table_writer, "event_clock", lambda *_: lambda: 1_800_000_000_000)

@@ -28,7 +28,7 @@ def bucket():
 
 
 async def test_requests_per_day_are_the_documented_ones(kafka, bucket, monkeypatch):
-    monkeypatch.setattr(recent_rows, "pack_recent_rows", lambda segments: [b"rows"])
+    monkeypatch.setattr(recent_rows, "compress_recent_rows", lambda segments: [b"rows"])
     store = Owner(kafka, storage=bucket.open()).store
     store.remover.grace_seconds = GRACE_SECONDS
     requests_per_day = {}

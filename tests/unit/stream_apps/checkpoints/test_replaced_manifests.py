@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from fluvial.stream_apps.checkpoints import reading
-from fluvial.stream_apps.checkpoints.format import Manifest, pack_manifest
+from fluvial.stream_apps.checkpoints.format import Manifest, encode_manifest
 from fluvial.stream_apps.checkpoints.index import StoredRecord
 from fluvial.stream_apps.checkpoints.keys import StateId, manifest_key
 
@@ -18,10 +18,10 @@ def scan(records):
 
 @pytest.mark.parametrize("find_checkpoints", [scan, reading.group_by_place])
 def test_only_current_manifests_are_decoded(find_checkpoints):
-    manifests = [pack_manifest(Manifest(offset, {"components": {}}, {})) for offset in range(100)]
+    manifests = [encode_manifest(Manifest(offset, {"components": {}}, {})) for offset in range(100)]
     records = [StoredRecord(0, n, manifest_key(PLACE, "writer", n % 2), value) for n, value in enumerate(manifests)]
 
-    with mock.patch.object(reading, "unpack_manifest", wraps=reading.unpack_manifest) as unpack:
+    with mock.patch.object(reading, "decode_manifest", wraps=reading.decode_manifest) as unpack:
         [stored] = find_checkpoints(records)
 
     assert [one.manifest.next_offset for one in stored.complete()] == [99, 98]

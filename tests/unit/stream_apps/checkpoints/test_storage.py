@@ -45,15 +45,15 @@ def test_takeover_transfers_no_file_and_writes_few_records(kafka, bucket, take_o
     assert kafka.offset - first_offset < 10
 
 
-def test_large_upload_packs_two_batches_at_a_time(bucket, take_over, monkeypatch):
-    both_packing = threading.Barrier(2, timeout=30)
+def test_large_upload_compresses_two_batches_at_a_time(bucket, take_over, monkeypatch):
+    both_compressing = threading.Barrier(2, timeout=30)
 
-    def pack(segment):
-        both_packing.wait()
+    def compress(segment):
+        both_compressing.wait()
         return segment.read()
 
     monkeypatch.setattr(segments, "BATCH_BYTES", 1)
-    monkeypatch.setattr(SegmentInMemory, "pack", pack)
+    monkeypatch.setattr(SegmentInMemory, "compress", compress)
     owner = take_over()
     owner.write(1, "abcd")
     owner.idle(SURVEY_SECONDS)
@@ -61,7 +61,7 @@ def test_large_upload_packs_two_batches_at_a_time(bucket, take_over, monkeypatch
 
 
 def test_large_upload_can_be_repeated_after_one_batch_has_failed(bucket, take_over, monkeypatch):
-    def pack(segment):
+    def compress(segment):
         if segment.read() == b"c":
             raise StorageError("it is full", hint="make room")
         return segment.read()
@@ -69,7 +69,7 @@ def test_large_upload_can_be_repeated_after_one_batch_has_failed(bucket, take_ov
     monkeypatch.setattr(segments, "BATCH_BYTES", 1)
     owner = take_over()
     with monkeypatch.context() as patch:
-        patch.setattr(SegmentInMemory, "pack", pack)
+        patch.setattr(SegmentInMemory, "compress", compress)
         with pytest.raises(StorageError, match="full"):
             owner.write(1, "abcdef")
     owner.write(2, "abcdef")

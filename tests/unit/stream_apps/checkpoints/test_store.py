@@ -19,10 +19,10 @@ from fluvial.stream_apps.checkpoints.format import (
     Manifest,
     StoredArray,
     StoredBlock,
-    pack_block,
-    pack_manifest,
-    unpack_block,
-    unpack_manifest,
+    compress_block,
+    decode_manifest,
+    decompress_block,
+    encode_manifest,
 )
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.reading import read_clocks
@@ -183,7 +183,7 @@ def test_clocks_are_read_without_the_windows() -> None:
 def test_block_is_restored_unchanged(rows: int, dtype: type[Any], columns: int, shuffled: bool) -> None:
     block = (np.arange(rows * columns).reshape(rows, columns) * 7919 % 251).astype(dtype)
     out = np.empty_like(block)
-    unpack_block(pack_block(block, shuffled), out, shuffled)
+    decompress_block(compress_block(block, shuffled), out, shuffled)
     assert out.tobytes() == block.tobytes()
 
 
@@ -194,15 +194,15 @@ MANIFEST = Manifest(
 
 @given(st.data())
 def test_damaged_manifest_is_rejected_without_a_crash(data: st.DataObject) -> None:
-    packed = bytearray(pack_manifest(MANIFEST))
-    assert unpack_manifest(bytes(packed)) == MANIFEST
+    packed = bytearray(encode_manifest(MANIFEST))
+    assert decode_manifest(bytes(packed)) == MANIFEST
     at = data.draw(st.integers(0, len(packed) - 1))
     if data.draw(st.booleans()):
         packed[at] ^= 1 << data.draw(st.integers(0, 7))
     else:
         del packed[at:]
     with pytest.raises(CheckpointError):
-        unpack_manifest(bytes(packed))
+        decode_manifest(bytes(packed))
 
 
 @given(st.data())

@@ -11,7 +11,7 @@ import pytest
 
 from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
-from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.lifetimes import SAMPLE_CLOCK_MS
 from fluvial.stream_apps.plan.views.expiry.links import list_links
 from fluvial.stream_apps.plan.views.nodes import Exchange, Recompute
@@ -47,7 +47,7 @@ def allows_retention(step):
 def check_rebuild_keeps_history(view):
     """The frozen states of version 5 must give the newest plan all rows that they give their own."""
     deployed = view.in_version(5)
-    frozen = {step.digest: None for step in list_first_steps(deployed) if allows_retention(step)}
+    frozen = {step.digest: None for step in list_first_stateful_nodes(deployed) if allows_retention(step)}
     horizons = {"readings": SAMPLE_CLOCK_MS}
     before, after = (
         Completeness(one, horizons, frozen, SAMPLE_CLOCK_MS).bounds[one.nodes[-1]] for one in (deployed, view)

@@ -53,7 +53,7 @@ THRESHOLDS = {
     "storage.external_sort.SAMPLES_PER_PORTION": 64,
     "nodes.joining.COALESCED_BATCHES": 32,
     "runtime.schedule.REFRESH_BYTES": 8 << 20,
-    "tables.packing.WAITING_BYTES": 6 << 20,
+    "tables.fold_input.WAITING_BYTES": 6 << 20,
     "storage.portions.BYTES_PER_REFRESH": 16 << 20,
     "storage.portions.MAX_DIRTY_REGIONS": 200_000,
     "storage.portions.ROWS_PER_REFRESH": 400_000,
@@ -132,7 +132,7 @@ def test_own_marks_and_shuffles_lead_to_the_rows_of_the_release(recording):
             for place in places:
                 for record in worker.process(place):
                     worker.append(record)
-            worker.write_marks()
+            worker.write_sink_progress()
         assert sorted(worker.rows.values()) == sorted(recording["rows"].values())
 
 

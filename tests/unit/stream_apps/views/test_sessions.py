@@ -7,10 +7,10 @@ import pyarrow as pa
 import pytest
 
 from fluvial.stream_apps.plan.views.database import open_database
-from fluvial.stream_apps.plan.views.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
+from fluvial.stream_apps.plan.views.memory_meter import DEFAULT_LIMITS, LimitExceededError, StatementLimits
 from fluvial.stream_apps.views.storage import sessions
 from fluvial.stream_apps.views.storage.prepared_statements import BINDING_ERRORS, RESULT_BATCH_ROWS, fetch_table
-from fluvial.stream_apps.views.storage.sessions import DATABASE_BYTES_PER_PLAN, Session
+from fluvial.stream_apps.views.storage.sessions import DATABASE_BYTES_PER_PLAN, DuckDBSession
 
 TYPES = {"n": "BIGINT", "name": "VARCHAR"}
 CAPACITY = 3
@@ -51,7 +51,7 @@ def cursor(database):
 
 @pytest.fixture
 def session(cursor):
-    return Session(cursor, CAPACITY * DATABASE_BYTES_PER_PLAN)
+    return DuckDBSession(cursor, CAPACITY * DATABASE_BYTES_PER_PLAN)
 
 
 def make_rows(numbers):
@@ -66,14 +66,14 @@ def measure_memory(cursor):
 
 
 def run(session, query, numbers):
-    return session.run(query, [make_rows(numbers)] * 2, TYPES, Limits(is_per_vector=True))
+    return session.run(query, [make_rows(numbers)] * 2, TYPES, StatementLimits(is_per_vector=True))
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("query", QUERIES)
 def test_cached_plan_gives_the_rows_of_a_new_one(query, session, database, monkeypatch):
     batches = [range(10), range(100, 2_600), range(0), range(50, 5, -1), range(900, 920)]
-    expected = [run(Session(database.cursor(), 0), query, numbers) for numbers in batches]
+    expected = [run(DuckDBSession(database.cursor(), 0), query, numbers) for numbers in batches]
     run(session, query, range(3))
     if query in PLANNED_ONCE:
         monkeypatch.setattr(sessions._Slot, "__arrow_c_schema__", lambda _: pytest.fail("planned again"))

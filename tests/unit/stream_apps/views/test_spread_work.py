@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.stream_apps.views.nodes.homes import Homes
+from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from support.dataflows import START, TABLES, plan, shared_workspace
 from support.tasks import Tasks
@@ -50,7 +50,7 @@ def draw_changes(table_name):
 @pytest.mark.parametrize("table", INPUTS)
 @pytest.mark.parametrize("name", VIEWS)
 def test_busiest_task_has_little_more_than_its_share(name, table):
-    tasks = Tasks(plan(VIEWS[name], skewed=INPUTS[table]), TASKS, Homes())
+    tasks = Tasks(plan(VIEWS[name], skewed=INPUTS[table]), TASKS, LogicalPartitions())
     tasks.send(table, 0, draw_changes(table))
     tasks.settle()
     work = tasks.take_work()

@@ -9,7 +9,7 @@ from fluvial import Declaration
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings, WorkerSettings
-from fluvial.stream_apps.checkpoints.format import Manifest, pack_manifest
+from fluvial.stream_apps.checkpoints.format import Manifest, encode_manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, manifest_key
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
 from fluvial.stream_apps.worker.assignment import Assignment
@@ -25,7 +25,7 @@ SALES = StateId("sales", 0, 0)
 
 async def assign_refunds(places, record):
     """Assign the first partition of the refunds, while the view has a state in some other places."""
-    manifest = pack_manifest(Manifest(5, {"components": {"shops": {"generation": 0}}}, {}))
+    manifest = encode_manifest(Manifest(5, {"components": {"shops": {"generation": 0}}}, {}))
     records = [StoredRecord(0, offset, manifest_key(place, "a", 0), manifest) for offset, place in enumerate(places)]
     store = CheckpointStore(KafkaSettings(), "checkpoints", 1, lambda spans: iter(records))
     writer = mock.Mock(store=store, publisher=mock.AsyncMock(), id_of=lambda tp: StateId(*tp, record.worker_generation))

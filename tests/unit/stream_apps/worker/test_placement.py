@@ -14,7 +14,7 @@ from fluvial.base.formats.columnar.records import EventColumns
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.errors import TransportError
 from fluvial.stream_apps.worker.operators.batch import EVENT, KEYED_TICK, StageBatch
-from fluvial.stream_apps.worker.placement import PLACEMENT, Partitioning, Placement, count_placement
+from fluvial.stream_apps.worker.placement import PLACEMENT, EventPlacement, Partitioning, count_placement
 from fluvial.stream_apps.worker.tasks.split_watch import (
     CPU_SHARE,
     PAUSE_SECONDS,
@@ -43,15 +43,15 @@ def batch_of(records: list[tuple], first_offset: int) -> StageBatch:
 def test_counts_follow_from_the_events_regardless_of_batches_and_checkpoints(
     records: list[tuple], cut: int, partition: int
 ) -> None:
-    placement = Placement.of_checkpoint({})
+    placement = EventPlacement.of_checkpoint({})
     for first, part in ((0, records[:cut]), (cut, records[cut:])):
         batch = batch_of(part, first)
         placement = count_placement(placement, batch, Partitioning("id", 3), partition=partition, event_time="time")
-        placement = Placement.of_checkpoint({PLACEMENT: asdict(placement)})
+        placement = EventPlacement.of_checkpoint({PLACEMENT: asdict(placement)})
     events = [(offset, *rest) for offset, (kind, *rest) in enumerate(records) if kind == EVENT and rest[0] is not None]
     misplaced = [event for event in events if partition_for(spans_from_strings([event[1]]), 3)[0] != partition]
-    empty = Placement()
-    assert placement == Placement(
+    empty = EventPlacement()
+    assert placement == EventPlacement(
         misplaced=len(misplaced),
         without_key=sum(record_key is None for _, _, record_key, _ in misplaced),
         with_other_key=sum(record_key not in (None, key) for _, key, record_key, _ in misplaced),

@@ -10,7 +10,7 @@ import pytest
 
 from fluvial.base.transport.clients import DEFAULT_CLIENTS
 from fluvial.stream_apps.worker.file_waits import report_progress, use_waiter
-from fluvial.stream_apps.worker.isolation.stopwatch import StepInterruptedError, Stopwatch, interruptible
+from fluvial.stream_apps.worker.isolation.stopwatch import StatementInterruptedError, Stopwatch, interruptible
 from fluvial.stream_apps.worker.spare_thread import offer_threads, run_both, run_jobs
 
 PATIENCE_SECONDS = 30
@@ -89,6 +89,6 @@ def test_only_the_overdue_one_of_two_views_is_interrupted(pool, meet):
             stopwatch.interrupt_after(2.0)
             meet()
 
-    with pytest.raises(StepInterruptedError, match="slow"):
+    with pytest.raises(StatementInterruptedError, match="slow"):
         run_both(run_quick, run_slow)
     assert interrupted == ["slow"]

@@ -16,7 +16,7 @@ from fluvial.stream_apps.views.storage import cache
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker.file_waits import fetch_file
-from fluvial.stream_apps.worker.isolation.stopwatch import StepInterruptedError, Stopwatch, interruptible
+from fluvial.stream_apps.worker.isolation.stopwatch import StatementInterruptedError, Stopwatch, interruptible
 
 
 @fluvial.function
@@ -42,8 +42,8 @@ def test_filling_the_cache_is_left_out_of_a_lap(stopwatch, clock, tmp_path, monk
 
     disk_cache = cache.DiskCache(tmp_path, 1 << 20)
     entry = cache.CacheEntry()
-    disk_cache.pack(entry, serialize_rows(pa.table({"n": [1]})))
-    monkeypatch.setattr(cache, "unpack_rows", mock.Mock(wraps=cache.unpack_rows, side_effect=take_long))
+    disk_cache.compress(entry, serialize_rows(pa.table({"n": [1]})))
+    monkeypatch.setattr(cache, "decompress_rows", mock.Mock(wraps=cache.decompress_rows, side_effect=take_long))
     with stopwatch.measuring("view"), interruptible(mock.Mock()):
         clock.return_value += 0.5
         fetch_file(mock.Mock(fetch=take_long))
@@ -97,7 +97,7 @@ def test_a_function_that_waits_is_slow(stopwatch, call_function):
     with stopwatch.measuring("view"):
         call_function(cpu_seconds=0, queue_seconds=0)
         stopwatch.interrupt_after(2)
-        with pytest.raises(StepInterruptedError):
+        with pytest.raises(StatementInterruptedError):
             stopwatch.set_interrupt(None)
     assert stopwatch.long_laps == [("view", 3)]
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from datetime import date
 
 from fluvial.base.formats.durations import DAY_MS
-from fluvial.base.query.views.partitions import TimeSlice
+from fluvial.base.query.views.partitions import DirectedSlice
 from fluvial.base.results.layout import Bucket
 
 _EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
@@ -16,7 +16,7 @@ def find_bucket(bucket: Bucket, time_ms: int) -> date:
     return _to_date(bucket, _to_number(bucket, time_ms))
 
 
-def list_buckets(bucket: Bucket, ranges: Sequence[tuple[int, int]], times: TimeSlice) -> Iterator[date]:
+def list_buckets(bucket: Bucket, ranges: Sequence[tuple[int, int]], times: DirectedSlice) -> Iterator[date]:
     """Yield the buckets of those times of a slice that are in one of some ascending ranges, in its direction."""
     previous = None
     for low, high in ranges if times.is_ascending else reversed(ranges):

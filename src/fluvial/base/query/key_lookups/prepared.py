@@ -30,7 +30,7 @@ from fluvial.base.query.key_lookups.statements import BlockingSession, Select
 from fluvial.base.query.plan import ALL_TIME, Position, Query
 from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.query.views.ordering import choose_sort, list_position_columns, scans_table
-from fluvial.base.query.views.partitions import TimeSlice, list_open_ranges
+from fluvial.base.query.views.partitions import DirectedSlice, list_open_ranges
 from fluvial.base.query.views.queries import CELLS_POSITION
 from fluvial.base.results.layout import EXACT, PARTITION, ROW_ID
 
@@ -171,7 +171,7 @@ class PreparedLookup:
         most_rows = MAX_ROWS // len(query.keys)
         stops_early = self._group_columns is not None and 0 < query.limit <= most_rows
         wanted = query.limit + (_SPARE_ROWS if self._sort else 1) if stops_early else most_rows + 1
-        times = TimeSlice.of(query, self._is_ascending)
+        times = DirectedSlice.of(query, self._is_ascending)
         partition = [to_driver(part, cql_type) for part, (_, cql_type) in zip(key, self._table.key, strict=False)]
         if self._layout.shards and not self._scans_table:
             partition.append(0)
@@ -222,7 +222,7 @@ class PreparedLookup:
     async def _fetch_buckets(
         self,
         partition: list[Any],
-        times: TimeSlice,
+        times: DirectedSlice,
         wanted: int,
         level: int | None,
         ranges: _Ranges,
@@ -256,7 +256,7 @@ class PreparedLookup:
         needed = requested.index(find_bucket(self._layout.bucket, time_ms)) + 1
         self._expected_buckets = min(needed + 1, self._max_buckets)
 
-    async def _fetch(self, partition: list[Any], times: TimeSlice, limit: int, level: int | None) -> list[Cell]:
+    async def _fetch(self, partition: list[Any], times: DirectedSlice, limit: int, level: int | None) -> list[Cell]:
         bounds = []
         if self._table.is_sorted_by_time and not self._scans_table:
             cql_type = self._layout.cql_types[self._table.time]
@@ -287,7 +287,9 @@ class PreparedLookup:
         groups = list(zip(*(self._cut(cells, name) for name in self._group_columns or ()), strict=True))
         return range(groups.index(groups[count - 1]))
 
-    def _select_times(self, query: Query, times: TimeSlice, cells: list[Cell], rows: Sequence[int]) -> Sequence[int]:
+    def _select_times(
+        self, query: Query, times: DirectedSlice, cells: list[Cell], rows: Sequence[int]
+    ) -> Sequence[int]:
         """Return the rows in the query's range. A null time is only in a range without a start."""
         if query.range == ALL_TIME or (self._table.is_sorted_by_time and not self._scans_table):
             return rows

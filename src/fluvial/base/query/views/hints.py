@@ -35,7 +35,7 @@ class SortKey:
 
 
 @dataclass(frozen=True, slots=True)
-class TimeStep:
+class TimeGrid:
     """The regular times that a column can have. Dates and times without a zone count as UTC.
 
     Attributes:
@@ -66,7 +66,7 @@ class ReadingHints:
     time: str | None = None
     order: tuple[SortKey, ...] = ()
     is_ranking: bool = False
-    step: TimeStep | None = None
+    step: TimeGrid | None = None
 
     @classmethod
     def from_layout(cls, layout: ViewLayout) -> Self:
@@ -83,7 +83,7 @@ class ReadingHints:
             return cls.from_layout(layout)
         fields, _ = json.JSONDecoder().raw_decode('{"' + text)
         order = tuple(SortKey(**key) for key in fields["order"])
-        step = TimeStep(**fields["step"]) if fields["step"] else None
+        step = TimeGrid(**fields["step"]) if fields["step"] else None
         return cls(fields["time"], order, fields["is_ranking"], step)
 
     @property

@@ -30,7 +30,7 @@ Label = TypeVar("Label")
 
 
 @dataclass(frozen=True, slots=True)
-class TimeSlice:
+class DirectedSlice:
     """The rows whose cells have ``begin`` ≤ time < ``end`` (epoch ms), and the direction in which their buckets are read."""
 
     begin: int
@@ -38,14 +38,14 @@ class TimeSlice:
     is_ascending: bool
 
     @classmethod
-    def of(cls, query: Query, is_ascending: bool | None = None) -> "TimeSlice":
+    def of(cls, query: Query, is_ascending: bool | None = None) -> "DirectedSlice":
         """Return that of a query's range, by default in its order."""
         end = LAST_MS + 1 if query.range.end == ALL_TIME.end else ms_from_datetime(query.range.end)
         return cls(
             ms_from_datetime(query.range.begin), end, query.order == "oldest" if is_ascending is None else is_ascending
         )
 
-    def continue_at(self, time_ms: int) -> "TimeSlice":
+    def continue_at(self, time_ms: int) -> "DirectedSlice":
         """Return the part that remains at a time, including that time."""
         if self.is_ascending:
             return replace(self, begin=max(self.begin, time_ms))
@@ -83,7 +83,7 @@ def to_epoch_ms(cells: pa.ChunkedArray) -> I64:
     return numbers
 
 
-class PartitionReader:
+class CqlPartitionReader:
     """Reads the partitions of a query's keys. ``ahead`` is the number of concurrent requests."""
 
     def __init__(self, session: Any, query: Query, selection: CqlSelect, ahead: int) -> None:
@@ -96,7 +96,7 @@ class PartitionReader:
         self._reader = KeyRangeReader(session, selection)
         self.clustering = self._reader.clustering
 
-    def list_partitions(self, key: tuple[Any, ...], times: TimeSlice) -> Iterator[KeyRange]:
+    def list_partitions(self, key: tuple[Any, ...], times: DirectedSlice) -> Iterator[KeyRange]:
         """Yield the ranges that can have the rows of a key in a time slice, in its direction. They lack the shard."""
         layout = self._layout
         if times.begin >= times.end:
@@ -121,7 +121,7 @@ class PartitionReader:
             if page.rows:
                 yield label, self._rank(page)
 
-    def _list_buckets(self, key: tuple[Any, ...], times: TimeSlice) -> Iterator[date]:
+    def _list_buckets(self, key: tuple[Any, ...], times: DirectedSlice) -> Iterator[date]:
         assert self._layout.bucket
         ranges = [(times.begin, times.end)]
         if self._query.is_open_ended:

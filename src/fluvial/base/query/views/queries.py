@@ -25,8 +25,8 @@ from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.query.views.ordering import Sort, choose_sort, list_position_columns, scans_table
 from fluvial.base.query.views.partitions import (
     STORED_ORDER,
-    PartitionReader,
-    TimeSlice,
+    CqlPartitionReader,
+    DirectedSlice,
     decode_row,
     scan_ranges,
     to_epoch_ms,
@@ -81,7 +81,7 @@ class _ViewReader(ABC):
         fetched = [name for name in layout.cql_types if name in needed]
         self._selection = CqlSelect(query.table, fetched, page_rows=page_rows, level=level, is_reversed=is_reversed)
         ahead = min(ahead, max(self._wanted_rows or ahead, AHEAD_WITH_LIMIT))
-        self._partitions = PartitionReader(session, query, self._selection, ahead)
+        self._partitions = CqlPartitionReader(session, query, self._selection, ahead)
 
     def read_pages(self, batch_rows: int) -> Iterator[Page]:
         left = self._query.limit or None
@@ -143,7 +143,7 @@ class _StoredOrderReader(_ViewReader):
         """Yield for each partition the number of its key, and the ranges after the query's position."""
         time = self._layout.time
         for number, key, position in self._list_keys():
-            times = TimeSlice.of(self._query)
+            times = DirectedSlice.of(self._query)
             last_row = position[1:] if position else None
             if position and time:
                 times = times.continue_at(-position[0])
@@ -159,7 +159,7 @@ class _SortingReader(_ViewReader):
     def __init__(self, session: Any, query: Query, level: int | None, ahead: int, sort: Sort) -> None:
         super().__init__(session, query, level, ahead, sort)
         self._sort = sort
-        self._times = TimeSlice.of(query)
+        self._times = DirectedSlice.of(query)
         stores_null_as_last = (self._layout.time, "asc") in self._layout.order
         last_ms = _LAST_DAY_MS if self._layout.cql_types.get(query.table.time) == "date" else LAST_MS
         self._stored_null_ms = self._null_ms = last_ms if stores_null_as_last else FIRST_MS
@@ -223,11 +223,11 @@ class _SortingReader(_ViewReader):
                 for part in self._partitions.list_partitions(key, time_slice):
                     yield (number, nulls), [self._seek(part, seek) if self._sort.cells and seek is not None else part]
 
-    def _divide_times(self, times: TimeSlice) -> list[tuple[_Nulls, TimeSlice]]:
+    def _divide_times(self, times: DirectedSlice) -> list[tuple[_Nulls, DirectedSlice]]:
         """Return the slices to read. If the table has null times at the wrong end, they are read on their own."""
         if self._null_ms == self._stored_null_ms:
             return [("with", times)]
-        slices: list[tuple[_Nulls, TimeSlice]] = [("without", times)]
+        slices: list[tuple[_Nulls, DirectedSlice]] = [("without", times)]
         if self._query.range.begin == ALL_TIME.begin:
             begin = min(self._stored_null_ms, _LAST_DAY_MS)
             place = 0 if self._sort.keys[0].has_nulls_first else 1

@@ -12,7 +12,7 @@ from fluvial.base.query.pages import AHEAD_WITH_LIMIT
 from fluvial.base.query.plan import plan
 from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.base.query.tables import describe_view, no_answer
-from fluvial.base.query.views.partitions import PartitionReader, TimeSlice
+from fluvial.base.query.views.partitions import CqlPartitionReader, DirectedSlice
 from fluvial.base.results.layout import EXACT, ViewLayout
 from fluvial.base.results.values import key_cells
 
@@ -31,8 +31,8 @@ def read_versions(session: Any, keyspace: str, layout: ViewLayout, keys: Sequenc
         return
     query = plan(describe_view(keyspace, layout.name, layout), keys)
     selection = CqlSelect(query.table, list(layout.cql_types), [_SELECTED_VERSION])
-    reader = PartitionReader(session, query, selection, AHEAD_WITH_LIMIT)
-    times = TimeSlice.of(query)
+    reader = CqlPartitionReader(session, query, selection, AHEAD_WITH_LIMIT)
+    times = DirectedSlice.of(query)
     requests = ((key, [part]) for key in key_cells(layout, query.keys) for part in reader.list_partitions(key, times))
     try:
         for _, cells in reader.read(requests):

@@ -181,7 +181,10 @@ class FormerTable:
                     self.snapshots[number] = listed.as_checkpoint()
 
     def prefer_replayed(self, partitions: Sequence[ListedTable]) -> None:
-        """Replace the states that the tails of a snapshot continue. Call it before anything but `prefer_newer_lists`."""
+        """Replace the states that the in-flight records of a snapshot continue.
+
+        Call it before anything but `prefer_newer_lists`.
+        """
         components = dict(zip(self.snapshots, self.own_components, strict=True))
         logs = {(self.snapshots[number].get("topic_id"), one["generation"]) for number, one in components.items()}
         for replayed in partitions:

@@ -9,7 +9,7 @@ from typing import Any
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_STEPS
+from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_NODES
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.graph import Catalog
@@ -63,7 +63,7 @@ def count_stored_rows(name: str, deployed: Deployed) -> int:
 
 def list_frozen_losses(name: str, deployed: Deployed) -> list[str]:
     """Return what the removal of a view loses because events have expired."""
-    if any(component.get(FROZEN_STEPS) for component in list_components(name, deployed)):
+    if any(component.get(FROZEN_NODES) for component in list_components(name, deployed)):
         return ["what only it keeps of expired events: if you declare it again, its totals lack them"]
     return []
 

@@ -33,7 +33,7 @@ from fluvial.stream_apps.views.tables.stored import KEY_TYPES, StoredTable, matc
 ChoosePartitions = Callable[[pa.Table, int], I64]
 
 
-class TableWriter:
+class TableRewriter:
     """Adds rows of another table. Those that have no offset in this partition are numbered in the order of the calls."""
 
     def __init__(self, table: StoredTable) -> None:
@@ -63,7 +63,7 @@ def copy_events_before(parts: Iterable[pa.Table], target: StoredTable, first: in
 
     That is later than ``first`` if renumbered events may be among them.
     """
-    writer = TableWriter(target)
+    writer = TableRewriter(target)
     last_offset = 0
     for events in parts:
         numbers = offset_of_event(numbers_of(events, ID))
@@ -81,7 +81,7 @@ def copy_events_before(parts: Iterable[pa.Table], target: StoredTable, first: in
 
 def copy_versions(source: StoredTable, target: StoredTable, cleared_names: Collection[str] = ()) -> None:
     """Copy a partition of a changing table, and convert its rows to the declaration of the target."""
-    writer = TableWriter(target)
+    writer = TableRewriter(target)
     conversion = RowConversion.between(source, target, cleared_names)
     declared = target.declared
     copy_truncation(source, writer)
@@ -111,7 +111,7 @@ def read_versions(source: StoredTable, target: SqlTable) -> Iterator[pa.Table]:
             yield rows
 
 
-def copy_truncation(source: StoredTable, writer: TableWriter) -> None:
+def copy_truncation(source: StoredTable, writer: TableRewriter) -> None:
     """Repeat the newest truncation of each source table, in a table that has no rows yet."""
     if source.declared.has_change_data and writer.table.declared.has_change_data:
         rows = source.store.read(Regions(*np.zeros((3, 1), np.int64)))
@@ -123,7 +123,7 @@ def redistribute(sources: Sequence[StoredTable], targets: Sequence[StoredTable],
 
     The rows that move come first. Those of the same key that are in its new partition already were published after them.
     """
-    writers = [TableWriter(target) for target in targets]
+    writers = [TableRewriter(target) for target in targets]
     for writer in writers:
         copy_truncation(sources[0], writer)
     for is_moving in (True, False):

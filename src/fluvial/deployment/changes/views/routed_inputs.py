@@ -21,7 +21,7 @@ from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_marks
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
-from fluvial.stream_apps.views.routing.merging import Merge, Merged
+from fluvial.stream_apps.views.routing.merging import Merged, RecordMerge
 from fluvial.stream_apps.views.routing.reading import read_merged
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.history import TableHistory
@@ -138,7 +138,7 @@ class RoutedInputs(TableInputs):
             async for merged in read_merged(self.settings.kafka, topic, first_offsets, end_offsets):
                 yield merged
             return
-        merge = Merge(topic, first_offsets)
+        merge = RecordMerge(topic, first_offsets)
         merge.set_ends(end_offsets)
         async with AsyncExitStack() as stack:
             readers = [

@@ -12,7 +12,7 @@ from functools import cached_property
 
 import pyarrow as pa
 
-from fluvial.base.diagnostics.progress import ProgressStep
+from fluvial.base.diagnostics.progress import ProgressUpdate
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.formats.columnar.records import I64
 from fluvial.base.transport.messages import PlainRecord, columns_of
@@ -92,7 +92,7 @@ class RoutedRows(TableRows):
     def redistribute(
         self, sources: Sequence[StoredTable], count: int
     ) -> tuple[list[StoredTable], rewriting.ChoosePartitions]:
-        self._report(ProgressStep(self._step.name, "distributing its rows"))
+        self._report(ProgressUpdate(self._step.name, "distributing its rows"))
         return self._divide(sources, self._step.table, count)
 
     def hand_over(
@@ -212,7 +212,7 @@ class RoutedRows(TableRows):
         async for merged in inputs.read_origin(firsts, ends):
             await _deliver(await asyncio.to_thread(packer.pack_merged, merged), stages, listeners)
             done = count_between(firsts, merged.next_offsets.tolist())
-            self._report(ProgressStep(self._step.name, f"records of {keyed.topic}", done, total))
+            self._report(ProgressUpdate(self._step.name, f"records of {keyed.topic}", done, total))
 
 
 async def _deliver(

@@ -31,7 +31,7 @@ class TableRecipe:
         alters_rows: whether the plan has shown that this removes or alters some of them.
         forgets_gaps: the user declares that the records of its accepted gaps were published again.
         restored: the rows that take the place of its stored ones.
-        replayed: its partitions at the ends of a snapshot's tails; see `FormerTable.prefer_replayed`.
+        replayed: its partitions at the ends of a snapshot's in-flight records; see `FormerTable.prefer_replayed`.
         keeps_ids: whether views continue with its events, so that these must not be renumbered for another log.
     """
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.formats.columnar.records import I64, RecordColumns
@@ -165,7 +165,7 @@ class TableRows:
         self, sources: Sequence[StoredTable], count: int
     ) -> tuple[list[StoredTable], rewriting.ChoosePartitions]:
         """Return the partitions of the present or future log, and how their rows were chosen."""
-        self._report(ProgressStep(self._step.name, "distributing its rows"))
+        self._report(ProgressUpdate(self._step.name, "distributing its rows"))
         histories = [table.history for table in sources]
         if self._recipe.log == "recreated":
             histories.append(TableHistory(missing_records=self._inputs.skipped_records))
@@ -191,7 +191,7 @@ class TableRows:
         if not self._recipe.rereads and not self._recipe.converts:
             stored.history = table.history
             return TablePartition(stored, source.first_offset)
-        self._report(ProgressStep(self._step.name, f"copying the rows of partition {former.number}"))
+        self._report(ProgressUpdate(self._step.name, f"copying the rows of partition {former.number}"))
         if stored.declared.primary_key:
             rewriting.copy_versions(stored, table, self._former.edit.cleared_names)
             return TablePartition(table, source.first_offset)
@@ -288,7 +288,7 @@ class TableRows:
             if output.dead and listener.publish_letters:
                 await listener.publish_letters(output.dead)
             activity = f"records of partition {stage.partition}"
-            self._report(ProgressStep(self._step.name, activity, records.next_offset - first, end - first))
+            self._report(ProgressUpdate(self._step.name, activity, records.next_offset - first, end - first))
 
 
 def _drop_records(records: RecordColumns, offsets: Sequence[int]) -> RecordColumns:

@@ -1,4 +1,4 @@
-"""Shortens tails whose ends were read one after another, until they are causally closed: a *consistent cut*."""
+"""Shortens in-flight records whose ends were read one after another, until they are causally closed: a *consistent cut*."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -21,8 +21,11 @@ class _Delivery(NamedTuple):
     sender_offset: int
 
 
-def cut_tails(stages: Stages, batches: Sequence[RecordColumns]) -> list[RecordColumns]:
-    """Return the longest closed tails of some stages. They keep all that the logs had before the first end was read."""
+def cut_in_flight(stages: Stages, batches: Sequence[RecordColumns]) -> list[RecordColumns]:
+    """Return the most in-flight records of some stages that are closed.
+
+    They include all that the logs had before the first end was read.
+    """
     own_batches = [((one.topic, one.partition), one) for one in batches if (one.topic, one.partition) in stages]
     ends = {place: stage.live_offset for place, stage in stages.items()}
     ends |= {place: records.next_offset for place, records in own_batches}

@@ -21,7 +21,7 @@ from fluvial.operations.apply.moving.tables import TableMove
 from fluvial.stream_apps.plan.views.nodes import ViewScan
 from fluvial.stream_apps.plan.views.placement import needs_partitioner
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.views.nodes.homes import Homes
+from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.storage.workspace import open_workspace
@@ -147,7 +147,7 @@ class StateMover:
                 self._draft = None
                 continue
             self._draft = draft
-            # The keys of expired events can rule out the one that the homes have got.
+            # The keys of expired events can rule out the one that the logical partitions have got.
             if partitioners == self._list_partitioners():
                 return draft
 
@@ -206,12 +206,12 @@ class StateMover:
     ) -> None:
         source, target = parts
         for place, former in source.runners.items():
-            homes = former[0].homes or Homes(len(former))
-            if former[0].homes is None and place in self._placements:
-                homes = Homes(len(former), self._placements[place].partitioner)
+            logical_partitions = former[0].logical_partitions or LogicalPartitions(len(former))
+            if former[0].logical_partitions is None and place in self._placements:
+                logical_partitions = LogicalPartitions(len(former), self._placements[place].partitioner)
             slowest = min(former, key=lambda runner: runner.input.finished_epoch)
             for runner in target.runners[place]:
-                runner.set_homes(homes)
+                runner.set_logical_partitions(logical_partitions)
                 runner.input.continue_after([slowest.input])  # the frontiers need its clock
         settings = self.factory.settings
         workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)

@@ -17,7 +17,7 @@ from fluvial.operations.apply.moving.differences import PlacedRows
 from fluvial.operations.apply.moving.parts import Part, run_node
 from fluvial.operations.apply.moving.stores import find_heir
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.plan.views.expiry.first_steps import reads_input_again
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import reads_input_again
 from fluvial.stream_apps.plan.views.nodes import (
     ID,
     POSITION,

@@ -12,8 +12,8 @@ from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.nodes import (
-    HOME,
     ID,
+    LOGICAL_PARTITION,
     SIGN,
     Exchange,
     Map,
@@ -35,7 +35,7 @@ from fluvial.stream_apps.views.messages.shuffle import choose_partitions
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
 from fluvial.stream_apps.views.nodes.factory import open_runner
-from fluvial.stream_apps.views.nodes.homes import derive_node_homes
+from fluvial.stream_apps.views.nodes.logical_partitions import derive_logical_partitions
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
 from fluvial.stream_apps.views.storage.changes import Failure, with_columns
@@ -82,8 +82,10 @@ class Part:
         dataflow = self.list_hosts(number)[partition].dataflow
         original = dataflow.runners[number].unwrap()
         node = self.view.nodes[number]
-        homes = derive_node_homes(self.view, node, partition, dataflow.homes)
-        fork = open_runner(self.view, node, original.stores[0].workspace, homes, is_append_only=False).unwrap()
+        logical_partitions = derive_logical_partitions(self.view, node, partition, dataflow.logical_partitions)
+        fork = open_runner(
+            self.view, node, original.stores[0].workspace, logical_partitions, is_append_only=False
+        ).unwrap()
         fork.set_memory(dataflow.memory_mb)
         fork.restore(arrays_of(original.state()))
         return fork
@@ -178,8 +180,10 @@ class Part:
         for side in sides:
             for partition, rows in self.read_rows(self.find_input(number, side), since):
                 runner = runners[partition]
-                any_homes = dict.fromkeys(runner.home_columns, np.zeros(len(rows), np.int64))
-                inputs = [iter([with_columns(rows, any_homes)] if other == side else []) for other in sides]
+                any_logical_partitions = dict.fromkeys(runner.logical_partition_columns, np.zeros(len(rows), np.int64))
+                inputs = [
+                    iter([with_columns(rows, any_logical_partitions)] if other == side else []) for other in sides
+                ]
                 yield from ((partition, output) for output in runner.read_output(inputs))
 
     def _read_output(self, number: int, partition: int) -> Rows:
@@ -209,7 +213,11 @@ class Part:
         fork = since.fork_runner(number, partition)
         for side, stores in enumerate(zip(before.stores, after.stores, strict=True)):
             for changes in read_difference(*stores):
-                names = [name for name in (ID, SIGN, *node.inputs[side].columns, HOME) if name in changes.schema.names]
+                names = [
+                    name
+                    for name in (ID, SIGN, *node.inputs[side].columns, LOGICAL_PARTITION)
+                    if name in changes.schema.names
+                ]
                 inputs = [changes.select(names) if other == side else None for other in range(len(node.inputs))]
                 yield from run_node(fork, inputs, [])
         if isinstance(after, ClockFilterRunner):

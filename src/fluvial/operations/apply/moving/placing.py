@@ -8,7 +8,7 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.records import I64
 from fluvial.errors import MoveError
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
-from fluvial.stream_apps.views.nodes.homes import MURMUR2, list_fitting_partitioners
+from fluvial.stream_apps.views.nodes.logical_partitions import MURMUR2, list_fitting_partitioners
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 
 
@@ -16,7 +16,7 @@ class KeyPlacement:
     """The former and the new places of the keys of one table.
 
     Attributes:
-        needs_partitioner: whether the homes of a view follow from the partitioner of the actual producers.
+        needs_partitioner: whether the logical partitions of a view follow from the partitioner of the actual producers.
     """
 
     def __init__(self, table: SqlTable, schema: Mapping[str, Any], former_count: int) -> None:

@@ -1,9 +1,10 @@
 """Brings independent checkpoints to one state in which nothing is in flight.
 
-The stages first *replay* the tails of their logs, and so repeat what workers have published. Then they *drain*: the logs continue
-in memory, with what the stages send each other and with marks, until every view has finished one last epoch. No clock takes part.
+The stages first *replay* the in-flight records of their logs, and so repeat what workers have published. Then they *drain*: the
+logs continue in memory, with what the stages send each other and with marks, until every view has finished one last epoch. No
+clock takes part.
 
-The tails must be causally closed: with a shuffled record, they have the record at which its sender has sent it.
+The in-flight records must be causally closed: with a shuffled record, they have the record at which its sender has sent it.
 """
 
 from collections import defaultdict
@@ -45,7 +46,7 @@ class Settler:
         self.stages = dict(sorted(stages.items()))
         self.publish = publish
         self._writers = writers
-        # They follow the tails, as if their senders had crashed. Receivers drop those that they know.
+        # They follow the in-flight records, as if their senders had crashed. Receivers drop those that they know.
         self._shuffled = defaultdict[tuple[str, int], list[ProducerRecord]](list)
         self._newest_record_ms = 0
 

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.operations.apply.moving.differences import PlacedRows, divide_rows, read_differences
-from fluvial.stream_apps.plan.views.nodes import HOME, ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.plan.views.nodes import ID, LOGICAL_PARTITION, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.nodes.reach import BACKWARD
 from fluvial.stream_apps.views.storage.changes import has_removals, is_among, numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -53,7 +53,7 @@ def copy_stores(
         is_unknown = tasks == UNKNOWN
         unplaced_rows += int(numbers_of(changes, SIGN)[is_unknown].sum())
         for task, rows in divide_rows(changes, np.where(is_unknown, find_heir(partition, len(targets)), tasks)):
-            copies[task].write(_with_home(rows, copies[task], partition))
+            copies[task].write(_with_logical_partition(rows, copies[task], partition))
     for target, copy in zip(targets, copies, strict=True):
         target.take_runs(copy)
     # A later version may know the tasks of such rows, and would not see them among its changes.
@@ -70,12 +70,12 @@ def spread_store(sources: Sequence[Store], targets: Sequence[Store], choose: Cho
         for task, target in enumerate(targets):
             if len(own_rows := take_rows(rows, np.isin(tasks, (task, UNKNOWN)))):
                 new_rows = take_rows(own_rows, _find_holders([target], own_rows) == UNKNOWN)
-                target.write(_with_home(new_rows, target, partition))
+                target.write(_with_logical_partition(new_rows, target, partition))
 
 
-def _with_home(rows: pa.Table, target: Store, partition: int) -> pa.Table:
-    lacks_home = HOME in target.schema.names and HOME not in rows.schema.names
-    return with_columns(rows, {HOME: np.full(len(rows), partition)}) if lacks_home else rows
+def _with_logical_partition(rows: pa.Table, target: Store, partition: int) -> pa.Table:
+    lacks_logical_partition = LOGICAL_PARTITION in target.schema.names and LOGICAL_PARTITION not in rows.schema.names
+    return with_columns(rows, {LOGICAL_PARTITION: np.full(len(rows), partition)}) if lacks_logical_partition else rows
 
 
 def _read_all(sources: Sequence[Store]) -> PlacedRows:

@@ -21,7 +21,7 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.compare import describe_changes
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.reach import Cut, ReachFinder, now_ms
-from fluvial.deployment.changes.stored_rows import StoredRows
+from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.operations.apply.planning.copy_surveys import (
     SECOND_MS,
     CopyReader,
@@ -36,7 +36,7 @@ from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, dr
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
-from fluvial.producers.external.positions import Position
+from fluvial.producers.external.positions import CopyPosition
 from fluvial.producers.external.progress import offsets_between
 from fluvial.producers.external.sampling import read_cleanup_policy
 from fluvial.producers.external.start_time import find_start_offsets
@@ -88,13 +88,13 @@ class PlanSources:
     catalog: Catalog
     registry: Registry
     deployed: Deployed
-    rows: StoredRows
+    rows: KeyspaceReader
 
 
 class CopyPlanner:
     """Plans the change of one copy. Blocking; it raises a `FluvialError` if a server does not answer."""
 
-    def __init__(self, sources: PlanSources, topic: Topic, position: Position) -> None:
+    def __init__(self, sources: PlanSources, topic: Topic, position: CopyPosition) -> None:
         """``position`` must have been read after the logs, so that it covers all their events."""
         assert topic.source is not None
         self._sources = sources

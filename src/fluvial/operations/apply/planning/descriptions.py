@@ -12,7 +12,7 @@ from fluvial.operations.apply.planning.changes import Change, table_effects
 from fluvial.operations.apply.planning.reasons import Findings
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.rebuild.replays import needs_written_rows
-from fluvial.pipelines.rebuild.steps import Step
+from fluvial.pipelines.rebuild.steps import RebuildUnit
 from fluvial.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
@@ -30,7 +30,7 @@ class ChangeDescriber:
         self._rebuilds = findings.rebuilds
         self._views = findings.views
 
-    def describe(self, step: Step, rebuild: Rebuild, reasons: Sequence[str]) -> Change:
+    def describe(self, step: RebuildUnit, rebuild: Rebuild, reasons: Sequence[str]) -> Change:
         """Return the change of a new or rebuilt step."""
         generation = self._settings.worker.generation + rebuild.raised_by
         pipeline = step.declared
@@ -50,7 +50,7 @@ class ChangeDescriber:
             () if is_added else tuple(self._losses(step, pipeline, rebuild)),
         )
 
-    def _reading_effects(self, step: Step, rebuild: Rebuild) -> Iterator[str]:
+    def _reading_effects(self, step: RebuildUnit, rebuild: Rebuild) -> Iterator[str]:
         limit = self._rebuilds.limits[step.name]
         horizon = rebuild.horizon
         windows = f"the windows from {iso_from_ms(horizon.complete_from)} on" if horizon else "all windows"
@@ -86,7 +86,7 @@ class ChangeDescriber:
         if rebuild.rules:
             yield f"evaluate {', '.join(rebuild.rules)} again: receivers of alerts are notified again"
 
-    def _losses(self, step: Step, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
+    def _losses(self, step: RebuildUnit, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
         table = self._findings.tables[step.name]
         limit = self._rebuilds.limits[step.name]
         for column in table.dropped:
@@ -110,7 +110,7 @@ class ChangeDescriber:
                 "--incomplete continues them with the remaining events"
             )
 
-    def _incomplete_rows(self, step: Step, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
+    def _incomplete_rows(self, step: RebuildUnit, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
         """Yield why complete rows would be replaced by incomplete ones, although their events are there."""
         if not self._options.waits:
             yield (
@@ -123,14 +123,14 @@ class ChangeDescriber:
         if not pipeline.is_repaired and (repaired := sum(ledger.get("repaired", 0) for ledger in ledgers)):
             yield f"{repaired:,} late events that repairs have added, because it now drops them. `fluvial replay` adds them again"
 
-    def _newest_ms(self, step: Step) -> int:
+    def _newest_ms(self, step: RebuildUnit) -> int:
         topic = self._findings.event_topic(step)
         if topic in self._findings.emptied:
             summary = self._findings.summaries.get(step.name)
             return summary.first_open_start if summary else now_ms()
         return self._deployed.newest_ms(topic) or now_ms()
 
-    def _count_irreplaceable(self, step: Step, limit: Horizon | None) -> int:
+    def _count_irreplaceable(self, step: RebuildUnit, limit: Horizon | None) -> int:
         """Return the number of rows that a table loses if it is dropped."""
         if limit is not None:
             return sum(map(len, self._rows.scan(step.name, WindowRange(ALL_TIMES.begin, limit.complete_from))))

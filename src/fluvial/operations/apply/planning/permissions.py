@@ -12,7 +12,7 @@ from contextlib import suppress
 from cassandra import InvalidRequest, Unauthorized
 
 from fluvial.base.cassandra import cassandra_errors, connected
-from fluvial.base.cassandra.names import MARKS_TABLE
+from fluvial.base.cassandra.names import SINK_PROGRESS_TABLE
 from fluvial.base.transport.admin import KafkaAdmin, KafkaRequestError
 from fluvial.deployment.provision.service_acls import MissingPermission, find_unusable_topics, request_acls
 from fluvial.deployment.provision.table_grants import list_grants, list_permissions, read_pending_grants
@@ -70,7 +70,7 @@ def list_missing_permissions(settings: Settings, catalog: Catalog, plan: ChangeP
 
 def _find_unwritable_tables(session: CqlSession, keyspace: str, tables: Collection[str]) -> Iterator[MissingPermission]:
     # All sinks write their marks there. The role that has created the table has every permission on it.
-    grants = list_grants(session, keyspace, MARKS_TABLE)
+    grants = list_grants(session, keyspace, SINK_PROGRESS_TABLE)
     sink_roles = sorted(set(grants.get("MODIFY", ())).difference(grants.get("AUTHORIZE", ())))
     definitions = TableDefinitions(session, keyspace)
     for table in sorted(tables) if sink_roles else ():

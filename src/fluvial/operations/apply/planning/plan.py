@@ -14,7 +14,7 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.compare import removed_pipelines, rule_notes
 from fluvial.deployment.changes.reach import Cut, horizon_of, now_ms
 from fluvial.deployment.changes.rebuilds import widest
-from fluvial.deployment.changes.stored_rows import StoredRows, TableSummary
+from fluvial.deployment.changes.stored_rows import KeyspaceReader, TableSummary
 from fluvial.deployment.changes.views.plan_versions import list_fault_notes
 from fluvial.deployment.changes.views.removals import (
     count_stored_rows,
@@ -34,7 +34,7 @@ from fluvial.operations.apply.resize.planning import ResizePlanner
 from fluvial.operations.apply.views.plan import Damage, find_altered_tables, forget_repaired_losses, plan_retentions
 from fluvial.operations.apply.views.view_history import ViewHistories
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.pipelines.rebuild.steps import Step
+from fluvial.pipelines.rebuild.steps import RebuildUnit
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import SHUFFLE_SUFFIX
@@ -66,7 +66,7 @@ def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | No
 def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -> ChangePlan:
     catalog = catalog.with_division(read_deployment(settings).division)
     with Registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
-        rows = StoredRows(session, settings.cassandra.keyspace)
+        rows = KeyspaceReader(session, settings.cassandra.keyspace)
         plan = _plan_with_readers(
             lambda readers: _ChangePlanner(Findings(settings, catalog, options, registry, rows)).plan(readers),
             {view.name for view in catalog.views if any(part.name in options.rebuild for part in view.parts[:-1])},
@@ -312,7 +312,7 @@ class _ChangePlanner:
                 digests[name] = {state.fingerprint for state in self._deployed.current(name, name)}
         return self._catalog.with_versions({name: view.digest for name, view in versions.items()})
 
-    def _plan_rebuild(self, step: Step, status: Status) -> Rebuild:
+    def _plan_rebuild(self, step: RebuildUnit, status: Status) -> Rebuild:
         pipeline = step.declared
         event_topic = self._findings.event_topic(step)
         if isinstance(pipeline, PlannedPipeline) and event_topic in self._findings.emptied:
@@ -347,7 +347,7 @@ class _ChangePlanner:
             return replace(rebuild, horizon=None, lost_log=None, deletes_from=deletes_from)
         return replace(rebuild, horizon=limit, deletes_from=limit.complete_from)
 
-    def _next_generation(self, step: Step, status: Status) -> int:
+    def _next_generation(self, step: RebuildUnit, status: Status) -> int:
         """Return a generation above all that the rows, the marks and the state of a step can have."""
         name = step.name
         current = self._deployment.generation(step.name)

@@ -1,7 +1,7 @@
 """Reads the present state and rows of the unchanged views that `fluvial apply` continues. Workers go on meanwhile.
 
-This needs no ``storage.url``. The reads have the order of a snapshot: checkpoints, the last rows, and then the tails. So the rows
-have all that the checkpoints have published, and none that a replay of the tails does not repeat.
+This needs no ``storage.url``. The reads have the order of a snapshot: checkpoints, the last rows, and then the in-flight records.
+So the rows have all that the checkpoints have published, and none that a replay of the in-flight records does not repeat.
 
 If a run was interrupted before it had published the rows, workers may have discarded those checkpoints. The next run then begins
 with the seeds of that run, which have the rows too.
@@ -13,14 +13,14 @@ from functools import partial
 from typing import Any
 
 from fluvial.base.cassandra import cassandra_errors, connected
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.query.views.versions import scan_versions
 from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.base.transport.erased import read_skipped_by_views
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.snapshots.capture import load_checkpoints
-from fluvial.deployment.snapshots.tails import Tails, capture_tails
+from fluvial.deployment.snapshots.in_flight import InFlightRecords, capture_in_flight
 from fluvial.errors import FluvialError, StorageUnavailableError
 from fluvial.operations.apply.planning.changes import ChangePlan
 from fluvial.operations.apply.planning.continued_rows import ContinuedRows
@@ -73,10 +73,10 @@ class _PresentViews:
         """Return the views at the ends of the logs."""
         is_resumed = any(continuation.is_resumed for continuation in self._continuations.values())
         stored = self._read_seeds() if is_resumed else self._read_checkpoints()
-        self._report(ProgressStep(_TITLE, "reading the records after the checkpoints"))
+        self._report(ProgressUpdate(_TITLE, "reading the records after the checkpoints"))
         replayed = ReplayedViews(self._settings, self._catalog, self._views, self._rows, _TITLE)
         try:
-            replayed.replay_tails(stored)
+            replayed.replay_in_flight(stored)
         except StorageUnavailableError:
             raise
         except FluvialError as error:
@@ -94,16 +94,16 @@ class _PresentViews:
         )
 
     def _read_checkpoints(self) -> StoredStates:
-        # Most rows are read first, so that the tails do not grow meanwhile.
+        # Most rows are read first, so that the in-flight records do not grow meanwhile.
         histories = [retry_if_replaced(partial(self._read_rows, view)) for view in self._views]
         states = self._load_states("checkpoint")
         for history in histories:
             self._read_newer_rows(history)
         logs = read_logs(self._settings, list(self._plans))
-        tails, gap = capture_tails(self._settings, logs, dict(self._find_tail_starts(states, logs)))
+        in_flight, gap = capture_in_flight(self._settings, logs, dict(self._find_in_flight_starts(states, logs)))
         if gap:
             raise self._refuse(self._continuations, gap, "let the workers catch up, and repeat this command")
-        return self._describe(states, logs, tails)
+        return self._describe(states, logs, in_flight)
 
     def _read_seeds(self) -> StoredStates:
         states = self._load_states("seed")
@@ -114,16 +114,16 @@ class _PresentViews:
         logs = read_logs(self._settings, list(self._plans))
         if any((topic, number) not in states for topic in logs for number in range(len(logs[topic].end_offsets))):
             raise self._refuse(self._continuations, "the seeds of the interrupted rebuild are lost", None)
-        return self._describe(states, logs, Tails())
+        return self._describe(states, logs, InFlightRecords())
 
-    def _describe(self, states: _States, logs: Mapping[str, Log], tails: Tails) -> StoredStates:
+    def _describe(self, states: _States, logs: Mapping[str, Log], in_flight: InFlightRecords) -> StoredStates:
         former_tables = {
             name: table for one in self._continuations.values() for name, table in one.former_tables.items()
         }
         origins = [plan.origin_topic for plan in self._plans.values() if plan.tables]
         generations = view_generations(self._plans.values(), self._deployment)
         erased_offsets = read_skipped_by_views(self._settings.kafka, origins, generations)
-        return StoredStates(self._deployment, states, logs, tails, former_tables, erased_offsets)
+        return StoredStates(self._deployment, states, logs, in_flight, former_tables, erased_offsets)
 
     def _load_states(self, source: str) -> _States:
         """Return the checkpoints or the seeds that have the views, without other views and tables."""
@@ -145,7 +145,7 @@ class _PresentViews:
             states[checkpoint.topic, checkpoint.partition] = {**checkpoint.state, "components": components}
         return states
 
-    def _find_tail_starts(self, states: _States, logs: Mapping[str, Log]) -> Iterator[tuple[PartitionId, int]]:
+    def _find_in_flight_starts(self, states: _States, logs: Mapping[str, Log]) -> Iterator[tuple[PartitionId, int]]:
         for topic in self._plans:
             for number in range(len(logs[topic].end_offsets)):
                 components: Sequence[Mapping[str, Any]] = states.get((topic, number), {}).get("components", {}).values()
@@ -155,7 +155,7 @@ class _PresentViews:
 
     def _read_rows(self, view: PlannedView) -> RowHistory:
         """Read them from the storage and the result topic if these have all, because Cassandra may have lost some."""
-        self._report(ProgressStep(_TITLE, f"reading the rows of {view.name}"))
+        self._report(ProgressUpdate(_TITLE, f"reading the rows of {view.name}"))
         self._rows.clear(view.name)
         add = partial(self._rows.add, view.name)
         history = read_declared_history(self._settings, self._store.storage, view.layout).skip_lost_files()

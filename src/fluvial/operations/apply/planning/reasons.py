@@ -16,7 +16,7 @@ from fluvial.deployment.changes.compare import (
 )
 from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.deployment.changes.rebuilds import RebuildPlanner
-from fluvial.deployment.changes.stored_rows import StoredRows, TableSummary
+from fluvial.deployment.changes.stored_rows import KeyspaceReader, TableSummary
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.deployment.stores.losses import StoreCheck
 from fluvial.deployment.stores.saved_views import SavedViews
@@ -28,7 +28,7 @@ from fluvial.operations.apply.views.plan import Damage, ViewPlanner
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.plan.result_table import table_spec
 from fluvial.pipelines.rebuild.replays import replays_to_repeat
-from fluvial.pipelines.rebuild.steps import Step, with_dependents
+from fluvial.pipelines.rebuild.steps import RebuildUnit, with_dependents
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.set_back import find_set_back_topics, refuse_lost_resize
@@ -48,7 +48,7 @@ class Findings:
     """What is deployed, and the ``reasons`` that its methods have found so far, by the name of a step or view."""
 
     def __init__(
-        self, settings: Settings, catalog: Catalog, options: PlanOptions, registry: Registry, rows: StoredRows
+        self, settings: Settings, catalog: Catalog, options: PlanOptions, registry: Registry, rows: KeyspaceReader
     ) -> None:
         self.settings = settings
         self.catalog = catalog
@@ -309,7 +309,7 @@ class Findings:
         if reason not in self._reasons[name]:
             self._reasons[name].append(reason)
 
-    def _has_input(self, step: Step) -> bool:
+    def _has_input(self, step: RebuildUnit) -> bool:
         return any(self.deployed.log(self.rebuilds.event_topic(step)).end_offsets)
 
     def uses_archive(self, name: str) -> bool:
@@ -317,12 +317,12 @@ class Findings:
         step = self.steps[name]
         return bool(self.settings.worker.archive and self.rebuilds.reach(step, self.event_topic(step)).archive)
 
-    def event_topic(self, step: Step) -> str:
+    def event_topic(self, step: RebuildUnit) -> str:
         """Return the event topic of a step; of the two of a join, one that has lost its events."""
         topics = self.rebuilds.event_topics(step)
         return next((topic for topic in topics if topic in self.emptied), topics[0])
 
-    def repeated_replays(self, step: Step) -> int:
+    def repeated_replays(self, step: RebuildUnit) -> int:
         """Return how many replays a rebuild of a step would repeat."""
         if not isinstance(step.declared, PlannedPipeline):
             return 0
@@ -340,7 +340,7 @@ class Findings:
             self.summaries[pipeline.name] = self.rows.summarise(pipeline.name, ends)
         return self.summaries[pipeline.name]
 
-    def keeps_table(self, step: Step) -> bool:
+    def keeps_table(self, step: RebuildUnit) -> bool:
         """Return whether the rows of a step replace those that its table has."""
         table = self.tables.get(step.name)
         return table is not None and not (step.name in self.added or table.is_missing or table.replaced_because)

@@ -24,7 +24,7 @@ from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.ranges import read_range
 from fluvial.deployment.changes.reach import now_ms
-from fluvial.deployment.changes.stored_rows import StoredRows
+from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.operations.apply.planning.changes import Change
 from fluvial.pipelines.alerts.check import publish_alerts
 from fluvial.pipelines.replay.arrow_rows import plain_table
@@ -47,7 +47,9 @@ def has_alerts_topic(settings: Settings) -> bool:
 class RemovedAlerts:
     """The alerts that still fire, in Kafka or in Cassandra, although their rules are removed. Methods block."""
 
-    def __init__(self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord, rows: StoredRows) -> None:
+    def __init__(
+        self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord, rows: KeyspaceReader
+    ) -> None:
         self._settings = settings
         self._rows = rows
         self._declared_rules = catalog.alert_sources

@@ -14,9 +14,9 @@ from fluvial.base.formats.avro.schema import DatumWriter, SchemaSource, StaticSc
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.erased import ErasedOffsets
 from fluvial.base.transport.offsets import PartitionId
+from fluvial.deployment.snapshots.in_flight import InFlightRecords
 from fluvial.deployment.snapshots.model import SavedCheckpoint
-from fluvial.deployment.snapshots.tails import Tails
-from fluvial.operations.apply.moving.cuts import cut_tails
+from fluvial.operations.apply.moving.cuts import cut_in_flight
 from fluvial.operations.apply.moving.settling import Settler
 from fluvial.operations.apply.planning.continued_rows import ContinuedRows
 from fluvial.settings import Settings
@@ -38,8 +38,8 @@ from fluvial.stream_apps.worker.stage_factory import StageFactory
 _SHUFFLE_SCHEMA_ID = (1 << 31) - 1
 
 
-class TailSchemas:
-    """The writer schemas of some tails. Later records have those of the ``registry``."""
+class InFlightSchemas:
+    """The writer schemas of some in-flight records. Later records have those of the ``registry``."""
 
     def __init__(self, schemas: Mapping[str, Any]) -> None:
         self._schemas = schemas
@@ -64,7 +64,7 @@ class StoredStates:
     deployment: DeploymentRecord
     states: Mapping[PartitionId, Mapping[str, Any]]
     logs: Mapping[str, Log]
-    tails: Tails
+    in_flight: InFlightRecords
     former_tables: Mapping[str, SqlTable] = field(default_factory=dict)
     erased_offsets: Mapping[str, ErasedOffsets] = field(default_factory=dict)
 
@@ -76,11 +76,11 @@ class ReplayedViews:
         title: what the progress of a command calls that state.
         views: those that can continue, with the plans of that state.
         obstacles: why each of the others cannot. The text follows "because".
-        tables: after `replay_tails`, the partitions of their tables at the ends of the tails, by name.
+        tables: after `replay_in_flight`, the partitions of their tables at the ends of the in-flight records, by name.
     """
 
     settler: Settler
-    schemas: TailSchemas
+    schemas: InFlightSchemas
 
     def __init__(
         self, settings: Settings, catalog: Catalog, views: Iterable[PlannedView], rows: ContinuedRows, title: str
@@ -93,14 +93,14 @@ class ReplayedViews:
         self.tables = defaultdict[str, list[ListedTable]](list)
         self.rows = rows
 
-    def replay_tails(self, stored: StoredStates) -> None:
-        """Bring the views and their tables to the ends of the tails.
+    def replay_in_flight(self, stored: StoredStates) -> None:
+        """Bring the views and their tables to the ends of the in-flight records.
 
         Raises:
             FluvialError: a view fails, or a file cannot be read.
         """
         shuffle_schema = next(iter(self.views.values())).shuffle_schema
-        self.schemas = TailSchemas({**stored.tails.schemas, str(_SHUFFLE_SCHEMA_ID): shuffle_schema})
+        self.schemas = InFlightSchemas({**stored.in_flight.schemas, str(_SHUFFLE_SCHEMA_ID): shuffle_schema})
         factory = self._open_factory(stored)
         places = [(topic, number) for topic, count in factory.partitions.items() for number in range(count)]
         stages = {place: factory.new_stage(*place) for place in places}
@@ -111,7 +111,7 @@ class ReplayedViews:
         encoders = {self._catalog.shuffle_topic: Encoder(shuffle_schema, _SHUFFLE_SCHEMA_ID)}
         writers = TopicEncoders(encoders, DatumWriter(load_schema("fluvial.DeadLetter"), 0))
         self.settler = Settler(stages, writers, self.rows.add_output)
-        for records in cut_tails(stages, stored.tails.batches):
+        for records in cut_in_flight(stages, stored.in_flight.batches):
             self.settler.replay(records)
         self._collect_tables(stored.logs)
 

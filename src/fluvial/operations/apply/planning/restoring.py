@@ -21,7 +21,7 @@ from fluvial.deployment.snapshots.erasures import spread_erasure_number
 from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table
 from fluvial.deployment.snapshots.records import read_declaration_files, read_pending_restore, record_pending_restore
 from fluvial.deployment.stores.losses import describe_losses, find_losses
-from fluvial.deployment.stores.marks import has_marks_table
+from fluvial.deployment.stores.sink_progress import has_sink_progress_table
 from fluvial.errors import PipelineError, SchemaError, SettingsError, StorageError
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.early_tasks import choose_replacement, replace_early_tasks, stop_early_tasks
@@ -266,7 +266,7 @@ class Restore:
         if unregistered_topics:
             yield f"The registry lacks the schemas of {', '.join(unregistered_topics)}. They will be registered."
         with cassandra_errors(), connected(settings.cassandra, "read") as session:
-            if not has_marks_table(session, settings.cassandra.keyspace):
+            if not has_sink_progress_table(session, settings.cassandra.keyspace):
                 yield f"Cassandra lacks the tables of {settings.cassandra.keyspace}. They will be created."
 
     def _find_missing_results(self) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Finds the views whose state a restore can take from a snapshot, and replays the snapshot's tails with them."""
+"""Finds the views whose state a restore can take from a snapshot, and replays the snapshot's in-flight records with them."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -75,11 +75,13 @@ class SnapshotViews(ReplayedViews):
         self._exclude(find_obstacles)
 
     def replay(self) -> None:
-        """Bring the views and their tables to the ends of the tails. If that fails, none of them continues."""
+        """Bring the views and their tables to the ends of the in-flight records. If that fails, none of them continues."""
         snapshot = self.snapshot
         try:
             if self.views:
-                self.replay_tails(StoredStates(snapshot.deployment, self._states, snapshot.logs, snapshot.read_tails()))
+                self.replay_in_flight(
+                    StoredStates(snapshot.deployment, self._states, snapshot.logs, snapshot.read_in_flight())
+                )
         except StorageUnavailableError:
             raise
         except FluvialError as error:

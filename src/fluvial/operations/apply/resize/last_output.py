@@ -27,7 +27,7 @@ SCHEMA = pa.schema(
 )
 
 
-def pack_output(output: Iterable[EncodedColumns | EncodedRecords]) -> dict[str, Any]:
+def encode_last_output(output: Iterable[EncodedColumns | EncodedRecords]) -> dict[str, Any]:
     """Return the seed of some records."""
     stream = pa.BufferOutputStream()
     with pa.ipc.new_stream(stream, SCHEMA) as writer:
@@ -38,8 +38,8 @@ def pack_output(output: Iterable[EncodedColumns | EncodedRecords]) -> dict[str, 
     return {"components": {LAST_OUTPUT: {"arrays": arrays}}}
 
 
-def unpack_output(seed: Mapping[str, Any]) -> Iterator[EncodedRecords]:
-    """Undo `pack_output`."""
+def decode_last_output(seed: Mapping[str, Any]) -> Iterator[EncodedRecords]:
+    """Undo `encode_last_output`."""
     for batch in pa.ipc.open_stream(seed["components"][LAST_OUTPUT]["arrays"]["records"].tobytes()):
         for topic, rows in groupby(batch.to_pylist(), itemgetter("topic")):
             records = [

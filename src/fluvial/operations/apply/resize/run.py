@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 from fluvial.base.diagnostics import failpoints
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.division import Division
 from fluvial.base.transport.admin import KafkaAdmin
@@ -37,7 +37,7 @@ from fluvial.operations.apply.moving.settling import Stages
 from fluvial.operations.apply.resize.decision import commit_division, read_committed_division
 from fluvial.operations.apply.resize.former_tasks import AGAIN_HINT, FormerTasks, Settled
 from fluvial.operations.apply.resize.growth import count_former_partitions, find_growth_time
-from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, pack_output
+from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, encode_last_output
 from fluvial.operations.apply.resize.switching import (
     TOPICS,
     LostSeedError,
@@ -133,11 +133,11 @@ class Resize:
             await move.claim_topics(publisher)
             pass_seconds: list[float] = []
             while is_worth_another_pass(pass_seconds):
-                self._report(ProgressStep("resize", f"copying the state, pass {len(pass_seconds) + 1}"))
+                self._report(ProgressUpdate("resize", f"copying the state, pass {len(pass_seconds) + 1}"))
                 started = time.monotonic()
                 await move.copy_running_state(publisher)
                 pass_seconds.append(time.monotonic() - started)
-            self._report(ProgressStep("resize", "the views wait while their last changes are copied"))
+            self._report(ProgressUpdate("resize", "the views wait while their last changes are copied"))
             self._record(replace(self.deployment, seal=move.seal))
             try:
                 division = await move.copy_sealed_state(publisher)
@@ -174,7 +174,7 @@ class Resize:
 
     def _wait_for_services(self) -> None:
         self._services.wait_until_reloaded(self._services.members(), self.deployment.revision)
-        self._report(ProgressStep("resize", "ready: the workers continue"))
+        self._report(ProgressUpdate("resize", "ready: the workers continue"))
 
 
 class _Move:
@@ -259,7 +259,7 @@ class _Move:
             table.history = replace(
                 table.history, origin_id=table.history.origin_id or origin_ids[table.declared.topic]
             )
-        last_output = pack_output(settled.last_output) | {TOPICS: sorted(self._topic_ids)}
+        last_output = encode_last_output(settled.last_output) | {TOPICS: sorted(self._topic_ids)}
         seeds = {**self._list_seeds(stages), locate_seed(self._settings, LAST_OUTPUT, 0, self.seal): last_output}
         await write_states(self._store, publisher, seeds)
         for table in (table for table in tables if table.partition == 0):

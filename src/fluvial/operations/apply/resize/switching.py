@@ -10,7 +10,7 @@ from fluvial.base.formats.division import Division
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild, RebuildInput
 from fluvial.base.transport.publisher import Publisher
 from fluvial.deployment.changes import ChangeError
-from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, unpack_output
+from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, decode_last_output
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing
@@ -45,7 +45,7 @@ async def install_seeds(
     [last_output] = _load_all(store, [locate_seed(settings, LAST_OUTPUT, 0, deployment.seal)])
     tasks = [(topic, task) for topic in last_output[TOPICS] for task in range(division.tasks)]
     seeds = _load_all(store, [locate_seed(settings, *task, deployment.seal) for task in tasks])
-    await wait_for_deliveries(await publish_output(list(unpack_output(last_output)), publisher))
+    await wait_for_deliveries(await publish_output(list(decode_last_output(last_output)), publisher))
     checkpoints = {StateId(*task, settings.worker.generation): seed for task, seed in zip(tasks, seeds, strict=True)}
     await write_states(store, publisher, checkpoints)
     rebuilds = _describe_rebuilds(deployment, checkpoints)

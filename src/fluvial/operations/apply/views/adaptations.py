@@ -1,4 +1,4 @@
-"""Decides how a first step can begin with the frozen state of another one, which an edit of its aggregates has replaced."""
+"""Decides how a first stateful node can begin with the frozen state of the one that it replaces after an edit."""
 
 import re
 from collections import defaultdict
@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from fluvial.stream_apps.checkpoints.frozen_states import rank_completeness
 from fluvial.stream_apps.plan.views.expiry.contents import (
     FIELD,
-    StepContents,
+    FrozenContents,
     Value,
     assume_required,
     describe_contents,
@@ -17,7 +17,7 @@ from fluvial.stream_apps.plan.views.expiry.contents import (
     stores_events,
 )
 from fluvial.stream_apps.plan.views.expiry.cutoffs import NodeCutoffs
-from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import FirstStatefulNode
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.expiry.lacking_columns import Lack, LackingColumns, Lacks, combine_lacks
 from fluvial.stream_apps.plan.views.nodes import Leaders, RunningWindow, Total, columns_in, is_time
@@ -38,7 +38,7 @@ class StoredState:
         complete_from: see `FrozenState`.
     """
 
-    contents: StepContents
+    contents: FrozenContents
     lacking_before: Sequence[int]
     horizon_ms: int
     complete_from: int | None
@@ -52,16 +52,16 @@ class StoredState:
 
 @dataclass(frozen=True, slots=True)
 class Adaptation:
-    """How the rows of a stored state become those of a step.
+    """How the rows of a stored state become those of a node.
 
     Attributes:
-        expressions: over `name_stored`. Of events, these are the step's inputs; of totals, its stored columns. Others are empty.
-        lacks: of the step's stored columns.
+        expressions: over `name_stored`. Of events, these are the node's inputs; of totals, its stored columns. Others are empty.
+        lacks: of the node's stored columns.
         complete_from: see `FrozenState`.
-        own_groups: the columns of the step's groups that only single aggregates need; see `own_counts`.
+        own_groups: the columns of the node's groups that only single aggregates need; see `own_counts`.
     """
 
-    source: StepContents
+    source: FrozenContents
     expressions: Mapping[str, str]
     lacks: Lacks
     complete_from: int | None
@@ -73,42 +73,46 @@ def name_stored(number: int) -> str:
     return f"{_STORED}{number}"
 
 
-def plan_adaptation(step: FirstStep, stored: StoredState, former_names: Mapping[str, str]) -> Adaptation | None:
-    """Return None unless a state has the same events as a step, in groups that it can tell apart."""
+def plan_adaptation(
+    stateful: FirstStatefulNode, stored: StoredState, former_names: Mapping[str, str]
+) -> Adaptation | None:
+    """Return None unless a state has the same events as a node, in groups that it can tell apart."""
     source = stored.contents
-    target = describe_contents(step, former_names)
+    target = describe_contents(stateful, former_names)
     if target is None or target.selection != source.selection or not _has_same_fields(source, target):
         return None
     if (source.has_events or stored.complete_from is not None) and _list_times(source) != _list_times(target):
         return None
     if source.has_events:
-        return _adapt_events(step, stored, explain_inputs(step, former_names))
-    adaptation = None if target.has_events else _adapt_totals(step, stored, target)
-    if adaptation is not None and isinstance(step.node, RunningWindow):
-        return _continue_running(step.node, replace(adaptation, complete_from=_find_complete_from(step, stored)))
+        return _adapt_events(stateful, stored, explain_inputs(stateful, former_names))
+    adaptation = None if target.has_events else _adapt_totals(stateful, stored, target)
+    if adaptation is not None and isinstance(stateful.node, RunningWindow):
+        return _continue_running(
+            stateful.node, replace(adaptation, complete_from=_find_complete_from(stateful, stored))
+        )
     return adaptation
 
 
-def can_lack(step: FirstStep, adaptation: Adaptation) -> bool:
-    """Return whether the columns that a step lacks leave the other columns of its view right."""
-    lacking = LackingColumns(step.part, {step.node: adaptation.lacks})
+def can_lack(stateful: FirstStatefulNode, adaptation: Adaptation) -> bool:
+    """Return whether the columns that a node lacks leave the other columns of its view right."""
+    lacking = LackingColumns(stateful.part, {stateful.node: adaptation.lacks})
     reaches_wrong_rows = bool(lacking.keys or lacking.groups - adaptation.own_groups)
-    return not shares_counts(step.part) and not reaches_wrong_rows
+    return not shares_counts(stateful.part) and not reaches_wrong_rows
 
 
-def _has_same_fields(source: StepContents, target: StepContents) -> bool:
-    """A step counts all rows instead of the values of a required column. The expired events may have had nulls."""
+def _has_same_fields(source: FrozenContents, target: FrozenContents) -> bool:
+    """A node counts all rows instead of the values of a required column. The expired events may have had nulls."""
     common = source.field_types.keys() & target.field_types.keys()
     has_same_types = all(source.field_types[name] == target.field_types[name] for name in common)
     return has_same_types and common.intersection(target.required_fields) <= set(source.required_fields)
 
 
-def _list_times(contents: StepContents) -> list[str]:
+def _list_times(contents: FrozenContents) -> list[str]:
     types = {value.meaning: value.sql_type for value in contents.values}
     return [group for group in contents.groups if is_time(types[group])]
 
 
-def _adapt_events(step: FirstStep, stored: StoredState, inputs: Mapping[str, str]) -> Adaptation:
+def _adapt_events(stateful: FirstStatefulNode, stored: StoredState, inputs: Mapping[str, str]) -> Adaptation:
     expressions = {}
     lacks = {}
     for column, meaning in inputs.items():
@@ -120,10 +124,10 @@ def _adapt_events(step: FirstStep, stored: StoredState, inputs: Mapping[str, str
         numbers = map(int, re.findall(rf"{_STORED}(\d+)", expression))
         if lack := combine_lacks(filter(None, map(stored.find_lack, numbers))):
             lacks[column] = lack
-    node = step.node
-    if isinstance(node, Total) and not stores_events(step):
-        lacks = dict(_follow_partials(node, list_stored_columns(step), lacks))
-    return Adaptation(stored.contents, expressions, lacks, _find_complete_from(step, stored))
+    node = stateful.node
+    if isinstance(node, Total) and not stores_events(stateful):
+        lacks = dict(_follow_partials(node, list_stored_columns(stateful), lacks))
+    return Adaptation(stored.contents, expressions, lacks, _find_complete_from(stateful, stored))
 
 
 def _continue_running(node: RunningWindow, adaptation: Adaptation) -> Adaptation | None:
@@ -138,10 +142,10 @@ def _continue_running(node: RunningWindow, adaptation: Adaptation) -> Adaptation
     return replace(adaptation, lacks=lacks)
 
 
-def _find_complete_from(step: FirstStep, stored: StoredState) -> int | None:
+def _find_complete_from(stateful: FirstStatefulNode, stored: StoredState) -> int | None:
     """A state may keep the results of old buckets for other views, but not their events."""
-    node = step.node
-    cutoffs = Frontiers(step.plan, {step.scan.table: stored.horizon_ms}, 0).cutoffs.get(node, NodeCutoffs(()))
+    node = stateful.node
+    cutoffs = Frontiers(stateful.plan, {stateful.scan.table: stored.horizon_ms}, 0).cutoffs.get(node, NodeCutoffs(()))
     dropped_before = None if cutoffs.output is None or isinstance(node, Leaders) else cutoffs.output.time
     return max(stored.complete_from, dropped_before, key=rank_completeness)
 
@@ -167,11 +171,11 @@ def _follow_partials(node: Total, columns: Sequence[str], inputs: Lacks) -> Iter
             yield column, lack
 
 
-def _adapt_totals(step: FirstStep, stored: StoredState, target: StepContents) -> Adaptation | None:
+def _adapt_totals(stateful: FirstStatefulNode, stored: StoredState, target: FrozenContents) -> Adaptation | None:
     own_groups = {group for group in target.groups if any(value.needs_group(group) for value in target.values)}
     if not set(target.groups) - own_groups <= set(stored.contents.groups):
         return None
-    values = dict(zip(list_stored_columns(step), target.values, strict=True))
+    values = dict(zip(list_stored_columns(stateful), target.values, strict=True))
     offers = {column: _find_offers(value, stored, target) for column, value in values.items()}
     units = defaultdict[str, list[str]](list)
     for column, value in values.items():
@@ -189,7 +193,7 @@ def _adapt_totals(step: FirstStep, stored: StoredState, target: StepContents) ->
     return Adaptation(stored.contents, expressions, lacks, stored.complete_from, own_columns)
 
 
-def _find_offers(wanted: Value, stored: StoredState, target: StepContents) -> _Offers:
+def _find_offers(wanted: Value, stored: StoredState, target: FrozenContents) -> _Offers:
     source = stored.contents
     if source.has_other_groups(target) and not wanted.merge and wanted.meaning not in target.groups:
         return {}

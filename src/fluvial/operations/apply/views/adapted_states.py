@@ -1,4 +1,4 @@
-"""Fills the frozen state of a first step from that of another one, as an `Adaptation` says."""
+"""Fills the frozen state of a first stateful node from that of another one, as an `Adaptation` says."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -14,7 +14,7 @@ from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Accumulate, Fold, Lea
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.nodes.accumulating import AccumulateRunner
 from fluvial.stream_apps.views.nodes.folding import WindowAggregateRunner
-from fluvial.stream_apps.views.nodes.homes import NodeHomes
+from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
 from fluvial.stream_apps.views.nodes.runner import NodeRunner, RefreshContext
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
@@ -35,29 +35,29 @@ def adapt_state(state: FrozenState, adaptation: Adaptation, arrays: Arrays, work
     state.complete_from = adaptation.complete_from
     state.began_late = BEGAN_LATE in arrays
     lacks = adaptation.lacks
-    state.lacking_before = [lacks[one].before_ms if one in lacks else 0 for one in list_stored_columns(state.step)]
+    state.lacking_before = [lacks[one].before_ms if one in lacks else 0 for one in list_stored_columns(state.stateful)]
 
 
 class _Adapter:
     def __init__(self, state: FrozenState, adaptation: Adaptation, workspace: Workspace) -> None:
-        self._step = state.step
-        self._node = state.step.node
+        self._stateful = state.stateful
+        self._node = state.stateful.node
         self._runner = state.runner
         self._adaptation = adaptation
         self._workspace = workspace
-        contents = describe_contents(state.step)
+        contents = describe_contents(state.stateful)
         assert contents is not None
         self._contents = contents
-        self._values = dict(zip(list_stored_columns(state.step), contents.values, strict=True))
+        self._values = dict(zip(list_stored_columns(state.stateful), contents.values, strict=True))
         self._stored_types = {name_stored(number): one.sql_type for number, one in enumerate(adaptation.source.values)}
-        self._types = {**state.step.part.types, **self._stored_types, SOURCE_ID: "BIGINT"}
+        self._types = {**state.stateful.part.types, **self._stored_types, SOURCE_ID: "BIGINT"}
 
     def fill(self, arrays: Arrays) -> None:
         node = self._node
         source = self._adaptation.source
         portions = self._read_stored(arrays)
         if source.has_events:
-            inputs = list(explain_inputs(self._step, {}))
+            inputs = list(explain_inputs(self._stateful, {}))
             events = (self._compute(rows, dict.fromkeys(inputs, "NULL")) for rows in portions)
             if isinstance(node, Fold):  # it only takes the packs of a table
                 self._adopt_totals(self._sum_up(node, node.partials, events))
@@ -79,7 +79,7 @@ class _Adapter:
         self._adopt_totals(totals)
 
     def _read_stored(self, arrays: Arrays) -> Iterator[pa.Table]:
-        """Yield the rows of the step's input or output. Only the last node of a frozen state stores anything."""
+        """Yield the rows of the node's input or output. Only the last node of a frozen state stores anything."""
         is_top = isinstance(self._node, Leaders)
         names = [*KEY_COLUMNS, *([SOURCE_ID] if is_top else []), *self._stored_types]
         store = Store(self._workspace, self._workspace.schema_of(names, self._types), is_by_time=False)
@@ -124,7 +124,7 @@ class _Adapter:
             partials=partials,
             can_subtract=False,
         )
-        runner = AccumulateRunner(total, self._types, self._workspace, NodeHomes(0, constant=0))
+        runner = AccumulateRunner(total, self._types, self._workspace, NodeLogicalPartitions(0, constant=0))
         _feed(runner, portions)
         select = self._list_neutral_values() | {column: column for column in total.columns}
         for rows in cut_portions(runner.stores[0].scan()):

@@ -9,7 +9,7 @@ import pyarrow.compute as pc
 from fluvial.base.formats.row_versions import MAX_OFFSET
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import Publisher
-from fluvial.deployment.changes.stored_rows import StoredRows
+from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.serving.alerts.stored import TABLE
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.alerts import WITHDRAWN
@@ -24,7 +24,7 @@ from fluvial.stream_apps.views.storage.hashing import hash_rows
 ALERTS_PER_MARK = 100
 
 
-def read_active_alerts(rows: StoredRows, view: str) -> list[Alert]:
+def read_active_alerts(rows: KeyspaceReader, view: str) -> list[Alert]:
     """Return the stored alerts of a view that have not ended, newest first. Blocking."""
     is_active = (pc.field("rule") == view) & pc.field("resolved_at").is_null() & (pc.field("state") != WITHDRAWN)
     parts = (part.filter(is_active).select(Alert._fields) for part in rows.scan(TABLE))

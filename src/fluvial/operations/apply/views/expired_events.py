@@ -1,6 +1,7 @@
 """Finds the frozen states with which a new or rebuilt view begins. For plan and apply alike.
 
-A first step can take the state of any view that has all it needs. A state that lacks some of its columns must be the view's own.
+A first stateful node can take the state of any view that has all it needs. A state that lacks some of its columns must be the
+view's own.
 """
 
 from collections.abc import Iterator, Mapping
@@ -16,8 +17,8 @@ from fluvial.stream_apps.checkpoints.frozen_states import (
     FROZEN_AT,
     FROZEN_CONTENTS,
     FROZEN_LACKS,
-    FROZEN_STEPS,
-    LATE_STEPS,
+    FROZEN_NODES,
+    LATE_NODES,
     Component,
     rank_completeness,
     select_frozen_state,
@@ -25,8 +26,8 @@ from fluvial.stream_apps.checkpoints.frozen_states import (
 from fluvial.stream_apps.checkpoints.snapshots import list_segments
 from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms, remove_suffixes
 from fluvial.stream_apps.plan.views.expiry.completeness import FrozenTimes
-from fluvial.stream_apps.plan.views.expiry.contents import StepContents
-from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep, list_first_steps
+from fluvial.stream_apps.plan.views.expiry.contents import FrozenContents
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import FirstStatefulNode, list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.lacking_columns import Lacks, merge_lacks
 from fluvial.stream_apps.plan.views.nodes import Node
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -38,7 +39,7 @@ class FrozenSource:
     """A view whose checkpoint has a frozen state, or a table whose list has one.
 
     Attributes:
-        adaptation: None if the state is of an equal step, and lacks no column.
+        adaptation: None if the state is of an equal node, and lacks no column.
     """
 
     partition: int
@@ -53,7 +54,7 @@ class FrozenSource:
 
     @property
     def lacks(self) -> Lacks:
-        """What the stored columns of the new step lack."""
+        """What the stored columns of the new node lack."""
         return self.adaptation.lacks if self.adaptation else {}
 
 
@@ -76,62 +77,62 @@ class ExpiredEvents:
         self.table_name = inputs.recipe.step.table.name
         self.horizon_ms = max(self._horizons.values(), default=0)
 
-    def list_continued_steps(self, view: PlannedView) -> list[FirstStep]:
-        """Return the first steps of a view that begin with a frozen state."""
+    def list_continued_nodes(self, view: PlannedView) -> list[FirstStatefulNode]:
+        """Return the first stateful nodes of a view that begin with a frozen state."""
         if not self._horizons and not self._recipe.step.table.retention_ms:
             return []
         return [
-            step
+            stateful
             for part in view.parts
-            for step in list_first_steps(part)
-            if step.scan.table == self.table_name and (step.can_move or not self._recipe.redistributes)
-            if len(self._choose_sources(step)) == len(self._horizons)
+            for stateful in list_first_stateful_nodes(part)
+            if stateful.scan.table == self.table_name and (stateful.can_move or not self._recipe.redistributes)
+            if len(self._choose_sources(stateful)) == len(self._horizons)
         ]
 
-    def _find_digest(self, step: FirstStep) -> str:
-        """Return the digest under which the state of a step is stored. It is another one if a column is renamed."""
-        former_digest = step.compute_former_digest({new: old for old, new in self._former.edit.new_names.items()})
-        return former_digest if self._find_sources(former_digest) else step.digest
+    def _find_digest(self, stateful: FirstStatefulNode) -> str:
+        """Return the digest under which the state of a node is stored. It is another one if a column is renamed."""
+        former_digest = stateful.compute_former_digest({new: old for old, new in self._former.edit.new_names.items()})
+        return former_digest if self._find_sources(former_digest) else stateful.digest
 
     def find_frozen_times(self, view: PlannedView) -> FrozenTimes:
         """Return from when the frozen states of a view are complete in all partitions."""
         times = {}
-        for step in self.list_continued_steps(view):
-            sources = self._choose_sources(step).values()
-            is_younger = any(one.began_late and one.name not in (view.name, step.part.name) for one in sources)
-            if is_younger and not self._has_begun_late(view, step):
+        for stateful in self.list_continued_nodes(view):
+            sources = self._choose_sources(stateful).values()
+            is_younger = any(one.began_late and one.name not in (view.name, stateful.part.name) for one in sources)
+            if is_younger and not self._has_begun_late(view, stateful):
                 continue  # the state of a younger view must not silently replace its totals
-            times[step.digest] = max((one.complete_from for one in sources), key=rank_completeness, default=None)
+            times[stateful.digest] = max((one.complete_from for one in sources), key=rank_completeness, default=None)
         return times
 
-    def find_lacks(self, view: PlannedView) -> dict[FirstStep, Lacks]:
-        """Return the stored columns of the continued steps that lack expired events, in any partition."""
+    def find_lacks(self, view: PlannedView) -> dict[FirstStatefulNode, Lacks]:
+        """Return the stored columns of the continued nodes that lack expired events, in any partition."""
         lacks = {}
-        for step in self.list_continued_steps(view):
-            if of_step := merge_lacks(source.lacks for source in self._choose_sources(step).values()):
-                lacks[step] = of_step
+        for stateful in self.list_continued_nodes(view):
+            if of_node := merge_lacks(source.lacks for source in self._choose_sources(stateful).values()):
+                lacks[stateful] = of_node
         return lacks
 
-    def has_own_state(self, step: FirstStep) -> bool:
-        """Return whether the view of a step has had that step so far."""
-        sources = self._choose_sources(step).values()
-        return bool(sources) and all(map(partial(self._is_own, step), sources))
+    def has_own_state(self, stateful: FirstStatefulNode) -> bool:
+        """Return whether the view of a node has had that node so far."""
+        sources = self._choose_sources(stateful).values()
+        return bool(sources) and all(map(partial(self._is_own, stateful), sources))
 
-    def _is_own(self, step: FirstStep, source: FrozenSource) -> bool:
-        return source.name in (step.part.name, self._recipe.step.name)
+    def _is_own(self, stateful: FirstStatefulNode, source: FrozenSource) -> bool:
+        return source.name in (stateful.part.name, self._recipe.step.name)
 
-    def _has_begun_late(self, view: PlannedView, step: FirstStep) -> bool:
+    def _has_begun_late(self, view: PlannedView, stateful: FirstStatefulNode) -> bool:
         components = (component for _, name, component in self._former.list_components() if name == view.name)
-        late_digests = {digest for component in components for digest in component.get(LATE_STEPS, ())}
-        return not late_digests.isdisjoint(list_stored_forms(self._find_digest(step)))
+        late_digests = {digest for component in components for digest in component.get(LATE_NODES, ())}
+        return not late_digests.isdisjoint(list_stored_forms(self._find_digest(stateful)))
 
-    def load_source(self, step: FirstStep, number: int) -> tuple[FrozenSource, Component]:
-        """Return what has the state of a continued step, in a partition with a horizon.
+    def load_source(self, stateful: FirstStatefulNode, number: int) -> tuple[FrozenSource, Component]:
+        """Return what has the state of a continued node, in a partition with a horizon.
 
         Raises:
             ChangeError: it cannot be read.
         """
-        source = self._choose_sources(step)[number]
+        source = self._choose_sources(stateful)[number]
         if (component := self._load_intact(source)) is None:
             raise ChangeError(
                 f"cannot read what {source.name} keeps of the expired events of {self.table_name}",
@@ -140,38 +141,40 @@ class ExpiredEvents:
             )
         return source, component
 
-    def _choose_sources(self, step: FirstStep) -> dict[int, FrozenSource]:
-        """Return the most complete state for a step, by partition. That of an equal step wins a tie."""
-        if step.node not in self._chosen:
-            equal = self._find_sources(self._find_digest(step)).values()
+    def _choose_sources(self, stateful: FirstStatefulNode) -> dict[int, FrozenSource]:
+        """Return the most complete state for a node, by partition. That of an equal node wins a tie."""
+        if stateful.node not in self._chosen:
+            equal = self._find_sources(self._find_digest(stateful)).values()
             equal_and_valid = (one for one in equal if not self._list_dropped_fields(one))
-            adapted = filter(None, (self._adapt(step, source) for source in self._candidates))
+            adapted = filter(None, (self._adapt(stateful, source) for source in self._candidates))
             sources = [one for one in equal_and_valid if not (one.stored and any(one.stored.lacking_before))]
             sources += adapted
-            chosen = self._chosen[step.node] = {}
-            for source in sorted(sources, key=partial(self._rank_for, step)):
+            chosen = self._chosen[stateful.node] = {}
+            for source in sorted(sources, key=partial(self._rank_for, stateful)):
                 if source.partition not in chosen and self._can_load(source):
                     chosen[source.partition] = source
-        return self._chosen[step.node]
+        return self._chosen[stateful.node]
 
     def _list_dropped_fields(self, source: FrozenSource) -> set[str]:
         """Return the fields of a state whose names now belong to new columns. It may be restored from before the drop."""
         return source.stored.contents.field_types.keys() & self._former.edit.cleared_names if source.stored else set()
 
-    def _rank_for(self, step: FirstStep, source: FrozenSource) -> tuple[float, ...]:
+    def _rank_for(self, stateful: FirstStatefulNode, source: FrozenSource) -> tuple[float, ...]:
         is_adapted = source.adaptation is not None
         completeness = rank_completeness(source.complete_from)
-        return source.began_late, completeness, len(source.lacks), is_adapted, not self._is_own(step, source)
+        return source.began_late, completeness, len(source.lacks), is_adapted, not self._is_own(stateful, source)
 
-    def _adapt(self, step: FirstStep, source: FrozenSource) -> FrozenSource | None:
+    def _adapt(self, stateful: FirstStatefulNode, source: FrozenSource) -> FrozenSource | None:
         if source.stored is None:
             return None
         # The state has the new names if an interrupted run has made it.
         renames = self._former.edit.new_names.items()
         former_names = {new: old for old, new in renames if old in source.stored.contents.field_types}
         former_names |= {name: name + ABSENT_SUFFIX for name in self._list_dropped_fields(source)}
-        adaptation = plan_adaptation(step, source.stored, former_names)
-        if adaptation is None or (adaptation.lacks and not (self._is_own(step, source) and can_lack(step, adaptation))):
+        adaptation = plan_adaptation(stateful, source.stored, former_names)
+        if adaptation is None or (
+            adaptation.lacks and not (self._is_own(stateful, source) and can_lack(stateful, adaptation))
+        ):
             return None
         return replace(source, adaptation=adaptation, complete_from=adaptation.complete_from)
 
@@ -184,12 +187,12 @@ class ExpiredEvents:
         return sorted(self._list_candidates(), key=self._rank) if self._horizons and self._keeps_groups() else []
 
     def _find_sources(self, digest: str) -> dict[int, FrozenSource]:
-        """Return the states of an equal step, by partition."""
+        """Return the states of an equal node, by partition."""
         return self._sources.get(remove_suffixes(digest), {}) | self._sources.get(digest, {})
 
     @cached_property
     def _sources(self) -> dict[str, dict[int, FrozenSource]]:
-        """By the digest of a step, and by partition."""
+        """By the digest of a node, and by partition."""
         sources: dict[str, dict[int, FrozenSource]] = {}
         for source in self._candidates:
             own = sources.setdefault(source.stored_digest, {})
@@ -200,9 +203,9 @@ class ExpiredEvents:
     def _keeps_groups(self) -> bool:
         """Return whether the same events count, and no partial results of several partitions would have to be merged."""
         former = self._former
-        step = self._recipe.step
+        stateful = self._recipe.step
         has_same_rules = not self._recipe.converts or former.edit.keeps_events
-        has_same_key = former.record_key in ("", step.describe()["record key"])
+        has_same_key = former.record_key in ("", stateful.describe()["record key"])
         return has_same_rules and has_same_key and not self.describe_missing_partitions()
 
     def describe_missing_partitions(self) -> str:
@@ -220,13 +223,13 @@ class ExpiredEvents:
         of_views = (one for one in self._former.list_components() if one[1] != table)
         for number, name, component in (*of_table, *of_views):
             if FROZEN_AT in component and self._can_reach_horizon(component, number):
-                for digest, complete_from in component[FROZEN_STEPS].items():
-                    began_late = digest in component.get(LATE_STEPS, ())
+                for digest, complete_from in component[FROZEN_NODES].items():
+                    began_late = digest in component.get(LATE_NODES, ())
                     horizon_ms = component[FROZEN_AT]
                     stored = None
                     if text := component.get(FROZEN_CONTENTS, {}).get(digest):
                         lacking_before = component[FROZEN_LACKS].get(digest, ())
-                        stored = StoredState(StepContents.from_json(text), lacking_before, horizon_ms, complete_from)
+                        stored = StoredState(FrozenContents.from_json(text), lacking_before, horizon_ms, complete_from)
                     offset = component["next_offset"]
                     yield FrozenSource(number, name, horizon_ms, offset, complete_from, began_late, digest, stored)
 

@@ -1,6 +1,6 @@
 """What a new or rebuilt view gets instead of the expired events of its tables. For plan and apply alike.
 
-Its first steps begin with frozen states, and its scans with the frozen rows of other views.
+Its first stateful nodes begin with frozen states, and its scans with the frozen rows of other views.
 Old rows that do not follow from these stay in Cassandra.
 """
 
@@ -19,7 +19,7 @@ from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.plan.views.expiry.bounds import Bounds, scan_bounds
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness, FrozenTimes, name_old_rows
-from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.expiry.lacking_columns import Lack, LackingColumns, Lacks, find_side_branches
 from fluvial.stream_apps.plan.views.nodes import Node, ViewScan
@@ -151,21 +151,23 @@ class ExpiredInput:
         """Let only new columns lack events. Otherwise it is better to keep some more rows as they are, if that suffices."""
         view = self._view
         frozen = {digest: time for table in self._tables for digest, time in table.find_frozen_times(view).items()}
-        step_lacks = {step: one for table in self._tables for step, one in table.find_lacks(view).items()}
-        by_node: dict[Node, Lacks] = {step.node: lacks for step, lacks in step_lacks.items()}
+        node_lacks = {stateful: one for table in self._tables for stateful, one in table.find_lacks(view).items()}
+        by_node: dict[Node, Lacks] = {stateful.node: lacks for stateful, lacks in node_lacks.items()}
         by_column = self._compute(frozen, by_node, excuses_branches=True)
         if not self._list_harmed_columns(by_column.lacks):
             return by_column
-        harming = {step.digest for step, lacks in step_lacks.items() if any(one.is_new for one in lacks.values())}
+        harming = {
+            stateful.digest for stateful, lacks in node_lacks.items() if any(one.is_new for one in lacks.values())
+        }
         frozen = {digest: time for digest, time in frozen.items() if digest not in harming}
-        by_node = {step.node: lacks for step, lacks in step_lacks.items() if step.digest in frozen}
+        by_node = {stateful.node: lacks for stateful, lacks in node_lacks.items() if stateful.digest in frozen}
         by_row = self._compute(frozen, by_node, excuses_branches=False)
         return by_column if by_row.lacks_events else by_row
 
-    def _compute(self, frozen: FrozenTimes, step_lacks: Mapping[Node, Lacks], *, excuses_branches: bool) -> _Outcome:
+    def _compute(self, frozen: FrozenTimes, node_lacks: Mapping[Node, Lacks], *, excuses_branches: bool) -> _Outcome:
         view = self._view
         given = dict(self._scan_bounds)
-        origins = {**self._scan_lacks, **step_lacks}
+        origins = {**self._scan_lacks, **node_lacks}
         completeness = Completeness(view, self._horizons, frozen, self._clock_ms, given)
         if excuses_branches and (branches := list(find_side_branches(view, completeness.bounds))):
             for branch, first, columns in branches:
@@ -178,9 +180,10 @@ class ExpiredInput:
     def _continues(self, branch: Node, frozen: FrozenTimes) -> bool:
         """Return whether a branch has all events that it has had so far."""
         nodes = list_nodes(branch)
-        steps = [step for step in list_first_steps(self._view) if step.node in nodes]
-        return bool(steps) and all(
-            step.digest in frozen and any(table.has_own_state(step) for table in self._tables) for step in steps
+        stateful_nodes = [stateful for stateful in list_first_stateful_nodes(self._view) if stateful.node in nodes]
+        return bool(stateful_nodes) and all(
+            stateful.digest in frozen and any(table.has_own_state(stateful) for table in self._tables)
+            for stateful in stateful_nodes
         )
 
     def _list_harmed_columns(self, lacks: Lacks) -> list[str]:

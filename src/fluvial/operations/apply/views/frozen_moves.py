@@ -1,6 +1,6 @@
-"""Moves the frozen states of a step along with the events of their table, when these get other partitions or ids.
+"""Moves the frozen states of a node along with the events of their table, when these get other partitions or ids.
 
-If the step relies on having all rows of a key, its rows follow their keys. Other steps compute partial results that a later
+If the node relies on having all rows of a key, its rows follow their keys. Other nodes compute partial results that a later
 node merges, so theirs can stay in any partition.
 """
 
@@ -11,10 +11,10 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.deployment.changes.views.rewriting import ChoosePartitions
-from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import FirstStatefulNode
 from fluvial.stream_apps.plan.views.nodes import ID, SCOPE, KeptEvents
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
-from fluvial.stream_apps.views.nodes.homes import Homes
+from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions
 from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -25,9 +25,11 @@ _FIRST_EXPIRED_ID = -(3 << 61)
 _NO_SCOPES = np.zeros(0, np.int64)
 
 
-def open_frozen_state(step: FirstStep, workspace: Workspace, table: StoredTable) -> FrozenState:
-    """Return the empty state of a step, for a view that begins with a partition of a table."""
-    return FrozenState(step, workspace, table.partition, Homes() if table.declared.division.is_routed else None)
+def open_frozen_state(stateful: FirstStatefulNode, workspace: Workspace, table: StoredTable) -> FrozenState:
+    """Return the empty state of a node, for a view that begins with a partition of a table."""
+    return FrozenState(
+        stateful, workspace, table.partition, LogicalPartitions() if table.declared.division.is_routed else None
+    )
 
 
 class FrozenMove:
@@ -39,11 +41,11 @@ class FrozenMove:
     """
 
     def __init__(
-        self, step: FirstStep, workspace: Workspace, tables: Sequence[StoredTable], choose: ChoosePartitions
+        self, stateful: FirstStatefulNode, workspace: Workspace, tables: Sequence[StoredTable], choose: ChoosePartitions
     ) -> None:
-        self.states = [open_frozen_state(step, workspace, table) for table in tables]
+        self.states = [open_frozen_state(stateful, workspace, table) for table in tables]
         self.split_scopes = 0
-        self._step = step
+        self._stateful = stateful
         self._table = tables[0]
         self._choose = choose
         self._scopes = [_NO_SCOPES] * len(tables)
@@ -57,7 +59,7 @@ class FrozenMove:
             moved_scopes = [np.concatenate(parts) for parts in scope_parts]
             for stored_rows in store.scan():
                 rows = self._renumber(stored_rows, SOURCE_ID if store is stores[-1] else ID)
-                if isinstance(self._step.node, KeptEvents):
+                if isinstance(self._stateful.node, KeptEvents):
                     rows = self._renumber(rows, ID)
                     rows = with_columns(rows, {SCOPE: rows[ID]})
                 for target, own_rows in self._divide(rows, partition, moved_scopes):
@@ -82,11 +84,13 @@ class FrozenMove:
 
     def _divide(self, rows: pa.Table, partition: int, moved_scopes: Sequence[I64]) -> Iterator[tuple[int, pa.Table]]:
         """Yield the rows of each new partition. An output without the key follows its input."""
-        key = self._step.key_column
+        key = self._stateful.key_column
         if key is not None and key in rows.schema.names:
             time = self._table.schema.field(self._table.declared.time)
             any_times = pa.repeat(pa.scalar(0, time.type), len(rows))
-            targets = self._choose(pa.table({time.name: any_times, self._step.scan.fields[key]: rows[key]}), partition)
+            targets = self._choose(
+                pa.table({time.name: any_times, self._stateful.scan.fields[key]: rows[key]}), partition
+            )
         else:
             targets = np.full(len(rows), partition % len(self.states))
             for target, scopes in enumerate(moved_scopes):

@@ -1,4 +1,4 @@
-"""Keeps frozen states in step with a table while `fluvial apply` reads its log, or moves its rows."""
+"""Keeps frozen states aligned with a table while `fluvial apply` reads its log, or moves its rows."""
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
@@ -13,7 +13,7 @@ from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.frozen_moves import FrozenMove, open_frozen_state
 from fluvial.stream_apps.checkpoints.frozen_states import select_frozen_state
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of, part_of
-from fluvial.stream_apps.plan.views.expiry.first_steps import FirstStep
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import FirstStatefulNode
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
@@ -40,16 +40,23 @@ class FrozenSeeds:
         self._expired = expired
         self._read_log = read_log
         views = inputs.recipe.views
-        steps = {(step.part.name, step.digest): step for view in views for step in expired.list_continued_steps(view)}
-        # For each step, by partition.
-        self._states = [[self._load(step, former) for former in inputs.former.partitions] for step in steps.values()]
+        stateful_nodes = {
+            (stateful.part.name, stateful.digest): stateful
+            for view in views
+            for stateful in expired.list_continued_nodes(view)
+        }
+        # For each node, by partition.
+        self._states = [
+            [self._load(stateful, former) for former in inputs.former.partitions]
+            for stateful in stateful_nodes.values()
+        ]
 
-    def _load(self, step: FirstStep, former: FormerPartition) -> FrozenState:
+    def _load(self, stateful: FirstStatefulNode, former: FormerPartition) -> FrozenState:
         table = open_table(self._recipe.step.table, self._workspace, former.number)
-        state = open_frozen_state(step, self._workspace, table)
+        state = open_frozen_state(stateful, self._workspace, table)
         if not former.history.horizon_ms:
             return state
-        source, component = self._expired.load_source(step, former.number)
+        source, component = self._expired.load_source(stateful, former.number)
         arrays = select_frozen_state(component["arrays"], source.stored_digest)
         if source.adaptation is None:
             state.restore(arrays)
@@ -75,28 +82,30 @@ class FrozenSeeds:
     def move(self, tables: Sequence[StoredTable], choose: ChoosePartitions) -> None:
         """Follow the rows into new partitions. These have the latest of the former horizons, so further events expire."""
         expiring = [table for table in tables if isinstance(table, EventTable) and table.history.horizon_ms]
-        self._states = [self._move_step(states, tables, choose) for states in self._states] if expiring else []
+        self._states = [self._move_node(states, tables, choose) for states in self._states] if expiring else []
         for table in expiring:
             for states in self._states:
                 states[table.partition].add_events(table.scan_before(table.history.horizon_ms), self._memory_mb)
             table.expire(table.history.horizon_ms)
 
-    def _move_step(
+    def _move_node(
         self, states: Sequence[FrozenState], tables: Sequence[StoredTable], choose: ChoosePartitions
     ) -> list[FrozenState]:
-        step = states[0].step
-        move = FrozenMove(step, self._workspace, tables, choose)
+        stateful = states[0].stateful
+        move = FrozenMove(stateful, self._workspace, tables, choose)
         for partition, state in enumerate(states):
             move.add(state, partition)
         if move.split_scopes:
-            problem = f"{move.split_scopes:,} groups of view {step.part.name} have expired events in several partitions"
+            problem = (
+                f"{move.split_scopes:,} groups of view {stateful.part.name} have expired events in several partitions"
+            )
             if not self._recipe.accepts_losses:
                 raise ChangeError(problem, hint="with `fluvial apply --incomplete`, each keeps those of one partition")
             log.warning("%s; each keeps those of one partition", problem)
         return move.states
 
     def select_partition(self, view: PlannedView, number: int) -> dict[str, Arrays]:
-        """Return the states of a view in a partition, by the digests of their steps."""
+        """Return the states of a view in a partition, by the digests of their nodes."""
         names = {part.name for part in view.parts}
-        own = (states[number] for states in self._states if states[number].step.part.name in names)
-        return {state.step.digest: arrays_of(state.state()) for state in own}
+        own = (states[number] for states in self._states if states[number].stateful.part.name in names)
+        return {state.stateful.digest: arrays_of(state.state()) for state in own}

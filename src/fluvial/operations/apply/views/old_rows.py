@@ -14,7 +14,7 @@ from fluvial.base.results.rows import find_expired, restore_rows
 from fluvial.base.transport.deployment import DeploymentRecord, FrozenRows
 from fluvial.base.transport.publisher import Publisher
 from fluvial.deployment.changes.reach import now_ms
-from fluvial.deployment.changes.stored_rows import StoredRows, numbers
+from fluvial.deployment.changes.stored_rows import KeyspaceReader, numbers
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.result_records import cells_to_records, publish_deletions
@@ -25,7 +25,7 @@ async def delete_old_view_rows(
     kafka: KafkaSettings,
     view: PlannedView,
     deployment: DeploymentRecord,
-    stored: StoredRows,
+    stored: KeyspaceReader,
     encoder: Encoder,
     report: Callable[[int], None],
 ) -> int:

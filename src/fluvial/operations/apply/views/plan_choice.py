@@ -40,6 +40,6 @@ def choose_plan(
     plans += [plan for plan in view.variant_plans if suits_retention(plan) and (table is not None or plan.parts[:-1])]
     if table is not None:
         earlier = reversed(view.deployable_plans[:-1])
-        plans += [plan for plan in earlier if any(events.list_continued_steps(plan) for events in expired)]
+        plans += [plan for plan in earlier if any(events.list_continued_nodes(plan) for events in expired)]
     # A variant does more work, so it must lose less than the compact plan too.
     return min(plans, key=lambda plan: (rank(plan), plan is not view and plan is not view.compact))

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.diagnostics import failpoints
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.columnar.columns import longs
 from fluvial.base.formats.row_versions import MAX_OFFSET
 from fluvial.base.query.tables import stored_layouts
@@ -27,7 +27,7 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.provision.alterations import alter_table
 from fluvial.deployment.provision.deployment import provision_keyspace
-from fluvial.deployment.stores.marks import begin_refill, end_refill, has_table
+from fluvial.deployment.stores.sink_progress import begin_refill, end_refill, has_table
 from fluvial.operations.apply.planning.changes import Refill
 from fluvial.settings import Settings
 from fluvial.sinks.deletions import deletion_batches
@@ -84,7 +84,7 @@ def count_unknown_rows(settings: Settings, storage: FileStorage | None, layout: 
 def _write_history(settings: Settings, catalog: Catalog, refill: Refill, report: ReportProgress) -> str:
     layout = next(view.layout for view in catalog.views if view.name == refill.view)
     storage = open_storage(settings, KafkaAdmin.connect(settings.kafka))
-    report(ProgressStep(refill.view, "reading its rows"))
+    report(ProgressUpdate(refill.view, "reading its rows"))
     with cassandra_errors(), connected(settings.cassandra, "write") as session, open_merge(settings) as merge:
         # The table first, so that the history knows of all its rows. A backup of it has some that were deleted since.
         for cells in scan_versions(session, settings.cassandra.keyspace, layout, layout.cql_types):
@@ -103,13 +103,13 @@ def _write_history(settings: Settings, catalog: Catalog, refill: Refill, report:
             await writer.delete(former_rows)
             for entries in merge.read_rows():
                 await writer.write(entries)
-                report(ProgressStep(refill.view, f"writing its rows: {writer.row_count:,}"))
+                report(ProgressUpdate(refill.view, f"writing its rows: {writer.row_count:,}"))
                 failpoints.hit("apply.amid-refill")
             rejections = f"; Cassandra rejects {writer.rejected_count:,} of them" if writer.rejected_count else ""
             return f"rows of {refill.view} that were written again: {writer.row_count:,}{rejections}"
 
         note = asyncio.run(write())
-    report(ProgressStep(refill.view, "ready: its rows are written"))
+    report(ProgressUpdate(refill.view, "ready: its rows are written"))
     return note
 
 

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 from functools import partial
 
 from fluvial.base.cassandra import cassandra_errors, connected
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.query.views.versions import scan_versions
 from fluvial.base.results.layout import ViewLayout
 from fluvial.base.transport.admin import KafkaAdmin
@@ -45,9 +45,9 @@ def save_tables(
         if is_comparable and find_lost_views(settings, storage, [view]):
             raise ChangeError(f"the table of {view.name} has lost rows since the plan was made", hint=APPLY_HINT)
         open_checkpoints(settings).refuse_outdated_storage()  # it may have been moved during a rebuild
-        report(ProgressStep(view.name, "saving its rows in storage.url"))
+        report(ProgressUpdate(view.name, "saving its rows in storage.url"))
         retry_if_replaced(partial(_save_table, settings, storage, view.layout))
-        report(ProgressStep(view.name, "ready: its rows are saved"))
+        report(ProgressUpdate(view.name, "ready: its rows are saved"))
 
 
 def save_optional_table(settings: Settings, storage: FileStorage, layout: ViewLayout, report: ReportProgress) -> None:
@@ -57,10 +57,10 @@ def save_optional_table(settings: Settings, storage: FileStorage, layout: ViewLa
         history = read_declared_history(settings, storage, layout)
         assert history.folder is not None
         if history.gap and history.is_settled:
-            report(ProgressStep(layout.name, "saving its rows in storage.url"))
+            report(ProgressUpdate(layout.name, "saving its rows in storage.url"))
             history.folder.is_optional = True
             _replace_by_table(settings, history, layout)
-            report(ProgressStep(layout.name, "ready: its rows are saved"))
+            report(ProgressUpdate(layout.name, "ready: its rows are saved"))
 
     retry_if_replaced(save)
 

@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.base.cassandra import cassandra_errors, connected
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.columnar.records import I64
 from fluvial.base.formats.row_versions import version_of
 from fluvial.base.query.views.versions import VERSION
@@ -18,7 +18,7 @@ from fluvial.base.results.layout import PARTITION
 from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, FrozenRows, Rebuild
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.stored_rows import StoredRows, numbers
+from fluvial.deployment.changes.stored_rows import KeyspaceReader, numbers
 from fluvial.operations.apply.planning.changes import ChangePlan
 from fluvial.operations.apply.planning.running_views import RunningViews
 from fluvial.operations.apply.views.edits.view_columns import ViewEdit
@@ -112,8 +112,8 @@ class ScannedRows:
                     own_rows = take_rows(rows.drop_columns(PARTITION), targets == partition)
                     segments[partition].append(Segment(self._workspace, serialize_rows(own_rows)))
                 row_count += len(rows)
-                self._report(ProgressStep(view.name, f"reading its rows for the views over it: {row_count:,}"))
-            self._report(ProgressStep(view.name, "ready: the views over it have its rows"))
+                self._report(ProgressUpdate(view.name, f"reading its rows for the views over it: {row_count:,}"))
+            self._report(ProgressUpdate(view.name, "ready: the views over it have its rows"))
             self._segments[key] = segments
         return self._segments[key]
 
@@ -123,7 +123,7 @@ class ScannedRows:
         types = {column.name: column.type for column in view.columns}
         schema = self._workspace.schema_of(list(types), types)
         with cassandra_errors(), connected(cassandra, "write") as session:
-            stored = StoredRows(session, cassandra.keyspace)
+            stored = KeyspaceReader(session, cassandra.keyspace)
             if (edit := ViewEdit.find(view, stored)) is None:
                 raise ChangeError(f"the table of view {view.name} has changed since the plan was made", hint=APPLY_HINT)
             for cells in _combine_parts(self._read_cells(edit, stored)):
@@ -132,7 +132,7 @@ class ScannedRows:
                 ids = hash_rows(cells, [*edit.former.partition_key, *edit.former.clustering])
                 yield with_sign(with_columns(values, {ID: ids, PARTITION: cells[PARTITION]}), ADDED)
 
-    def _read_cells(self, edit: ViewEdit, stored: StoredRows) -> Iterator[pa.Table]:
+    def _read_cells(self, edit: ViewEdit, stored: KeyspaceReader) -> Iterator[pa.Table]:
         """Yield the rows that the table has once the sinks have caught up."""
         settings = self._settings
         view = edit.view

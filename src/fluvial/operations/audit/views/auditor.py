@@ -19,7 +19,7 @@ import duckdb
 import pyarrow as pa
 
 from fluvial.base.cassandra import connected
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.query.tables import stored_layouts
@@ -206,7 +206,7 @@ class ViewAuditor:
         doubts = doubts or list(self._wait_for_workers())
         settled_ends = self._read_ends(view.result_topic)
         doubts += self._wait_for_sinks()
-        self._report(ProgressStep(view.name, "reading its table"))
+        self._report(ProgressUpdate(view.name, "reading its table"))
         for cells in scan_versions(session, self._settings.cassandra.keyspace, view.layout, view.layout.cql_types):
             comparison.add_actual(restore_rows(view.layout, cells))
         equal, differences = comparison.compare()
@@ -304,7 +304,7 @@ class ViewAuditor:
                 if time.monotonic() >= deadline:
                     yield self._explain_lag(topic)
                     return
-                self._report(ProgressStep(self._view.name, f"waiting for the checkpoints of {topic}"))
+                self._report(ProgressUpdate(self._view.name, f"waiting for the checkpoints of {topic}"))
                 time.sleep(POLL_SECONDS)
 
     def _wait_for_router(self, table: SqlTable) -> bool:
@@ -315,7 +315,7 @@ class ViewAuditor:
         while not has_routed(progress, self._settings, table, ends):
             if time.monotonic() >= deadline:
                 return False
-            self._report(ProgressStep(self._view.name, f"waiting for the router of {table.name}"))
+            self._report(ProgressUpdate(self._view.name, f"waiting for the router of {table.name}"))
             time.sleep(POLL_SECONDS)
         return True
 

@@ -15,7 +15,7 @@ from fluvial.base.formats.quoting import quote_name, quote_text
 from fluvial.base.results.expiry import write_expired_condition
 from fluvial.base.results.layout import carrier_type
 from fluvial.base.transport.deployment import FrozenRows
-from fluvial.operations.audit.options import RowSelection
+from fluvial.operations.audit.options import AuditSelection
 from fluvial.operations.audit.views.reference import Row, RowDifference, ViewReference, compare_rows, list_rows
 from fluvial.operations.audit.views.results import ViewDifference
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -27,7 +27,7 @@ EXPIRY_TOLERANCE_MS = 60_000
 class ViewComparison:
     """Keeps both sides in a database of `open_database`. Methods raise DuckDB's errors, as for an expression that fails."""
 
-    def __init__(self, database: Any, view: PlannedView, selection: RowSelection) -> None:
+    def __init__(self, database: Any, view: PlannedView, selection: AuditSelection) -> None:
         self.reference = ViewReference(database, view.tables.values(), (*view.upstream, view.declared))
         self._database = database
         self._view = view

@@ -21,7 +21,7 @@ from fluvial.operations.audit.views.external_rows import ARRIVAL, PARTITION, sel
 from fluvial.stream_apps.declare.sql.definitions import SqlTable, View
 from fluvial.stream_apps.plan.views.clock import CLOCK_FUNCTIONS
 from fluvial.stream_apps.plan.views.function_calls import define_functions
-from fluvial.stream_apps.plan.views.memory_meter import MAX_RESULT_BYTES, Limits, enforce_limits
+from fluvial.stream_apps.plan.views.memory_meter import MAX_RESULT_BYTES, StatementLimits, enforce_limits
 from fluvial.stream_apps.plan.views.metering import meter_query
 from fluvial.stream_apps.plan.views.planner import find_upstream
 from fluvial.stream_apps.plan.views.table_schemas import hidden_columns
@@ -148,7 +148,7 @@ class ViewReference:
         if all(meter_query(view.select) == view.select for view in views):
             return
         definitions = (f"{quote_name(view.name)} AS ({meter_query(view.select)}\n)" for view in views)
-        limits = Limits(value_bytes=MAX_RESULT_BYTES, is_per_vector=True)
+        limits = StatementLimits(value_bytes=MAX_RESULT_BYTES, is_per_vector=True)
         with enforce_limits(limits), suppress(duckdb.BinderException, duckdb.ParserException):
             self._execute(f"WITH {', '.join(definitions)} FROM {quote_name(view_name)} SELECT max(hash(COLUMNS(*)))")
 

@@ -11,7 +11,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.views.deployment.table_reader import TablePartition, TableReader
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader, TablePartition
 from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
@@ -42,7 +42,7 @@ class StoredInput:
     def read_news(self, reference: ViewReference) -> int:
         """Replace the rows if the log has grown, and return by how many offsets."""
         table = self._table
-        with lease_files(self._settings), TableReader(self._settings, self._catalog, table.name) as reader:
+        with lease_files(self._settings), StoredTableReader(self._settings, self._catalog, table.name) as reader:
             partitions = reader.read().values()
             tables = [partition.table for partition in partitions]
             if descriptions := reader.find_lacks(tables).describe(self._fields):

@@ -18,7 +18,7 @@ from fluvial.operations.erase.views.tables import SubjectView
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
-from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.expiry.id_copies import trace_id_columns, trace_possible_id_columns
 from fluvial.stream_apps.plan.views.expiry.orphans import plan_orphan_removal
@@ -68,10 +68,12 @@ def list_frozen_remains(
     view: PlannedView, field: str, horizons: Mapping[str, int], expiring_tables: Collection[str]
 ) -> Iterator[Remaining]:
     """Yield what a view may keep of an id's expired events. ``horizons`` has those of its tables; see also `ErasureMark`."""
-    first_steps = {step.node: step for part in view.parts for step in list_first_steps(part)}
-    steps = [step for step in first_steps.values() if step.list_erasable_columns(field, expiring_tables)]
+    first_nodes = {stateful.node: stateful for part in view.parts for stateful in list_first_stateful_nodes(part)}
+    stateful_nodes = [
+        stateful for stateful in first_nodes.values() if stateful.list_erasable_columns(field, expiring_tables)
+    ]
     # Kept events are removed like those that have not expired, which corrects all that follows from them.
-    kept = dict.fromkeys(step.digest for step in steps if isinstance(step.node, KeptEvents))
+    kept = dict.fromkeys(stateful.digest for stateful in stateful_nodes if isinstance(stateful.node, KeptEvents))
     completeness = Completeness(view, horizons, kept, int(1000 * time.time()))
     events = " and ".join(f"{name} before {iso_from_ms(horizon_ms)}" for name, horizon_ms in horizons.items())
     possible_id_columns = trace_possible_id_columns(view, field, horizons)
@@ -83,11 +85,11 @@ def list_frozen_remains(
             f"the share of its expired events ({events}) in the frozen rows and totals of {view.name}",
             "you drop the view. Without these events, it cannot be taken out",
         )
-    erased = {step.node for step in steps}
+    erased = {stateful.node for stateful in stateful_nodes}
     frontiers = Frontiers(view, horizons, int(1000 * time.time()))
     id_columns = trace_id_columns(view, field, expiring_tables)
     for node, bounds in completeness.bounds.items():
-        if node not in first_steps and plan_orphan_removal(node, id_columns, frontiers) is not None:
+        if node not in first_nodes and plan_orphan_removal(node, id_columns, frontiers) is not None:
             continue
         part = next(part for part in view.parts if node in part.nodes)
         copies = set[str]().union(*(possible_id_columns[source] for source in node.inputs))

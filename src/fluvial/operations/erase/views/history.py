@@ -70,7 +70,7 @@ SELECT log_partition, log_offset FROM outdated WHERE origin = $origin ORDER BY A
 """
 
 
-def erase_history(kafka: KafkaSettings, history: "ViewHistory", archives: Sequence[Place]) -> None:
+def erase_history(kafka: KafkaSettings, history: "ResultVersions", archives: Sequence[Place]) -> None:
     """List the outdated records of the topic as erased, and remove them from archives. Blocking.
 
     Raises:
@@ -89,7 +89,7 @@ def erase_history(kafka: KafkaSettings, history: "ViewHistory", archives: Sequen
 
 
 @contextmanager
-def open_history(topic: str, layout: ViewLayout, schemas: SchemaSource) -> Iterator["ViewHistory"]:
+def open_history(topic: str, layout: ViewLayout, schemas: SchemaSource) -> Iterator["ResultVersions"]:
     """Provide an empty history. Its temporary files have hashes and versions, but no values.
 
     Raises:
@@ -104,7 +104,7 @@ def open_history(topic: str, layout: ViewLayout, schemas: SchemaSource) -> Itera
     with TemporaryDirectory(prefix="fluvial-erase-") as folder:
         try:
             with connect_duckdb(MEMORY_LIMIT, spill_folder=folder) as database:
-                yield ViewHistory(topic, layout, Decoder(schema, schemas), database)
+                yield ResultVersions(topic, layout, Decoder(schema, schemas), database)
         except (duckdb.OutOfMemoryException, duckdb.IOException) as error:
             raise FluvialError(
                 f"cannot find the outdated rows of {topic}: {error}",
@@ -112,7 +112,7 @@ def open_history(topic: str, layout: ViewLayout, schemas: SchemaSource) -> Itera
             ) from None
 
 
-class ViewHistory:
+class ResultVersions:
     """The versions of the rows in a result topic."""
 
     def __init__(self, topic: str, layout: ViewLayout, decoder: Decoder, database: Any) -> None:

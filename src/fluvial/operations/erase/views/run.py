@@ -15,7 +15,7 @@ import numpy as np
 
 from fluvial.base.archive.reader import Place
 from fluvial.base.cassandra import cassandra_errors, connected
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.columnar.records import I64, RecordColumns, before_offset
 from fluvial.base.formats.division import Division
 from fluvial.base.formats.packs import open_packs
@@ -28,7 +28,7 @@ from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.stores.marks import has_marks_table, read_marks
+from fluvial.deployment.stores.sink_progress import has_sink_progress_table, read_sink_progress
 from fluvial.operations.erase.archives import has_gap, read_content
 from fluvial.operations.erase.id_fields import ErasureError
 from fluvial.operations.erase.remaining import (
@@ -42,9 +42,9 @@ from fluvial.operations.erase.remaining import (
 )
 from fluvial.operations.erase.tables import read_alert_states
 from fluvial.operations.erase.topics import RecordMatcher, Subject, list_report_topics
+from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows, remove_former_files
 from fluvial.operations.erase.views.former_folders import list_former_folders
 from fluvial.operations.erase.views.history import erase_history, open_history
-from fluvial.operations.erase.views.stored_rows import StoredRows, remove_former_files
 from fluvial.operations.erase.views.tables import SubjectView
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.settings import Settings
@@ -84,7 +84,12 @@ class ViewErasure:
     """
 
     def __init__(
-        self, settings: Settings, catalog: Catalog, subject: Subject, archives: Sequence[Place], stored: StoredRows
+        self,
+        settings: Settings,
+        catalog: Catalog,
+        subject: Subject,
+        archives: Sequence[Place],
+        stored: CheckpointedRows,
     ) -> None:
         self._stored = stored
         self._archives = archives
@@ -128,7 +133,7 @@ class ViewErasure:
         self._bounds = bounds
         for name in self._stored.types:
             if self._catalog.tables[name].topic in bounds:
-                report(ProgressStep("stored tables", name))
+                report(ProgressUpdate("stored tables", name))
                 yield from self._find_stored(self._catalog.tables[name], topics_with_id)
         self._expiring_tables = self._list_expiring_tables()
         affected = {
@@ -261,7 +266,11 @@ class ViewErasure:
         keyspace = self._settings.cassandra.keyspace
         with self._connect() as session:
             names = stored_layouts(session, keyspace)
-            marks = {name: read_marks(session, keyspace, name) for name in names if has_marks_table(session, keyspace)}
+            marks = {
+                name: read_sink_progress(session, keyspace, name)
+                for name in names
+                if has_sink_progress_table(session, keyspace)
+            }
         deployment = read_deployment(self._settings)
         of_sinks = {name: own.generation for name, own in marks.items() if own is not None}
         generations = {

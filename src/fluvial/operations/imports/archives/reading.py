@@ -33,7 +33,7 @@ class TopicHistory:
 
 
 @dataclass(frozen=True, slots=True)
-class Destination:
+class ImportTarget:
     """The table of an import, the id of its schema, and the rules by which its workers refuse events."""
 
     table: SqlTable
@@ -64,7 +64,7 @@ class ArchiveReader:
     """
 
     def __init__(
-        self, archive: ArchivedTopic, history: TopicHistory, destination: Destination, registry: SchemaSource
+        self, archive: ArchivedTopic, history: TopicHistory, destination: ImportTarget, registry: SchemaSource
     ) -> None:
         table = destination.table
         schema = table_schema(table)

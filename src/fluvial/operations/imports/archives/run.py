@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from fluvial.base.archive.reader import ArchiveError
 from fluvial.base.diagnostics.counts import count_of
-from fluvial.base.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
@@ -19,7 +19,7 @@ from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.operations.imports.archives.finding import ArchivedTopic
 from fluvial.operations.imports.archives.ordering import TimedRecords
-from fluvial.operations.imports.archives.reading import ArchiveReader, ArchiveSurvey, Destination, TopicHistory
+from fluvial.operations.imports.archives.reading import ArchiveReader, ArchiveSurvey, ImportTarget, TopicHistory
 from fluvial.operations.imports.horizon_check import HorizonCheck
 from fluvial.operations.imports.importing import build_horizon_check, build_worker_check
 from fluvial.producers.convert.privacy import fields_of_topic
@@ -125,16 +125,16 @@ class ArchiveImport:
     def _show_progress(self, reader: ArchiveReader) -> None:
         total = 2 * self._archive.count_offsets()
         activity = "verifying the archive" if 2 * reader.read_offsets <= total else "importing the archive"
-        self._report(ProgressStep(self._archive.topic, activity, reader.read_offsets, total))
+        self._report(ProgressUpdate(self._archive.topic, activity, reader.read_offsets, total))
 
-    def _describe_destination(self, registry: Registry) -> Destination:
+    def _describe_destination(self, registry: Registry) -> ImportTarget:
         settings = self._settings
         topic = self._into.topic
         clock_ms = event_clock(settings.kafka, self._admin.partition_counts({topic}))
         worker_check = build_worker_check(settings, self._catalog, topic, clock_ms)
         check = build_horizon_check(settings, self._catalog, topic, worker_check) or worker_check
         max_ahead_ms = int(1000 * settings.worker.max_ahead_seconds)
-        return Destination(self._table, self._into.schema_id(registry), max_ahead_ms, check)
+        return ImportTarget(self._table, self._into.schema_id(registry), max_ahead_ms, check)
 
     @property
     def _archived_table_name(self) -> str:

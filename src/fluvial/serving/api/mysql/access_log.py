@@ -15,7 +15,7 @@ _VERB = re.compile(r"\s*(select|with|from|show|describe|set|use|begin|commit|rol
 
 
 @dataclass(slots=True)
-class Request:
+class AccessLogEntry:
     """What a line says. ``status`` is ``ok``, the number of a MySQL error, or ``disconnected``."""
 
     method: str
@@ -32,10 +32,10 @@ class ConnectionLog:
     is_enabled: bool
 
     @contextmanager
-    def request(self, method: str) -> Iterator[Request]:
+    def request(self, method: str) -> Iterator[AccessLogEntry]:
         """Log a request at the end of a block, with the name of the API key that was checked in it."""
         write = begin_request()
-        request = Request(method)
+        request = AccessLogEntry(method)
         sent_before = self.stream.sent_bytes
         try:
             yield request

@@ -18,7 +18,7 @@ from fluvial.base.query.key_lookups.views import ViewLookup
 from fluvial.base.query.plan import ALL_TIME, Order, Query, TimeRange
 from fluvial.base.results.plain_keys import INTEGER_RANGES, find_plain_cells
 from fluvial.serving.sql.sandbox import Types
-from fluvial.serving.sql.views.lookup_text import Comparison, Constant, Shape
+from fluvial.serving.sql.views.lookup_text import ColumnCondition, Constant, Shape
 
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([ T]\d\d:\d\d:\d\d(\.\d{1,6})?(Z|[+-]\d\d(:[0-5]\d)?)?)?", re.ASCII)
 _DATE_LENGTH = len("2026-03-01")
@@ -142,7 +142,7 @@ class _SqlLookup:
             raise UnusualValueError
         return plain_keys
 
-    def _list_key_parts(self, name: str, comparison: Comparison) -> list[str]:
+    def _list_key_parts(self, name: str, comparison: ColumnCondition) -> list[str]:
         """A number would make DuckDB cast a column of another type."""
         sql_type = self._layout.sql_types[name]
         constants = [self._constants[number] for number in comparison.constants]
@@ -151,7 +151,7 @@ class _SqlLookup:
             raise UnusualValueError
         return list(map(str, constants))
 
-    def _limit_time(self, comparison: Comparison) -> None:
+    def _limit_time(self, comparison: ColumnCondition) -> None:
         time = self._parse_time(self._constants[comparison.constants[0]], comparison.constant_type)
         if comparison.operator in ("=", ">", ">="):
             begin = time + (comparison.operator == ">")

@@ -21,7 +21,7 @@ from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.errors import LostFileError, StorageError
 from fluvial.serving.sql.store import CassandraStore
 from fluvial.serving.sql.views.saved_readers import LazyViewReader
-from fluvial.serving.sql.views.workloads import Workload
+from fluvial.serving.sql.views.workloads import ScanSize
 
 if TYPE_CHECKING:
     from fluvial.serving.sql.views.view_reader import ViewReader
@@ -71,7 +71,7 @@ def _list_stored_keys(session: Any, table: QueryTable, check: Callable[[], None]
 
 def _search_index(session: Any, reader: "ViewReader", table: ViewQueryTable, search: KeySearch) -> list[str] | None:
     """Return None if the saved rows are not available."""
-    rows = reader.read(table.layout, Workload(reader.entry_count or _estimate_rows(session, table)), search.check)
+    rows = reader.read(table.layout, ScanSize(reader.entry_count or _estimate_rows(session, table)), search.check)
     if rows is None or rows.entry_count < FEW_KEYS:  # see `saved_scans`
         return None
     low = find_least_key(search.prefix, search.after)

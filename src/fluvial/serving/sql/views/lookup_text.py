@@ -37,7 +37,7 @@ _CONSTANT_TYPES = ("date", "timestamp", "timestamptz")
 _MYSQL_DATABASE = "fluvial"
 
 
-class Comparison(NamedTuple):
+class ColumnCondition(NamedTuple):
     """A column against some constants, which are given by their numbers. Only ``=`` can have several, for ``IN``.
 
     ``constant_type`` is the word before a constant, such as ``date``; empty if there is none.
@@ -61,7 +61,7 @@ class Shape:
 
     view: str
     columns: tuple[tuple[str, str | None], ...]
-    comparisons: tuple[Comparison, ...]
+    comparisons: tuple[ColumnCondition, ...]
     order: tuple[tuple[str, bool], ...]
     has_limit: bool
 
@@ -121,7 +121,7 @@ class _Parser:
         if self._dialect == "mysql" and view == _MYSQL_DATABASE and self._take("."):
             view = self._parse_name().lower()
         alias = self._parse_alias() or view
-        comparisons: list[Comparison] = []
+        comparisons: list[ColumnCondition] = []
         while self._take("and" if comparisons else "where"):
             comparisons += self._parse_comparisons()
         order = self._parse_order() if self._take("order") else []
@@ -141,7 +141,7 @@ class _Parser:
             columns.append((self._parse_column(), self._parse_alias()))
         return columns
 
-    def _parse_comparisons(self) -> list[Comparison]:
+    def _parse_comparisons(self) -> list[ColumnCondition]:
         column = self._parse_column()
         if self._take("in"):
             self._require("(")
@@ -149,7 +149,7 @@ class _Parser:
             while self._take(","):
                 constants.append(self._parse_constant())
             self._require(")")
-            return [Comparison(column, "=", tuple(constants))]
+            return [ColumnCondition(column, "=", tuple(constants))]
         if self._take("between"):
             lower = self._parse_operand(column, ">=")
             self._require("and")
@@ -159,9 +159,9 @@ class _Parser:
                 return [self._parse_operand(column, operator)]
         raise _OtherFormError
 
-    def _parse_operand(self, column: str, operator: str) -> Comparison:
+    def _parse_operand(self, column: str, operator: str) -> ColumnCondition:
         constant_type = next(filter(self._take, _CONSTANT_TYPES), "")
-        return Comparison(column, operator, (self._parse_constant(),), constant_type)
+        return ColumnCondition(column, operator, (self._parse_constant(),), constant_type)
 
     def _parse_order(self) -> list[tuple[str, bool]]:
         self._require("by")

@@ -10,10 +10,10 @@ import pyarrow as pa
 
 from fluvial.base.results.layout import ViewLayout
 from fluvial.errors import LostFileError, StorageError
-from fluvial.serving.sql.sources import Advance, Scan
+from fluvial.serving.sql.sources import Advance, TableScan
 from fluvial.serving.sql.views.saved_readers import LazyViewReader
 from fluvial.serving.sql.views.tables import keep_files
-from fluvial.serving.sql.views.workloads import Workload
+from fluvial.serving.sql.views.workloads import ScanSize
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.saved.current import CurrentRows
@@ -26,10 +26,10 @@ FEW_SELECTED_ROWS = 50_000
 BATCH_ROWS = 65_536
 
 
-class _SavedScan(Scan):
+class _SavedScan(TableScan):
     """Replaces a scan of cells in Cassandra, and has its limits. It may yield more rows, which conditions then remove."""
 
-    def __init__(self, stored: Scan, reader: LazyViewReader, layout: ViewLayout, columns: Sequence[str]) -> None:
+    def __init__(self, stored: TableScan, reader: LazyViewReader, layout: ViewLayout, columns: Sequence[str]) -> None:
         self._stored = stored
         self._reader = reader
         self._layout = layout
@@ -50,7 +50,7 @@ class _SavedScan(Scan):
     def _choose_source(self, advance: Advance) -> Iterator[pa.RecordBatch]:
         """Return all rows, either from Cassandra or from the files."""
 
-    def _find_rows(self, workload: Workload, advance: Advance) -> "CurrentRows | None":
+    def _find_rows(self, workload: ScanSize, advance: Advance) -> "CurrentRows | None":
         rows = self._reader.open().read(self._layout, workload, partial(advance, 0))
         # A result topic that was deleted and created again is empty until `fluvial apply`.
         self._rows = rows if rows is not None and rows.entry_count >= FEW_ROWS else None
@@ -86,7 +86,7 @@ class WholeViewScan(_SavedScan):
         return self._stored.batches(advance) if is_known_as_large else self._begin_in_cassandra(advance)
 
     def _find_whole_view(self, estimate: float, advance: Advance) -> "CurrentRows | None":
-        rows = self._find_rows(Workload(estimate), advance)
+        rows = self._find_rows(ScanSize(estimate), advance)
         self._estimate = rows.entry_count if rows else None
         return rows
 
@@ -122,6 +122,6 @@ class SelectedRowsScan(_SavedScan):
 
     def _choose_source(self, advance: Advance) -> Iterator[pa.RecordBatch]:
         is_large = self.most_rows >= FEW_SELECTED_ROWS and self.estimate_rows() >= FEW_SELECTED_ROWS
-        if is_large and (rows := self._find_rows(Workload(self.estimate_rows(), is_whole_view=False), advance)):
+        if is_large and (rows := self._find_rows(ScanSize(self.estimate_rows(), is_whole_view=False), advance)):
             return self._read_files(rows, advance)
         return self._stored.batches(advance)

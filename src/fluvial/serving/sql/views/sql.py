@@ -32,7 +32,7 @@ from fluvial.base.results.layout import (
 )
 from fluvial.base.results.rows import store_keys
 from fluvial.base.results.values import key_cells
-from fluvial.serving.sql.archives import ArchivedTopic, NewestGenerationScan
+from fluvial.serving.sql.archives import ArchiveFiles, NewestGenerationScan
 from fluvial.serving.sql.conditions import (
     ALWAYS,
     MAX_MS,
@@ -46,9 +46,9 @@ from fluvial.serving.sql.conditions import (
 )
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.results import ResultScan, ResultSource
-from fluvial.serving.sql.series import Series, has_prefix
-from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
-from fluvial.serving.sql.store import Store
+from fluvial.serving.sql.series import DistinctSeries, has_prefix
+from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
+from fluvial.serving.sql.store import ResultStore
 from fluvial.serving.sql.views.saved_readers import LazyViewReader
 from fluvial.serving.sql.views.saved_scans import SelectedRowsScan, WholeViewScan
 
@@ -62,7 +62,7 @@ _FIRST_ROWS = 2_048
 class ViewTable(ResultSource):
     """The rows of a view in Cassandra. With a ``reader``, large scans read its saved rows instead."""
 
-    def __init__(self, store: Store, table: QueryTable, reader: LazyViewReader | None = None) -> None:
+    def __init__(self, store: ResultStore, table: QueryTable, reader: LazyViewReader | None = None) -> None:
         assert isinstance(table, ViewQueryTable)
         super().__init__(store, table, None)
         self.layout = table.layout
@@ -72,7 +72,7 @@ class ViewTable(ResultSource):
         self.time = table.time if table.is_catalogued else None
         self.sql_types = {name: readable_type(sql_type) for name, sql_type in table.layout.columns}
 
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Find the partitions to read, or else plan to read the whole table."""
         condition = self.translate_condition(demand.condition, permissions.prefix)
         keys = listed_keys(condition, self.key)
@@ -82,7 +82,7 @@ class ViewTable(ResultSource):
             return _OrderedScan(self, query, permissions.prefix)
         # Binary keys cannot be taken from the catalogue.
         lists_series = self.time and "blob" not in dict(self.table.key).values()
-        cells: Scan = _TableScan(self, [*names, EXACT])
+        cells: TableScan = _TableScan(self, [*names, EXACT])
         if condition != ALWAYS and (lists_series or keys is not None):
             on_cells = Demand(frozenset({*names, EXACT}), condition, demand.stops_early and not order)
             partitions = ResultScan(self, on_cells, Permissions(), advance)
@@ -101,7 +101,7 @@ class ViewTable(ResultSource):
             scan.order_by = ", ".join([*(key.sql for key in order), *ties])
         return scan
 
-    def spread_series(self, series: Series) -> Series:
+    def spread_series(self, series: DistinctSeries) -> DistinctSeries:
         return spread_series(self.layout, series)
 
     def translate_condition(self, condition: Condition, prefix: str) -> Condition:
@@ -147,8 +147,8 @@ class ArchivedView(Source):
     view = f"""FROM {{rows}} SELECT * EXCLUDE ({ROW}, {GENERATION}, {OFFSET}, {DELETED}) QUALIFY NOT {DELETED}
         AND 1 = row_number() OVER (PARTITION BY {ROW} ORDER BY {OFFSET} DESC, {DELETED} DESC)"""
 
-    def __init__(self, location: str, topic: str, store: Store, table: QueryTable) -> None:
-        self._archive = ArchivedTopic(location, topic, "results", f"fluvial archive --results {table.name}")
+    def __init__(self, location: str, topic: str, store: ResultStore, table: QueryTable) -> None:
+        self._archive = ArchiveFiles(location, topic, "results", f"fluvial archive --results {table.name}")
         self._stored = stored = ViewTable(store, table)
         self.schema = stored.schema
         self.sql_types = stored.sql_types
@@ -156,7 +156,7 @@ class ArchivedView(Source):
         self.key = stored.key
         self.time = stored.time
 
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """List the files."""
         from fluvial.base.archive.events import column_name  # loads the decoder
 
@@ -193,7 +193,7 @@ def _test_cells(layout: ViewLayout, alternative: Alternative) -> Iterator[KeyTes
             yield from (test for test in alternative.tests if test.column == name)
 
 
-class _TableScan(Scan):
+class _TableScan(TableScan):
     is_estimated = False
 
     def __init__(self, source: ViewTable, columns: list[str]) -> None:
@@ -217,7 +217,7 @@ class _TableScan(Scan):
             yield from cells.to_batches()
 
 
-class _OrderedScan(Scan):
+class _OrderedScan(TableScan):
     """Reads a query for a statement with a LIMIT, which probably needs only its first rows."""
 
     is_estimated = False
@@ -239,10 +239,10 @@ class _OrderedScan(Scan):
             yield from self._source.store.pages(replace(self._query, after=first_pages[-1].last))
 
 
-class _ValueScan(Scan):
+class _ValueScan(TableScan):
     """Restores the values of the cells that another scan reads. Versions of archived rows pass through."""
 
-    def __init__(self, layout: ViewLayout, cells: Scan, names: list[str], prefix: str) -> None:
+    def __init__(self, layout: ViewLayout, cells: TableScan, names: list[str], prefix: str) -> None:
         self._layout = layout
         self._cells = cells
         self._names = names
@@ -265,7 +265,7 @@ def _keep_readable(layout: ViewLayout, rows: pa.RecordBatch, prefix: str) -> pa.
     return rows.filter(has_prefix(rows[layout.key[0]], prefix)) if prefix else rows
 
 
-def spread_series(layout: ViewLayout, series: Series) -> Series:
+def spread_series(layout: ViewLayout, series: DistinctSeries) -> DistinctSeries:
     """Return the series of a view once for each shard, and for each range of buckets that can have their rows.
 
     The first and the last possible bucket are ranges of their own: they have null and infinite times, which the hours in the
@@ -279,7 +279,7 @@ def spread_series(layout: ViewLayout, series: Series) -> Series:
     edges = np.array([MIN_MS, MIN_MS + bucket_ms, LAST_MS + 1 - bucket_ms, LAST_MS + 1])
     number, part, shard = np.indices((len(series), 3, layout.shards or 1)).reshape(3, -1)
     is_middle = part == 1
-    return Series(
+    return DistinctSeries(
         pa.table({SHARD: shard} if layout.shards else {name: series.keys[name].take(number) for name in layout.key}),
         np.where(is_middle, np.maximum(series.first[number], edges[1]), edges[part]),
         np.where(is_middle, np.minimum(series.after[number], edges[2]), edges[part + 1]),

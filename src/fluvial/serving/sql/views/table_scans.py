@@ -14,7 +14,7 @@ from fluvial.serving.sql.conditions import MAX_MS, MIN_MS, Condition, listed_key
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.sandbox import POLL_SECONDS
 from fluvial.serving.sql.series import has_prefix
-from fluvial.serving.sql.sources import BATCH_ROWS, Advance, Scan
+from fluvial.serving.sql.sources import BATCH_ROWS, Advance, TableScan
 from fluvial.stream_apps.views.storage.hashing import LAST, hash_rows
 from fluvial.stream_apps.views.storage.runs import Page, find_slots
 from fluvial.stream_apps.views.tables.changing import ChangingTable
@@ -32,7 +32,7 @@ class _Part(NamedTuple):
     rows: float
 
 
-class StoredTableScan(Scan):
+class StoredTableScan(TableScan):
     """All uses of the table in a statement get the same rows."""
 
     def __init__(self, partitions: Sequence[StoredTable], schema: pa.Schema, demand: Demand, prefix: str) -> None:

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from fluvial.errors import FluvialError
 from fluvial.serving.sql.demands import Demand
-from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
+from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.grammar import open_parser_cursor
 from fluvial.stream_apps.plan.graph import Catalog
@@ -19,7 +19,7 @@ from fluvial.stream_apps.plan.views.nodes import ID, POSITION
 from fluvial.stream_apps.views.saved.turns import take_turn
 
 if TYPE_CHECKING:
-    from fluvial.stream_apps.views.deployment.table_reader import TableReader
+    from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
     from fluvial.stream_apps.views.tables.completeness import TableLacks
     from fluvial.stream_apps.views.tables.stored import StoredTable
 
@@ -72,13 +72,13 @@ class StoredTableSource(Source):
             arrow_types = cursor.sql(f"SELECT {nulls}").to_arrow_table().schema.types
         self.schema = pa.schema(zip(self.sql_types, arrow_types, strict=True))
         self._lock = threading.Lock()
-        self._reader: TableReader | None = None
+        self._reader: StoredTableReader | None = None
         self._idle_timer = threading.Timer(IDLE_SECONDS, self.close)
 
     def keep_files(self) -> AbstractContextManager[None]:
         return keep_files(self._settings, self._name)
 
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Bring the table up to date, and choose the files."""
         from fluvial.serving.sql.views.table_scans import StoredTableScan
 
@@ -108,10 +108,10 @@ class StoredTableSource(Source):
             self._lock.release()
 
     def _read(self, check: Callable[[], None]) -> "tuple[list[StoredTable], TableLacks]":
-        from fluvial.stream_apps.views.deployment.table_reader import TableReader
+        from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 
         if self._reader is None:
-            self._reader = TableReader(self._settings, self._catalog, self._name)
+            self._reader = StoredTableReader(self._settings, self._catalog, self._name)
         self._reader.check = check
         tables = [partition.table for partition in self._reader.read().values()]
         return tables, self._reader.find_lacks(tables)

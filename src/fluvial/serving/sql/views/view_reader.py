@@ -20,7 +20,7 @@ from fluvial.errors import FluvialError, StorageError, TransportError
 from fluvial.serving.sql.sandbox import POLL_SECONDS
 from fluvial.serving.sql.views.key_index import KeyIndex
 from fluvial.serving.sql.views.tables import IDLE_SECONDS
-from fluvial.serving.sql.views.workloads import Workload
+from fluvial.serving.sql.views.workloads import ScanSize
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints, open_storage
 from fluvial.stream_apps.checkpoints.storage import FileStorage
@@ -85,7 +85,7 @@ class ViewReader:
         known = self._known
         return known.rows.entry_count if known else 0
 
-    def read(self, layout: ViewLayout, workload: Workload, check: Check) -> CurrentRows | None:
+    def read(self, layout: ViewLayout, workload: ScanSize, check: Check) -> CurrentRows | None:
         """Return the rows with all records that were acknowledged before the call.
 
         Return None if they are not available in this layout, or if the ``workload`` costs less in Cassandra.
@@ -197,7 +197,7 @@ class ViewReader:
         files = SavedFiles(SavedView(saved, history.folder.storage))
         return CurrentRows(files, describe_entries(saved.layout).empty_table(), saved.next_offsets)
 
-    def _is_cheaper(self, history: RowHistory, erased_ends: Mapping[PartitionId, int], workload: Workload) -> bool:
+    def _is_cheaper(self, history: RowHistory, erased_ends: Mapping[PartitionId, int], workload: ScanSize) -> bool:
         start = self._find_start(history, erased_ends)
         records = sum(history.log.end_offsets) - sum(start.end_offsets)
         # A tail is only read once, so a short one is always worth it.

@@ -8,7 +8,7 @@ RECORDS_PER_ROW = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Workload:
+class ScanSize:
     """About how many rows a caller would otherwise read in Cassandra."""
 
     rows: float

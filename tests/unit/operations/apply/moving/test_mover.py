@@ -1,4 +1,4 @@
-"""Views equal SQL through resizes, also after expiry. Each removal must name a published row by its home and id."""
+"""Views equal SQL through resizes, also after expiry. Each removal must name a published row by its logical partition and id."""
 
 import random
 from dataclasses import replace
@@ -18,7 +18,7 @@ from fluvial.errors import LostFileError, MoveError
 from fluvial.operations.apply.moving import differences
 from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.views.memory_meter import Limits
+from fluvial.stream_apps.plan.views.memory_meter import StatementLimits
 from fluvial.stream_apps.views.messages.marks import AlertMark
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
@@ -305,7 +305,7 @@ def test_rows_and_groups_that_are_left_out_return_in_their_new_tasks(monkeypatch
     def count_oversized():
         return sum(view.ledger().get("oversized", 0) for view in cluster.list_operators(ViewOperator))
 
-    monkeypatch.setattr("fluvial.stream_apps.views.nodes.map_queue.DEFAULT_LIMITS", Limits(result_bytes=2_000))
+    monkeypatch.setattr("fluvial.stream_apps.views.nodes.map_queue.DEFAULT_LIMITS", StatementLimits(result_bytes=2_000))
     views = f"""CREATE MATERIALIZED VIEW texts AS SELECT repeat(kind, size) AS text FROM items;
     CREATE MATERIALIZED VIEW sums AS SELECT id, sum(CASE WHEN size > 1 THEN {10**38} ELSE 1 END)::VARCHAR AS total
     FROM (SELECT id, size, unnest([1, 2]) FROM items) GROUP BY id"""

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from fluvial.base.transport.messages import columns_of
-from fluvial.operations.apply.moving.cuts import cut_tails
+from fluvial.operations.apply.moving.cuts import cut_in_flight
 from fluvial.operations.apply.moving.later_tables import follow_tables
 from fluvial.operations.apply.moving.restarting import copy_views, restart_stage
 from fluvial.operations.apply.moving.settling import Settler
@@ -110,12 +110,12 @@ def test_tails_lose_what_follows_from_a_record_beyond_their_ends():
     stages = load_stages(cluster)
     cluster.publish_events("readings", [{"meter": "b", "site": "2", "t": START}])
     cluster.run()
-    tails = [columns_of(*place, log[stages[place].next_offset :], len(log)) for place, log in cluster._logs.items()]
-    shuffled = [records for records in tails if records.topic == cluster.deployment.catalog.shuffle_topic]
+    in_flight = [columns_of(*place, log[stages[place].next_offset :], len(log)) for place, log in cluster._logs.items()]
+    shuffled = [records for records in in_flight if records.topic == cluster.deployment.catalog.shuffle_topic]
 
-    assert list(map(len, cut_tails(stages, tails))) == list(map(len, tails))
+    assert list(map(len, cut_in_flight(stages, in_flight))) == list(map(len, in_flight))
     assert all(map(len, shuffled))
-    assert not any(map(len, cut_tails(stages, shuffled)))
+    assert not any(map(len, cut_in_flight(stages, shuffled)))
 
 
 def test_no_change_has_the_version_of_the_first_rows():

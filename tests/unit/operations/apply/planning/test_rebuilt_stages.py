@@ -8,7 +8,7 @@ import pytest
 
 from fluvial import AlertRule, Count, Declaration, Max, Pipeline, Rekey, Sum, Threshold, Topic, Tumbling
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
-from fluvial.base.transport.deployment import DeploymentRecord, Horizon, Rebuild, pack_deployment, unpack_deployment
+from fluvial.base.transport.deployment import DeploymentRecord, Horizon, Rebuild, decode_deployment, encode_deployment
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.compare import (
     keeps_its_columns,
@@ -269,9 +269,9 @@ def test_services_leave_out_what_is_paused_or_outdated_and_refuse_what_was_not_a
 
 def test_the_record_keeps_all_values_and_adds_the_workers_generation() -> None:
     rebuild = rebuild_from(3, 9, horizon=Horizon(-5, 7), rules={"few": "d"}, earlier_digests=("e",))
-    stored = pack_deployment(DeploymentRecord(2, {"fine": rebuild}, 2, 8))
-    deployment = unpack_deployment(stored, 4)
+    stored = encode_deployment(DeploymentRecord(2, {"fine": rebuild}, 2, 8))
+    deployment = decode_deployment(stored, 4)
     assert deployment == DeploymentRecord(4, {"fine": rebuild}, 2, 8)
     assert (deployment.generation("fine"), deployment.generation("other")) == (5, 4)
     with pytest.raises(TransportError, match="format 99"):
-        unpack_deployment(stored.replace(b'"format":1', b'"format":99'), 0)
+        decode_deployment(stored.replace(b'"format":1', b'"format":99'), 0)

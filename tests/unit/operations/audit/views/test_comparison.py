@@ -3,17 +3,17 @@
 import pyarrow as pa
 
 from fluvial import Declaration
-from fluvial.operations.audit.options import RowSelection, WindowStarts
+from fluvial.operations.audit.options import AuditSelection, WindowStarts
 from fluvial.operations.audit.views.comparison import ViewComparison
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.database import open_database
 
 ORDERS = "CREATE TABLE orders (id BIGINT PRIMARY KEY, key VARCHAR, amount DOUBLE);"
 TOTALS = "SELECT key, sum(amount) AS total FROM orders GROUP BY ALL"
-EVERYTHING = RowSelection()
+EVERYTHING = AuditSelection()
 
 
-def comparison_of(select: str, table: dict, selection: RowSelection = EVERYTHING) -> ViewComparison:
+def comparison_of(select: str, table: dict, selection: AuditSelection = EVERYTHING) -> ViewComparison:
     (view,) = Catalog([Declaration.from_sql(f"{ORDERS} CREATE MATERIALIZED VIEW v AS {select}")]).views
     comparison = ViewComparison(open_database(1 << 28), view, selection)
     comparison.reference.add_records(
@@ -52,7 +52,7 @@ def test_later_records_name_the_groups_that_they_change():
 
 def test_a_sample_and_a_range_of_time_select_both_sides():
     totals = {"key": ["a", "b", None], "total": [2.0, 3.0, 4.0]}
-    assert outcome_of(comparison_of(TOTALS, totals, RowSelection(sample=2, seed=-1))) == (2, [])
+    assert outcome_of(comparison_of(TOTALS, totals, AuditSelection(sample=2, seed=-1))) == (2, [])
     days = "SELECT DATE '1970-01-01' + id::INT AS day, count(*) AS n FROM orders GROUP BY ALL"
     table = {"day": ["1970-01-02", "1970-01-05"], "n": [9, 1]}
-    assert outcome_of(comparison_of(days, table, RowSelection(span=WindowStarts(4 * 86_400_000)))) == (1, [])
+    assert outcome_of(comparison_of(days, table, AuditSelection(span=WindowStarts(4 * 86_400_000)))) == (1, [])

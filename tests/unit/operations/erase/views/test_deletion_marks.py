@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Count, Declaration, Pipeline, Tumbling
-from fluvial.deployment.changes.views.rewriting import TableWriter
+from fluvial.deployment.changes.views.rewriting import TableRewriter
 from fluvial.errors import DeletionError, PipelineError
 from fluvial.operations.audit.views.reference import ViewReference, list_rows
 from fluvial.operations.erase.views import deleted_events
@@ -189,7 +189,7 @@ def test_invalid_marks_change_nothing():
 
 def test_equal_events_without_offsets_are_only_deleted_together():
     table = open_table(Catalog([Declaration.from_sql("CREATE TABLE t (a BIGINT)")]).tables["t"], shared_workspace(), 0)
-    TableWriter(table).add(pa.table({"a": [1, 1]}))
+    TableRewriter(table).add(pa.table({"a": [1, 1]}))
     with pytest.raises(DeletionError, match="only some of several equal events of t"):
         list_deletion_marks([TablePartition(table, 0)], "(__id >> 16) % 2 = 0")
 

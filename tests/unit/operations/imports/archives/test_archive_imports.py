@@ -20,7 +20,7 @@ from fluvial.base.transport.deployment import RecordedEdit
 from fluvial.deployment.dead_letters.letters import FROM_HEADER
 from fluvial.operations.imports.archives.finding import find_archive
 from fluvial.operations.imports.archives.ordering import TimedRecords, merge_partitions
-from fluvial.operations.imports.archives.reading import ArchiveReader, Destination, TopicHistory
+from fluvial.operations.imports.archives.reading import ArchiveReader, ImportTarget, TopicHistory
 from fluvial.stream_apps.declare.sql.definitions import ColumnDefault, SqlColumn
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, describe_types
@@ -71,7 +71,7 @@ class Import:
 
     def __init__(self, place, table, *writers, **history):
         schemas = StaticSchemas({number: table_schema(one) for number, one in enumerate(writers or [table], start=1)})
-        destination = Destination(table, 1, max_ahead_ms=1_000)
+        destination = ImportTarget(table, 1, max_ahead_ms=1_000)
         self.reader = ArchiveReader(find_archive([str(place)], "t"), TopicHistory(**history), destination, schemas)
         self.survey = self.reader.survey()
         self.rejected = []

@@ -3,12 +3,12 @@
 import pyarrow as pa
 import pytest
 
-from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, Limits, enforce_limits
+from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError, StatementLimits, enforce_limits
 from fluvial.stream_apps.plan.views.metering import meter_query
 from support.dataflows import reference_database
 
 pytestmark = pytest.mark.extended
-LIMITS = Limits(value_bytes=1 << 20, iterations=100)
+LIMITS = StatementLimits(value_bytes=1 << 20, iterations=100)
 # Each exceeds the limit for this n.
 EXPRESSIONS = {
     "list_sum(range(n))": 200_000,

@@ -4,7 +4,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 
 SQL = """
 CREATE TABLE r (id BIGINT NOT NULL, site VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, n BIGINT, p DOUBLE)
@@ -14,7 +14,7 @@ CREATE MATERIALIZED VIEW latest AS SELECT DISTINCT ON (site) site, t, n, p FROM 
 
 
 def list_frozen_states(view):
-    return {step.digest for part in view.parts for step in list_first_steps(part)}
+    return {step.digest for part in view.parts for step in list_first_stateful_nodes(part)}
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from fluvial.operations.apply.views.adapted_states import adapt_state
 from fluvial.operations.apply.views.edits.derived_columns import derive_columns
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.views.expiry.contents import StepContents, describe_contents
-from fluvial.stream_apps.plan.views.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.plan.views.expiry.contents import FrozenContents, describe_contents
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.lacking_columns import LackingColumns
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
@@ -44,27 +44,31 @@ def add_events(state, ids):
         values = {"power": rng.choice([None, 1.5, 2.0, 8.25]), "wh": rng.randrange(99), "ok": rng.random() < 0.9}
         time = START + timedelta(seconds=rng.randrange(10_000))
         rows.append({ID: number << 16, SIGN: 1, "meter": rng.choice("abc"), "t": time, **values})
-    types = state.step.part.types | {column.name: column.type for column in state.step.part.tables["readings"].columns}
+    types = state.stateful.part.types | {
+        column.name: column.type for column in state.stateful.part.tables["readings"].columns
+    }
     state.add_events([pa.Table.from_pylist(rows, shared_workspace().schema_of(list(rows[0]), types))], 512)
     return state
 
 
-def open_state(step):
-    return FrozenState(step, shared_workspace(), 0)
+def open_state(stateful):
+    return FrozenState(stateful, shared_workspace(), 0)
 
 
-def adapt(source, step):
-    contents = StepContents.from_json(describe_contents(source.step).to_json())
-    adaptation = plan_adaptation(step, StoredState(contents, source.lacking_before, 1000, None), {})
+def adapt(source, stateful):
+    contents = FrozenContents.from_json(describe_contents(source.stateful).to_json())
+    adaptation = plan_adaptation(stateful, StoredState(contents, source.lacking_before, 1000, None), {})
     if adaptation is None:
         return None, None
-    state = open_state(step)
+    state = open_state(stateful)
     adapt_state(state, adaptation, arrays_of(source.state()), shared_workspace())
     return state, adaptation
 
 
 def list_results(state):
-    rows = [row for part in state.runner.stores[-1].scan() for row in part.select(state.step.node.columns).to_pylist()]
+    rows = [
+        row for part in state.runner.stores[-1].scan() for row in part.select(state.stateful.node.columns).to_pylist()
+    ]
     return sorted(
         (tuple(round(one, 6) if isinstance(one, float) else one for one in row.values()) for row in rows), key=repr
     )
@@ -95,13 +99,13 @@ def list_results(state):
     ],
 )
 def test_a_state_with_all_that_a_step_needs_gives_its_exact_state(before, after, options):
-    [source] = list_first_steps(plan(before, options))
-    [step] = list_first_steps(plan(after, options))
+    [source] = list_first_stateful_nodes(plan(before, options))
+    [stateful] = list_first_stateful_nodes(plan(after, options))
 
-    state, adaptation = adapt(add_events(open_state(source), range(60)), step)
+    state, adaptation = adapt(add_events(open_state(source), range(60)), stateful)
 
     assert adaptation.lacks == {}
-    assert list_results(add_events(state, range(60, 80))) == list_results(add_events(open_state(step), range(80)))
+    assert list_results(add_events(state, range(60, 80))) == list_results(add_events(open_state(stateful), range(80)))
 
 
 @pytest.mark.parametrize(
@@ -122,21 +126,21 @@ def test_a_state_with_all_that_a_step_needs_gives_its_exact_state(before, after,
     ],
 )
 def test_only_the_columns_that_read_a_new_value_lack_events(before, after, names):
-    [source] = list_first_steps(plan(before))
-    [step] = list_first_steps(plan(after))
+    [source] = list_first_stateful_nodes(plan(before))
+    [stateful] = list_first_stateful_nodes(plan(after))
 
-    _, adaptation = adapt(add_events(open_state(source), range(9)), step)
+    _, adaptation = adapt(add_events(open_state(source), range(9)), stateful)
 
-    assert LackingColumns(step.part, {step.node: adaptation.lacks}).by_name.keys() == names
+    assert LackingColumns(stateful.part, {stateful.node: adaptation.lacks}).by_name.keys() == names
 
 
 def test_a_mean_never_divides_a_partial_sum_by_a_whole_count():
-    [counted] = list_first_steps(plan(TOTAL.format("count(*)")))
-    [summed] = list_first_steps(plan(TOTAL.format("count(*), sum(wh)")))
+    [counted] = list_first_stateful_nodes(plan(TOTAL.format("count(*)")))
+    [summed] = list_first_stateful_nodes(plan(TOTAL.format("count(*), sum(wh)")))
     state, _ = adapt(add_events(open_state(counted), range(60)), summed)
     view = plan(TOTAL.format("count(*), avg(wh)"))
-    [regular] = list_first_steps(view)
-    [separate] = list_first_steps(view.variant_plans[0])
+    [regular] = list_first_stateful_nodes(view)
+    [separate] = list_first_stateful_nodes(view.variant_plans[0])
 
     assert not can_lack(regular, adapt(state, regular)[1])
     state, adaptation = adapt(add_events(state, range(60, 70)), separate)
@@ -155,10 +159,10 @@ def test_a_mean_never_divides_a_partial_sum_by_a_whole_count():
     ],
 )
 def test_an_aggregate_over_a_join_has_either_all_of_its_early_totals_or_none(kept, added, lacking_names):
-    [source] = list_first_steps(plan(JOINED.format(kept)).compact)
+    [source] = list_first_stateful_nodes(plan(JOINED.format(kept)).compact)
     view = plan(JOINED.format(f"{kept}, {added}"))
-    [shared] = list_first_steps(view.compact)
-    [separate] = list_first_steps(view.variant_plans[0].compact)
+    [shared] = list_first_stateful_nodes(view.compact)
+    [separate] = list_first_stateful_nodes(view.variant_plans[0].compact)
 
     _, of_shared = adapt(open_state(source), shared)
     _, adaptation = adapt(open_state(source), separate)
@@ -177,10 +181,10 @@ def test_an_aggregate_over_a_join_has_either_all_of_its_early_totals_or_none(kep
     ],
 )
 def test_totals_are_of_no_use_for_other_events_or_finer_groups(after):
-    [source] = list_first_steps(plan(TOTAL.format("sum(wh)")))
-    [step] = list_first_steps(plan(after))
+    [source] = list_first_stateful_nodes(plan(TOTAL.format("sum(wh)")))
+    [stateful] = list_first_stateful_nodes(plan(after))
 
-    assert adapt(open_state(source), step) == (None, None)
+    assert adapt(open_state(source), stateful) == (None, None)
 
 
 @pytest.mark.parametrize(

@@ -115,7 +115,7 @@ def test_rebuilt_view_equals_sql_where_it_claims_to_be_complete(select, kept_ste
 def test_step_whose_checkpoint_has_no_frozen_state_never_claims_a_complete_one(monkeypatch):
     readings = random_records(random.Random(1))["readings"]
     with monkeypatch.context() as patches:
-        patches.setattr(dataflow, "list_first_steps", lambda _: [])
+        patches.setattr(dataflow, "list_first_stateful_nodes", lambda _: [])
         cluster = ExpiringCluster(declare_expiring(LEDGER))
         cluster.now_ms = START_MS + 150 * MINUTE_MS
         cluster.publish_events("readings", readings[:50])

@@ -7,16 +7,16 @@ import pytest
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.truncations import TRUNCATION_KEY
 from fluvial.stream_apps.views.routing import merging
-from fluvial.stream_apps.views.routing.merging import Merge
+from fluvial.stream_apps.views.routing.merging import RecordMerge
 
 
-def add(merge: Merge, partition: int, *times: int, key: bytes = b"key") -> None:
+def add(merge: RecordMerge, partition: int, *times: int, key: bytes = b"key") -> None:
     first = merge.fetched_offsets[partition]
     records = [PlainRecord(offset, time_ms, key, b"value") for offset, time_ms in enumerate(times, first)]
     merge.add(columns_of("t", partition, records, first + len(times)))
 
 
-def take_times(merge: Merge) -> list[int]:
+def take_times(merge: RecordMerge) -> list[int]:
     return merge.take().records.timestamp.tolist()
 
 
@@ -26,7 +26,7 @@ def test_records_leave_by_time_while_partitions_grow_and_are_added(number, monke
     monkeypatch.setattr(merging, "BUFFER_BYTES", 100)
     rng = random.Random(number)
     logs = [[], [], []]
-    merge = Merge("t", [0, 0, 0])
+    merge = RecordMerge("t", [0, 0, 0])
     times = []
     for now_ms in range(600):
         if now_ms == 100:
@@ -53,7 +53,7 @@ def test_exactly_the_records_before_the_oldest_open_transaction_leave(number, mo
     logs = [[], [], [], []]
     for now_ms in range(200):
         rng.choices(logs, [20, 5, 1, 1])[0].append(now_ms)
-    merge = Merge("t", [0] * len(logs))
+    merge = RecordMerge("t", [0] * len(logs))
     stable_ends = [0] * len(logs)
     times = []
     while len(times) < 200:
@@ -77,7 +77,7 @@ def test_exactly_the_records_before_the_oldest_open_transaction_leave(number, mo
 
 def test_full_partition_is_not_fetched_while_another_is_behind(monkeypatch):
     monkeypatch.setattr(merging, "BUFFER_BYTES", 100)
-    merge = Merge("t", [0, 0])
+    merge = RecordMerge("t", [0, 0])
     add(merge, 0, *range(10))
     merge.set_ends([1_000, 1_000])
 
@@ -86,7 +86,7 @@ def test_full_partition_is_not_fetched_while_another_is_behind(monkeypatch):
 
 
 def test_timestamp_in_the_future_holds_nothing_back():
-    merge = Merge("t", [0, 0])
+    merge = RecordMerge("t", [0, 0])
     add(merge, 0, 1, 10**15)
     add(merge, 0, 3)
     add(merge, 1, 2, 4)
@@ -96,7 +96,7 @@ def test_timestamp_in_the_future_holds_nothing_back():
 
 
 def test_copies_of_a_truncation_leave_together():
-    merge = Merge("t", [0, 0, 0])
+    merge = RecordMerge("t", [0, 0, 0])
     for partition, time_ms in enumerate([1, 5]):
         add(merge, partition, time_ms)
         add(merge, partition, time_ms + 1, key=TRUNCATION_KEY)

@@ -9,7 +9,7 @@ import pytest
 from fluvial.base.formats.packs import Pack
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.partitioner import partition_for
-from fluvial.deployment.snapshots import tails
+from fluvial.deployment.snapshots import in_flight
 from fluvial.errors import DeadLetterLimitError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
@@ -243,10 +243,10 @@ def test_only_the_own_routers_of_a_table_let_its_events_expire(generation, remai
 def test_tails_of_a_snapshot_have_the_schemas_of_packed_records(monkeypatch):
     tasks = Tasks(tasks=1)
     tasks.route(tasks.encode([{"k": "a", "n": 1}]))
-    monkeypatch.setattr(tails, "Registry", lambda _: nullcontext(tasks.schemas))
+    monkeypatch.setattr(in_flight, "Registry", lambda _: nullcontext(tasks.schemas))
     batch = columns_of(tasks.table.task_topic, 0, tasks.logs[0], len(tasks.logs[0]))
 
-    assert dict(tails._read_schemas(Settings(), [batch])) == {"1": tasks.schema}
+    assert dict(in_flight._read_schemas(Settings(), [batch])) == {"1": tasks.schema}
 
 
 def test_damaged_pack_raises_nothing_but_a_value_error():

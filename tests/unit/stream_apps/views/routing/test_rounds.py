@@ -35,7 +35,7 @@ def collect_round(route, monkeypatch):
     monkeypatch.setattr(merging, "ROUND_RECORDS", 9)
     monkeypatch.setattr(router, "MAX_ROUND_SECONDS", 600)
     monkeypatch.setattr(router.Router, "_read_ends", lambda _: [RECORDS])
-    merge = merging.Merge("t", [0])
+    merge = merging.RecordMerge("t", [0])
     merge.add(columns_of("t", 0, [PlainRecord(offset, offset, b"k", b"v") for offset in range(RECORDS)], RECORDS))
 
     def collect(*early_marks):
@@ -75,7 +75,7 @@ class LiveRouter(router.Router):
         super().__init__(route, AsyncMock())
         self._packer.next_offsets = np.zeros(1, np.int64)
         self._has_marks = has_marks
-        self._reader = Mock(merge=merging.Merge("t", [0]), fetch=self._fetch, fill=AsyncMock())
+        self._reader = Mock(merge=merging.RecordMerge("t", [0]), fetch=self._fetch, fill=AsyncMock())
         self._read_ends = Mock(side_effect=lambda: self._reader.merge.fetched_offsets)
 
     async def _fetch(self, *_):

@@ -15,7 +15,7 @@ from fluvial.base.transport.fetch import BatchRecords
 from fluvial.base.transport.format_header import FORMAT_HEADER
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.stream_apps.views.routing import packing, whole_batches
-from fluvial.stream_apps.views.routing.merging import Merge
+from fluvial.stream_apps.views.routing.merging import RecordMerge
 from support.record_batches import Rec, build
 from support.routed_tasks import NOW_MS, Tasks
 
@@ -38,7 +38,7 @@ def route(tasks, logs, first_offsets=None, parse=None):
     """Return the packs for the record batches of each partition."""
     first_offsets = first_offsets or [0] * len(logs)
     packer = tasks.new_packer(first_offsets)
-    merge = Merge("t", first_offsets)
+    merge = RecordMerge("t", first_offsets)
     for partition, log in enumerate(logs):
         for fetched in BatchRecords(TopicPartition("t", partition), b"".join(log), [], first_offsets[partition], 1):
             merge.add(*(parse or packer.parse)(fetched.value))

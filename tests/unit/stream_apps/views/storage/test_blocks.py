@@ -14,7 +14,7 @@ import pytest
 from fluvial.errors import LostFileError
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import cache, copies, lookups, page_writer, runs, segments, store
-from fluvial.stream_apps.views.storage.block_index import pack_with_index, read_index
+from fluvial.stream_apps.views.storage.block_index import compress_with_index, read_index
 from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_contain
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns, with_sign
 from fluvial.stream_apps.views.storage.copies import OpenFile
@@ -184,17 +184,17 @@ def test_blocks_give_the_rows_and_counts_of_decoded_files(tmp_path, seed):
     decoded, _ = open_store(tmp_path, {})
     for changes in (rows[:3_001], rows[3_001:], with_sign(rows[:300], -1)):
         decoded.write(changes)
-    packed, _ = open_store(tmp_path, upload_state(decoded.state(), open_directory(tmp_path)), limit=1)
+    compressed, _ = open_store(tmp_path, upload_state(decoded.state(), open_directory(tmp_path)), limit=1)
     with count_reads() as reads:
         for count in (1, 1, 3, 3, 10, 10, 100):
             # They overlap, and some end before they begin.
             regions = Regions(np.sort(draw.geometric(0.1, count)), *draw.integers(12, size=(2, count)))
-            assert packed.count(regions).tolist() == decoded.count(regions).tolist()
+            assert compressed.count(regions).tolist() == decoded.count(regions).tolist()
             merged = regions[regions.firsts <= regions.lasts].merged()
-            assert packed.read(merged) == decoded.read(merged)
+            assert compressed.read(merged) == decoded.read(merged)
             for direction in (1, -1):
                 expected = decoded.shorten(regions, 5, direction).as_array()
-                assert np.array_equal(packed.shorten(regions, 5, direction).as_array(), expected)
+                assert np.array_equal(compressed.shorten(regions, 5, direction).as_array(), expected)
     assert reads.files > reads.whole_files == 0
 
 
@@ -247,7 +247,7 @@ def test_file_with_an_index_is_ordinary_parquet(tmp_path):
     times = 1_000 * np.arange(3_000)
     declared = {"time": pa.array(times, pa.timestamp("us"))} | {f"c{number}": times % 7 for number in range(15)}
     rows = with_columns(make_rows(3_000).sort_by(SCOPE), {POSITION: times, **declared})
-    content = pack_with_index(rows, 128)
+    content = compress_with_index(rows, 128)
     (tmp_path / "rows.parquet").write_bytes(content)
     assert pa.table(duckdb.read_parquet(str(tmp_path / "rows.parquet")).select(*declared)) == pa.table(declared)
     file = OpenFile.of_buffer(content)
@@ -265,20 +265,20 @@ sys.stdout.buffer.write(serialize_rows(unpack_rows(pa.py_buffer(sys.stdin.buffer
 def test_release_0_4_reads_a_file_with_an_index(tmp_path_factory):
     rows = make_rows(3_000).sort_by(SCOPE)
     command = build_command(extract_release(RELEASE_0_4, tmp_path_factory), UNPACK)
-    stream = subprocess.check_output(command, input=pack_with_index(rows, 128).to_pybytes())
+    stream = subprocess.check_output(command, input=compress_with_index(rows, 128).to_pybytes())
     assert pa.ipc.open_stream(stream).read_all() == rows
 
 
 @pytest.mark.parametrize(
-    ("scopes", "packs_series_whole", "has_index"), [(10, True, False), (10, False, True), (1_000, True, True)]
+    ("scopes", "keeps_series_whole", "has_index"), [(10, True, False), (10, False, True), (1_000, True, True)]
 )
-def test_only_the_series_of_event_tables_have_no_blocks(tmp_path, scopes, packs_series_whole, has_index):
-    policy = store.MergePolicy(packs_series_whole=packs_series_whole)
+def test_only_the_series_of_event_tables_have_no_blocks(tmp_path, scopes, keeps_series_whole, has_index):
+    policy = store.MergePolicy(keeps_series_whole=keeps_series_whole)
     rows = with_columns(make_rows(1_000), {SCOPE: np.arange(1_000) % scopes, POSITION: np.arange(1_000)})
     writer = store.Store(Workspace(tmp_path, LARGE, LARGE), rows.schema, is_by_time=True, policy=policy)
     writer.write(rows)
     [segment] = writer.segments
-    assert (read_index(OpenFile.of_buffer(segment.pack())) is not None) == has_index
+    assert (read_index(OpenFile.of_buffer(segment.compress())) is not None) == has_index
 
 
 @pytest.mark.parametrize("step", [1, 1 << 32])
@@ -295,5 +295,5 @@ def test_bits_of_stored_filters_never_change():
 
 def test_file_without_a_compressed_column_has_an_index():
     rows = make_rows(1_000).sort_by(SCOPE).drop_columns("value")
-    file = OpenFile.of_buffer(pack_with_index(rows, 128))
+    file = OpenFile.of_buffer(compress_with_index(rows, 128))
     assert read_index(file).read_blocks(file, np.array([0])) == rows[:128]

@@ -39,8 +39,10 @@ def small_pages(monkeypatch):
 @pytest.fixture
 def decodings(monkeypatch):
     sizes = []
-    unpack_rows = cache.unpack_rows
-    monkeypatch.setattr(cache, "unpack_rows", lambda content: sizes.append(content.size) or unpack_rows(content))
+    decompress_rows = cache.decompress_rows
+    monkeypatch.setattr(
+        cache, "decompress_rows", lambda content: sizes.append(content.size) or decompress_rows(content)
+    )
     return sizes
 
 
@@ -73,7 +75,7 @@ class Process:
             if isinstance(part, Immutable):
                 if part.stored_file is None:
                     path = f"t/{len(self.files)}"
-                    content = self.files[path] = part.pack()
+                    content = self.files[path] = part.compress()
                     part.mark_stored(StoredFile(path, zlib.crc32(content), part.size_bytes, len(content), None, self))
                 state[name] = RemoteSegment(part.stored_file)
         return state
@@ -276,13 +278,13 @@ def test_unusable_directory_is_refused(tmp_path, name):
         DiskCache(tmp_path / name, 1)
 
 
-def test_writes_pack_nothing_that_was_packed_ahead(tmp_path):
+def test_writes_compress_nothing_that_was_compressed_ahead(tmp_path):
     process = Process(tmp_path, 10 * SMALL)
     for number in range(30):
-        packed_bytes = process.cache.unsent.added_bytes
+        compressed_bytes = process.cache.unsent.added_bytes
         process.store.write(page_rows(number))
-        assert process.cache.unsent.added_bytes == packed_bytes
-        while process.cache.pack_ahead():
+        assert process.cache.unsent.added_bytes == compressed_bytes
+        while process.cache.compress_ahead():
             pass
     assert 20 < len(process.cache.unsent.copies) < 30
     assert sum(map(len, process.store.scan())) == 30 * PAGE_ROWS
@@ -296,19 +298,19 @@ def test_cold_pages_get_no_decoded_files_and_little_memory(tmp_path, monkeypatch
         process.store.write(page_rows(number))
     assert len(process.cache.unsent.copies) == 3
     assert process.store.read(region(0, 0))[ID].to_pylist() == [0]
-    while process.cache.can_pack_ahead:
-        assert process.cache.pack_ahead()
+    while process.cache.can_compress_ahead:
+        assert process.cache.compress_ahead()
     assert len(list_files(tmp_path)) == len(process.cache.unsent.copies) == 5
     assert process.has_pages(5)
 
 
 @pytest.mark.parametrize("limit", [SMALL, LARGE])
-def test_runs_that_will_be_merged_are_only_packed_for_room(tmp_path, monkeypatch, limit):
+def test_runs_that_will_be_merged_are_only_compressed_for_room(tmp_path, monkeypatch, limit):
     monkeypatch.setattr(cache, "MAX_RECENT_BYTES", 0)
     process = Process(tmp_path, limit, is_by_time=False)
     for number in range(10):
         process.store.write(page_rows(number))
-        assert not process.cache.pack_ahead()
+        assert not process.cache.compress_ahead()
     assert process.has_pages(10)
     assert bool(process.cache.unsent.added_bytes) == (limit == SMALL)
 

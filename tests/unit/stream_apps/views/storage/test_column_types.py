@@ -11,16 +11,16 @@ from fluvial import Declaration
 from fluvial.base.formats.avro.sql_types import _SCALARS, MAX_COLLECTION_NESTING, MAX_NESTING
 from fluvial.base.formats.columnar.interval_structs import intervals_to_structs
 from fluvial.errors import FluvialError
-from fluvial.stream_apps.checkpoints.recent_rows import pack_recent_rows
+from fluvial.stream_apps.checkpoints.recent_rows import compress_recent_rows
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from fluvial.stream_apps.views.storage.file_format import (
     SAMPLE_ROWS,
+    compress_rows,
+    decompress_rows,
     is_parquet,
-    pack_rows,
     serialize_rows,
-    unpack_rows,
 )
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from support.extreme_values import FLAT_VALUES, NESTED_VALUES, TWICE_NESTED_VALUES
@@ -45,10 +45,10 @@ def print_rows(rows):
 
 
 def assert_stored_as_parquet(rows):
-    packed_file = pack_rows(rows)
-    [recent_file] = pack_recent_rows([np.frombuffer(serialize_rows(rows), np.uint8)])
-    assert print_rows(unpack_rows(packed_file)) == print_rows(rows)
-    for content in (packed_file, recent_file):
+    compressed_file = compress_rows(rows)
+    [recent_file] = compress_recent_rows([np.frombuffer(serialize_rows(rows), np.uint8)])
+    assert print_rows(decompress_rows(compressed_file)) == print_rows(rows)
+    for content in (compressed_file, recent_file):
         assert print_rows(pq.ParquetFile(pa.BufferReader(content)).read()) == print_rows(intervals_to_structs(rows))
 
 
@@ -89,7 +89,7 @@ unpack_rows(pa.py_buffer(Path("new").read_bytes()))
 @pytest.mark.extended
 def test_intervals_of_0_4_are_read_and_0_4_stops_at_new_ones(tmp_path, tmp_path_factory):
     rows = decode_rows("INTERVAL", VALUES["INTERVAL"])
-    (tmp_path / "new").write_bytes(pack_rows(rows))
+    (tmp_path / "new").write_bytes(compress_rows(rows))
     command = build_command(extract_release(RELEASE_0_4, tmp_path_factory), PROGRAM_OF_0_4)
 
     outcome = subprocess.run(command, input=bytes(serialize_rows(rows)), cwd=tmp_path, capture_output=True, check=False)
@@ -97,4 +97,4 @@ def test_intervals_of_0_4_are_read_and_0_4_stops_at_new_ones(tmp_path, tmp_path_
     assert b"Unsupported cast from struct" in outcome.stderr
     old_file = pa.py_buffer((tmp_path / "old").read_bytes())
     assert not is_parquet(old_file)
-    assert unpack_rows(old_file) == rows
+    assert decompress_rows(old_file) == rows

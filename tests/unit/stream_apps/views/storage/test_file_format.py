@@ -1,4 +1,4 @@
-"""Packed files give back exactly the rows that went in, and other tools can read those of tables."""
+"""Compressed files give back exactly the rows that went in, and other tools can read those of tables."""
 
 import duckdb
 import numpy as np
@@ -7,15 +7,15 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
-from fluvial.stream_apps.views.storage.block_index import pack_with_index, read_index
+from fluvial.stream_apps.views.storage.block_index import compress_with_index, read_index
 from fluvial.stream_apps.views.storage.changes import with_columns
 from fluvial.stream_apps.views.storage.copies import OpenFile
 from fluvial.stream_apps.views.storage.file_format import (
+    compress_rows,
+    decompress_rows,
     deserialize_rows,
     is_parquet,
-    pack_rows,
     serialize_rows,
-    unpack_rows,
 )
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from support.dataflows import reference_database
@@ -49,18 +49,18 @@ OTHER_VALUES = ["[to_days(n::INTEGER)]", "(n, 'a')", "[n, n]::BIGINT[2]", "make_
 
 
 @pytest.mark.parametrize("value", PARQUET_VALUES + OTHER_VALUES)
-def test_unpacked_rows_are_published_as_the_same_bytes(value):
+def test_uncompressed_rows_are_published_as_the_same_bytes(value):
     query = f"""SELECT v AS __c0, v AS __c1, w AS "a.b" FROM (SELECT n, {value} AS v FROM range({ROWS}) t(n))
         LEFT JOIN (SELECT n, {value} AS w FROM range(0, {ROWS}, 2) t(n)) USING (n) ORDER BY n"""
     named = pa.table(reference_database().sql(query))
     for rows in (named, named.rename_columns([""] * 3), named[5:6]):
-        content = pack_rows(rows)
+        content = compress_rows(rows)
         numbers = np.arange(len(rows))
-        assert serialize_rows(unpack_rows(content).take(numbers)) == serialize_rows(rows.take(numbers))
+        assert serialize_rows(decompress_rows(content).take(numbers)) == serialize_rows(rows.take(numbers))
         assert is_parquet(content) or value in OTHER_VALUES
 
     rows = with_columns(named, dict.fromkeys((SCOPE, POSITION, ID), np.arange(ROWS)))
-    content = pack_with_index(rows, 256)
+    content = compress_with_index(rows, 256)
     file = OpenFile.of_buffer(content)
     index = read_index(file)
     assert (index is not None) == is_parquet(content)
@@ -75,9 +75,9 @@ def test_internal_columns_cost_little_and_declared_ones_stay_readable(tmp_path):
     times = np.random.default_rng(1).integers(1, 1 << 20, 20_000).cumsum() * 1_000
     declared = pa.table({"time": pa.array(times, pa.timestamp("us"))})
     rows = declared.add_column(0, "__position", [times]).add_column(1, "__id", [np.arange(len(times)) << 16 | 3])
-    content = pack_rows(rows)
-    assert content.size < 1.05 * pack_rows(declared).size
-    assert unpack_rows(content, ["__position", "added"]) == rows.select(["__position"])
+    content = compress_rows(rows)
+    assert content.size < 1.05 * compress_rows(declared).size
+    assert decompress_rows(content, ["__position", "added"]) == rows.select(["__position"])
     (tmp_path / "rows.parquet").write_bytes(content)
     assert pa.table(duckdb.read_parquet(str(tmp_path / "rows.parquet")).select("time")) == declared
 
@@ -87,17 +87,17 @@ def test_lists_of_numbers_are_exact_without_a_check(items, monkeypatch):
     monkeypatch.delattr("fluvial.stream_apps.views.storage.file_format._as_sent")
     rows = pa.table({"lists": pa.array([items, [], None], pa.large_list(pa.array(items).type))})
     numbers = np.arange(len(rows))
-    assert serialize_rows(unpack_rows(pack_rows(rows)).take(numbers)) == serialize_rows(rows.take(numbers))
+    assert serialize_rows(decompress_rows(compress_rows(rows)).take(numbers)) == serialize_rows(rows.take(numbers))
 
 
 def test_short_blocks_use_zstd_only_for_texts_also_beside_lists(monkeypatch):
     monkeypatch.delattr("fluvial.stream_apps.views.storage.file_format._as_sent")
     texts = pa.array([[str(number)] for number in range(ROWS)], pa.large_list(pa.field("l", pa.large_string())))
     rows = pa.table({"constant": np.ones(ROWS, np.int64), "number": np.arange(ROWS), "texts": texts})
-    content = pack_rows(rows, 128)
+    content = compress_rows(rows, 128)
     chunks = pq.read_metadata(pa.BufferReader(content)).row_group(0).to_dict()["columns"]
     assert [chunk["compression"] for chunk in chunks] == ["UNCOMPRESSED", "SNAPPY", "ZSTD"]
-    assert unpack_rows(content) == rows
+    assert decompress_rows(content) == rows
 
 
 @pytest.mark.parametrize("count", [0, 9, 50_000])
@@ -128,7 +128,7 @@ def test_ids_of_groups_take_no_room_unless_one_is_no_hash_of_its_key(key):
     keys = pa.table({SCOPE: hash_rows(values, key), POSITION: 0 * numbers, ID: ids, SIGN: np.ones(ROWS, np.int8)})
     rows = with_columns(keys, dict(zip(values.schema.names, values.columns, strict=True)))
     colliding = with_columns(rows, {ID: ids + (numbers == 9)})
-    assert pack_rows(rows).size < pack_rows(colliding).size - 7 * ROWS
+    assert compress_rows(rows).size < compress_rows(colliding).size - 7 * ROWS
     for table in (rows, colliding):
-        assert unpack_rows(pack_with_index(table, 128)) == table
-        assert unpack_rows(pack_rows(table), [ID]) == table.select([ID])
+        assert decompress_rows(compress_with_index(table, 128)) == table
+        assert decompress_rows(compress_rows(table), [ID]) == table.select([ID])

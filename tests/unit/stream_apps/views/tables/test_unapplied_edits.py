@@ -8,7 +8,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.base.formats.avro.schema import RegistryUnavailableError
-from fluvial.base.transport.deployment import EDITED_FORMAT, DeploymentRecord, pack_deployment, unpack_deployment
+from fluvial.base.transport.deployment import EDITED_FORMAT, DeploymentRecord, decode_deployment, encode_deployment
 from fluvial.base.transport.groups import GroupPosition
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.services import left_out
@@ -80,9 +80,9 @@ def test_reload_keeps_older_columns_but_takes_over_no_unapplied_drop(registry):
 
 
 def test_table_without_a_required_column_is_left_out():
-    record = pack_deployment(DeploymentRecord(required_columns={"t": ["b"]}))
+    record = encode_deployment(DeploymentRecord(required_columns={"t": ["b"]}))
     assert json.loads(record)["format"] == EDITED_FORMAT
-    deployment = unpack_deployment(record, 0)
+    deployment = decode_deployment(record, 0)
     assert left_out(Settings(), declare(APPLIED), deployment) == {}
     assert list(left_out(Settings(), declare(DROPPED), deployment)) == ["table:t"]
 

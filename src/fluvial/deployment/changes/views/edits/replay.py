@@ -31,13 +31,13 @@ from fluvial.stream_apps.worker.validation import Rejection
 
 def record_edit(edit: TableEdit, end_offsets: Sequence[int], generation: int) -> RecordedEdit:
     """Return what it takes to get the former declaration from the new one. ``generation`` is the table's afterwards."""
-    columns = {new.name: _pack_column(old) for old, new in edit.column_pairs if old != new}
+    columns = {new.name: _encode_column(old) for old, new in edit.column_pairs if old != new}
     checks = {check.condition: list(check.columns) for check in edit.former.checks}
     cleared_columns = sorted(edit.reused_names)
     return RecordedEdit(list(end_offsets), columns, checks, cleared_columns, generation if cleared_columns else 0)
 
 
-def _pack_column(column: SqlColumn) -> dict[str, Any]:
+def _encode_column(column: SqlColumn) -> dict[str, Any]:
     default = column.default
     return {
         "names": list(column.names),

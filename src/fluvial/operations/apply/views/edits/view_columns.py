@@ -15,7 +15,7 @@ from fluvial.base.results.rows import find_expired, restore_rows, run_query, sto
 from fluvial.base.transport.deployment import DeploymentRecord, FrozenRows
 from fluvial.base.transport.publisher import Publisher
 from fluvial.deployment.changes.reach import now_ms
-from fluvial.deployment.changes.stored_rows import StoredRows
+from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.edits.casts import cast_values
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.operations.apply.views.edits.derived_columns import derive_columns
@@ -35,7 +35,7 @@ class ViewEdit:
     former: ViewLayout
 
     @classmethod
-    def find(cls, view: PlannedView, stored: StoredRows) -> Self | None:
+    def find(cls, view: PlannedView, stored: KeyspaceReader) -> Self | None:
         """Return None if there is no table of a view, or if an interrupted `fluvial apply` has begun to drop its columns."""
         former = stored.layout_of(view.name)
         if former is None or not stored.has_columns(view.name, former.cql_types):
@@ -158,7 +158,7 @@ class ViewEdit:
 
 
 async def publish_converted_rows(
-    kafka: KafkaSettings, view: PlannedView, deployment: DeploymentRecord, stored: StoredRows, encoder: Encoder
+    kafka: KafkaSettings, view: PlannedView, deployment: DeploymentRecord, stored: KeyspaceReader, encoder: Encoder
 ) -> None:
     """Publish frozen rows with the new columns, as the first rows of the rebuild. This must precede altering the table.
 

@@ -15,7 +15,7 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.results.rows import find_expired
 from fluvial.base.transport.deployment import FrozenRows
 from fluvial.deployment.changes.reach import now_ms
-from fluvial.deployment.changes.stored_rows import StoredRows
+from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.stream_apps.declare.sql.renames import format_rename, guess_renames
 
@@ -45,7 +45,9 @@ class _Counts:
 class ViewLosses:
     """Blocking: it reads the whole table once, if there is anything to count."""
 
-    def __init__(self, edit: ViewEdit, frozen: FrozenRows | None, ranges: Set[RowRange], stored: StoredRows) -> None:
+    def __init__(
+        self, edit: ViewEdit, frozen: FrozenRows | None, ranges: Set[RowRange], stored: KeyspaceReader
+    ) -> None:
         self._edit = edit
         self._layout = edit.view.layout
         self._frozen = frozen

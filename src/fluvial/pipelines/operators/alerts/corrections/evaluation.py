@@ -29,7 +29,7 @@ MAX_CHANGES = 1_000
 LOOKBACK = 8
 
 
-class StoredRows(NamedTuple):
+class FinalKeyRows(NamedTuple):
     """The final rows of one key that have a value in a rule's column, ascending by start. Times are epoch ms."""
 
     start: I64
@@ -45,7 +45,7 @@ class AlertHistory(Protocol):
 
     def final_rows(
         self, pipeline: PlannedPipeline, column: str, key: Sequence[str], begin: int, end: int
-    ) -> StoredRows:
+    ) -> FinalKeyRows:
         """Return the rows of a key that start in a range."""
 
     def first_start(self, pipeline: PlannedPipeline, key: Sequence[str]) -> int | None:
@@ -135,15 +135,15 @@ def _evaluate_key(history: AlertHistory, job: CorrectionJob, key: KeyToCorrect) 
         is_first_attempt = False
 
 
-def _evaluate(rule: Rule, state: RuleState, rows: StoredRows, generation: int) -> AlertRows:
+def _evaluate(rule: Rule, state: RuleState, rows: FinalKeyRows, generation: int) -> AlertRows:
     """Return the changes of alerts; the ``offset`` of each is the number of its row."""
     count = len(rows.start)
     final_rows = FinalRows(np.zeros(count, np.int64), rows.start, rows.end, np.arange(count), rows.value)
     return evaluate_rows(rule, state, final_rows, generation)
 
 
-def _select(rows: StoredRows, mask: Mask) -> StoredRows:
-    return StoredRows(rows.start[mask], rows.end[mask], rows.value[mask])
+def _select(rows: FinalKeyRows, mask: Mask) -> FinalKeyRows:
+    return FinalKeyRows(rows.start[mask], rows.end[mask], rows.value[mask])
 
 
 def _newest(changes: AlertRows) -> AlertRows:

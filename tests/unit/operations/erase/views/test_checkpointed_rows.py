@@ -10,7 +10,7 @@ from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.operations.erase import Erasure, ErasureError
 from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics
-from fluvial.operations.erase.views import stored_rows
+from fluvial.operations.erase.views import checkpointed_rows
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
@@ -47,10 +47,10 @@ def declare(column: str) -> Catalog:
 def test_rows_that_remain_are_listed(topic, components, places, monkeypatch):
     newest = SimpleNamespace(manifest=Manifest(1, {"components": components}, {}))
     checkpoints = SimpleNamespace(place=StateId(topic, 0, 0), complete=lambda: [newest])
-    monkeypatch.setattr(stored_rows, "read_all_checkpoints", lambda settings: [checkpoints])
-    monkeypatch.setattr(stored_rows, "read_deployment", lambda settings: DeploymentRecord())
+    monkeypatch.setattr(checkpointed_rows, "read_all_checkpoints", lambda settings: [checkpoints])
+    monkeypatch.setattr(checkpointed_rows, "read_deployment", lambda settings: DeploymentRecord())
     catalog = declare("email VARCHAR")
-    stored = stored_rows.StoredRows(Settings(), catalog, "email")
+    stored = checkpointed_rows.CheckpointedRows(Settings(), catalog, "email")
     stored.read_checkpoints()
 
     remaining = [*stored.list_unreached(catalog.tables["t"], catalog.views), *stored.list_undeclared()]

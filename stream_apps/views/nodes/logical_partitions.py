@@ -1,10 +1,11 @@
 """Keeps the identity of rows independent of the task that computes them.
 
 In division 0, nodes seed their ids with their partition, and the primary key in Cassandra has that partition too. A resize must
-change neither. So later divisions use a row's *home* instead: the partition that it would have had in division 0.
+change neither. So later divisions use a row's *logical partition* instead: the partition that it would have had in division 0.
 
-Most views have a single home, and nothing is computed for them. With several, a gathered node derives the home from its key.
-The maps and unions before the result may drop that key, so they pass the home on in the column `HOME`.
+Most views have a single logical partition, and nothing is computed for them. With several, a gathered node derives the logical
+partition from its key. The maps and unions before the result may drop that key, so they pass the logical partition on in the
+column `LOGICAL_PARTITION`.
 """
 
 import json
@@ -22,7 +23,7 @@ from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.columnar.records import I64, U8, Spans
 from fluvial.base.transport.other_partitioners import crc32_partition, fnv1a_partition
 from fluvial.base.transport.partitioner import partition_for
-from fluvial.stream_apps.plan.views.nodes import HOME, ID, SCOPE, SHUFFLE, Exchange, KeptEvents, Node, Scan
+from fluvial.stream_apps.plan.views.nodes import ID, LOGICAL_PARTITION, SCOPE, SHUFFLE, Exchange, KeptEvents, Node, Scan
 from fluvial.stream_apps.plan.views.placement import find_key, is_partial, trace_ids
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
@@ -35,8 +36,8 @@ _OTHER_PARTITIONERS = {"crc32": crc32_partition, "fnv1a": fnv1a_partition}
 
 
 @dataclass(frozen=True, slots=True)
-class Homes:
-    """The partitions with which a view has begun in one topic. Stored as JSON in the array ``homes`` of its runner.
+class LogicalPartitions:
+    """The partitions with which a view has begun in one topic. Stored as JSON in the array ``logical_partitions`` of its runner.
 
     Attributes:
         count: 1 if it has begun in a routed division.
@@ -57,13 +58,13 @@ class Homes:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeHomes:
-    """Tells one node in one task the homes of its rows.
+class NodeLogicalPartitions:
+    """Tells one node in one task the logical partitions of its rows.
 
     Attributes:
-        constant: the home of all rows, unless there are ``finders``. For partial results, it is the task.
+        constant: the logical partition of all rows, unless there are ``finders``. For partial results, it is the task.
         finders: for each input, a function of rows that have its key.
-        columns: `HOME`, if the output of the node has that.
+        columns: `LOGICAL_PARTITION`, if the output of the node has that.
     """
 
     task: int
@@ -72,10 +73,12 @@ class NodeHomes:
     columns: tuple[str, ...] = ()
 
     def find(self, rows: pa.Table, side: int = 0) -> I64 | int:
-        """Return the homes of rows that have `HOME`, or the key of an input."""
+        """Return the logical partitions of rows that have `LOGICAL_PARTITION`, or the key of an input."""
         if not self.finders or not len(rows):
             return self.constant
-        return numbers_of(rows, HOME) if HOME in rows.schema.names else self.finders[side](rows)
+        return (
+            numbers_of(rows, LOGICAL_PARTITION) if LOGICAL_PARTITION in rows.schema.names else self.finders[side](rows)
+        )
 
     def find_each(self, rows: pa.Table, side: int = 0) -> I64:
         """Like `find`, but always return an array."""
@@ -83,43 +86,47 @@ class NodeHomes:
 
     def attach(self, rows: pa.Table) -> pa.Table:
         """Return rows with ``columns``."""
-        if not self.columns or HOME in rows.schema.names:
+        if not self.columns or LOGICAL_PARTITION in rows.schema.names:
             return rows
-        return with_columns(rows, {HOME: self.find_each(rows)})
+        return with_columns(rows, {LOGICAL_PARTITION: self.find_each(rows)})
 
     def attach_by_scope(self, rows: pa.Table, inputs: Sequence[pa.Table]) -> pa.Table:
-        """Add `HOME` to rows without a key. Each of their scopes must be among the rows of an input."""
+        """Add `LOGICAL_PARTITION` to rows without a key. Each of their scopes must be among the rows of an input."""
         scopes = np.concatenate([numbers_of(source, SCOPE) for source in inputs])
-        homes = np.concatenate([self.find_each(source, side) for side, source in enumerate(inputs)])
+        logical_partitions = np.concatenate([self.find_each(source, side) for side, source in enumerate(inputs)])
         scopes, first_rows = np.unique(scopes, return_index=True)
-        return with_columns(rows, {HOME: homes[first_rows[scopes.searchsorted(numbers_of(rows, SCOPE))]]})
+        return with_columns(
+            rows, {LOGICAL_PARTITION: logical_partitions[first_rows[scopes.searchsorted(numbers_of(rows, SCOPE))]]}
+        )
 
     def hash_rows(self, rows: pa.Table, columns: Sequence[str], first_seed: int = 0) -> I64:
-        """Return a hash of each row, whose seed is the sum of ``first_seed`` and its home."""
-        homes = self.find(rows)
-        if not isinstance(homes, np.ndarray):
-            return hash_rows(rows, columns, first_seed + homes)
+        """Return a hash of each row, whose seed is the sum of ``first_seed`` and its logical partition."""
+        logical_partitions = self.find(rows)
+        if not isinstance(logical_partitions, np.ndarray):
+            return hash_rows(rows, columns, first_seed + logical_partitions)
         hashes = np.empty(len(rows), np.int64)
         hashed = rows.select(list(dict.fromkeys(columns)))
-        for home in np.flatnonzero(np.bincount(homes)).tolist():
-            numbers = np.flatnonzero(homes == home)
-            hashes[numbers] = hash_rows(take_rows(hashed, numbers), columns, first_seed + home)
+        for logical_partition in np.flatnonzero(np.bincount(logical_partitions)).tolist():
+            numbers = np.flatnonzero(logical_partitions == logical_partition)
+            hashes[numbers] = hash_rows(take_rows(hashed, numbers), columns, first_seed + logical_partition)
         return hashes
 
 
-def derive_node_homes(view: PlannedView, node: Node, task: int, homes: Homes | None) -> NodeHomes:
-    """Return the homes of a node. Without ``homes``, as in division 0, they are its task."""
-    if homes is None or is_partial(node):
-        return NodeHomes(task, constant=task)
-    if homes.count == 1:
-        return NodeHomes(task, constant=0)
-    columns = (HOME,) if node in trace_ids(view.nodes[-1]) else ()
+def derive_logical_partitions(
+    view: PlannedView, node: Node, task: int, logical_partitions: LogicalPartitions | None
+) -> NodeLogicalPartitions:
+    """Return the logical partitions of a node. Without ``logical_partitions``, as in division 0, they are its task."""
+    if logical_partitions is None or is_partial(node):
+        return NodeLogicalPartitions(task, constant=task)
+    if logical_partitions.count == 1:
+        return NodeLogicalPartitions(task, constant=0)
+    columns = (LOGICAL_PARTITION,) if node in trace_ids(view.nodes[-1]) else ()
     if isinstance(node, Scan | KeptEvents):
         primary_key = view.tables[node.traits.place].primary_key
-        return NodeHomes(task, 0, [partial(_find_by_table_id, homes, primary_key)], columns)
+        return NodeLogicalPartitions(task, 0, [partial(_find_by_table_id, logical_partitions, primary_key)], columns)
     keys = [node.key] if isinstance(node, Exchange) else [find_key(node, side) for side in range(len(node.inputs))]
     find = _find_by_shuffle_key if node.traits.place == SHUFFLE else _find_by_record_key
-    return NodeHomes(task, 0, [partial(find, homes, key) for key in keys if key], columns)
+    return NodeLogicalPartitions(task, 0, [partial(find, logical_partitions, key) for key in keys if key], columns)
 
 
 def list_fitting_partitioners(keys: pa.Array | pa.ChunkedArray, partition: int, count: int) -> set[str]:
@@ -132,30 +139,32 @@ def list_fitting_partitioners(keys: pa.Array | pa.ChunkedArray, partition: int, 
     return fitting
 
 
-def _find_by_shuffle_key(homes: Homes, key: Sequence[str], rows: pa.Table) -> I64:
-    return hash_rows(rows, key) % homes.count
+def _find_by_shuffle_key(logical_partitions: LogicalPartitions, key: Sequence[str], rows: pa.Table) -> I64:
+    return hash_rows(rows, key) % logical_partitions.count
 
 
-def _find_by_record_key(homes: Homes, key: Sequence[str], rows: pa.Table) -> I64:
+def _find_by_record_key(logical_partitions: LogicalPartitions, key: Sequence[str], rows: pa.Table) -> I64:
     [column] = key
     values = as_array(rows[column])
-    if homes.partitioner == MURMUR2:
-        return partition_for(_as_record_keys(values), homes.count)
-    choose = _OTHER_PARTITIONERS[homes.partitioner]
+    if logical_partitions.partitioner == MURMUR2:
+        return partition_for(_as_record_keys(values), logical_partitions.count)
+    choose = _OTHER_PARTITIONERS[logical_partitions.partitioner]
     encoded = values.dictionary_encode()
     keys = _as_record_keys(encoded.dictionary)
-    partitions = np.array([choose(keys.bytes_at(row) or b"", homes.count) for row in range(len(keys))], np.int64)
+    partitions = np.array(
+        [choose(keys.bytes_at(row) or b"", logical_partitions.count) for row in range(len(keys))], np.int64
+    )
     return partitions[as_integers(encoded.indices)]
 
 
-def _find_by_table_id(homes: Homes, primary_key: Sequence[str], rows: pa.Table) -> I64:
+def _find_by_table_id(logical_partitions: LogicalPartitions, primary_key: Sequence[str], rows: pa.Table) -> I64:
     """Return the partitions that have given the rows of a table their ids. That works for any partitioner."""
     ids = numbers_of(rows, ID)
     if not primary_key:
-        return partition_of_event(ids) % homes.count
+        return partition_of_event(ids) % logical_partitions.count
     partitions = np.zeros(len(rows), np.int64)
     keys = rows.select(primary_key).combine_chunks()
-    for partition in range(1, homes.count):
+    for partition in range(1, logical_partitions.count):
         partitions[hash_rows(keys, primary_key, seed=1 + partition) == ids] = partition
     return partitions
 

@@ -33,7 +33,7 @@ POLL_SECONDS = 1.0
 REMOVAL_SECONDS = 60.0
 
 
-class StoredRows:
+class CheckpointedRows:
     """What the newest checkpoints have of a field. Blocking; raises a `FluvialError` if a server does not answer.
 
     Attributes:
@@ -95,12 +95,12 @@ class StoredRows:
 
     def count(self, table: SqlTable, subject: Subject) -> int:
         """Return how many rows of a table have the id. This reads all of its files."""
-        from fluvial.stream_apps.views.deployment.table_reader import TableReader  # pipelines do without DuckDB
+        from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader  # pipelines do without DuckDB
 
         if not self._list_histories(table):
             return 0
         mark = ErasureMark.of(subject.field, subject.ids)
-        with lease_files(self._settings), TableReader(self._settings, self._catalog, table.name) as reader:
+        with lease_files(self._settings), StoredTableReader(self._settings, self._catalog, table.name) as reader:
             return sum(_count_matches(partition.table, mark) for partition in reader.read_checkpoints().values())
 
     def list_forks(self, view: PlannedView, table: SqlTable) -> list[Mapping[str, Any]]:

@@ -1,7 +1,7 @@
 """Batches whose rows are encoded already, as statements of the driver.
 
-`PackedBatch` is a ``BatchStatement``, so routing, timeouts and callbacks are the driver's own; `PackedProtocol` writes its rows
-into the message unchanged, where the driver would encode every cell. tests/contract/test_driver_internals.py verifies what
+`EncodedBatch` is a ``BatchStatement``, so routing, timeouts and callbacks are the driver's own; `EncodedBatchProtocol` writes its
+rows into the message unchanged, where the driver would encode every cell. tests/contract/test_driver_internals.py verifies what
 this relies on.
 """
 
@@ -16,7 +16,7 @@ from cassandra.query import BatchStatement, BatchType
 KIND_AND_COUNT = 3
 
 
-class PackedRows:
+class EncodedBatchRows:
     """Encoded rows of a BATCH message, in place of the driver's list of tuples."""
 
     __slots__ = ("body", "count")
@@ -29,13 +29,15 @@ class PackedRows:
         return self.count
 
     def __iter__(self) -> Iterator[Any]:
-        raise TypeError("packed rows are already encoded: the session needs PackedProtocol as client_protocol_handler")
+        raise TypeError(
+            "the rows are already encoded: the session needs EncodedBatchProtocol as client_protocol_handler"
+        )
 
 
-class PackedBatch(BatchStatement):  # type: ignore[misc]
-    """An unlogged, idempotent batch of packed rows of one partition."""
+class EncodedBatch(BatchStatement):  # type: ignore[misc]
+    """An unlogged, idempotent batch of encoded rows of one partition."""
 
-    def __init__(self, keyspace: str, routing_key: bytes, rows: PackedRows) -> None:
+    def __init__(self, keyspace: str, routing_key: bytes, rows: EncodedBatchRows) -> None:
         super().__init__(BatchType.UNLOGGED)
         self.keyspace = keyspace
         self.is_idempotent = True
@@ -43,15 +45,15 @@ class PackedBatch(BatchStatement):  # type: ignore[misc]
         self._statements_and_parameters = rows
 
 
-class PackedBatchMessage(BatchMessage):  # type: ignore[misc]
-    """A BATCH message of packed rows."""
+class EncodedBatchMessage(BatchMessage):  # type: ignore[misc]
+    """A BATCH message of encoded rows."""
 
     queries: Any
 
     @classmethod
-    def of(cls, message: BatchMessage) -> "PackedBatchMessage":
-        """Convert the message that the driver created for a `PackedBatch`."""
-        packed = cls(
+    def of(cls, message: BatchMessage) -> "EncodedBatchMessage":
+        """Convert the message that the driver created for a `EncodedBatch`."""
+        encoded = cls(
             message.batch_type,
             message.queries,
             message.consistency_level,
@@ -59,9 +61,9 @@ class PackedBatchMessage(BatchMessage):  # type: ignore[misc]
             message.timestamp,
             message.keyspace,
         )
-        packed.tracing = message.tracing
-        packed.custom_payload = message.custom_payload
-        return packed
+        encoded.tracing = message.tracing
+        encoded.custom_payload = message.custom_payload
+        return encoded
 
     def send_body(self, f: Any, protocol_version: int) -> None:
         """Write type and count, the encoded rows, and the fields that the driver writes after the rows."""
@@ -77,14 +79,14 @@ class PackedBatchMessage(BatchMessage):  # type: ignore[misc]
         f.write(frame.getvalue()[KIND_AND_COUNT:])
 
 
-class PackedProtocol(ProtocolHandler):  # type: ignore[misc]
-    """The driver's protocol handler, extended by packed batches; use it as a session's ``client_protocol_handler``."""
+class EncodedBatchProtocol(ProtocolHandler):  # type: ignore[misc]
+    """The driver's protocol handler, extended by encoded batches; use it as a session's ``client_protocol_handler``."""
 
     @classmethod
     def encode_message(
         cls, msg: Any, stream_id: int, protocol_version: int, compressor: Any, allow_beta_protocol_version: bool
     ) -> Any:
         """Encode a message; see the driver's ``ProtocolHandler``."""
-        if isinstance(msg, BatchMessage) and isinstance(msg.queries, PackedRows):
-            msg = PackedBatchMessage.of(msg)
+        if isinstance(msg, BatchMessage) and isinstance(msg.queries, EncodedBatchRows):
+            msg = EncodedBatchMessage.of(msg)
         return super().encode_message(msg, stream_id, protocol_version, compressor, allow_beta_protocol_version)

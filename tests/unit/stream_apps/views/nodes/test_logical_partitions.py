@@ -21,7 +21,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.plan.views.placement import explain_unsafe_ids, has_alerts_in_one_task
 from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records
-from fluvial.stream_apps.views.nodes.homes import Homes, list_fitting_partitioners
+from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions, list_fitting_partitioners
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from support.dataflows import (
@@ -74,18 +74,24 @@ UNUSED_WINDOW = (
 )
 
 
-def compare_with_partitions(view, homes, task_count, seed=0):
+def compare_with_partitions(view, logical_partitions, task_count, seed=0):
     """Return the rows of a view, and its input."""
     records = random_records(random.Random(seed))
-    runs = [Tasks(view, homes.count), Tasks(view, task_count, homes)]
-    choose = PARTITIONERS[homes.partitioner]
-    tables = [open_table(one, shared_workspace(), home) for one in view.tables.values() for home in range(homes.count)]
+    runs = [Tasks(view, logical_partitions.count), Tasks(view, task_count, logical_partitions)]
+    choose = PARTITIONERS[logical_partitions.partitioner]
+    tables = [
+        open_table(one, shared_workspace(), logical_partition)
+        for one in view.tables.values()
+        for logical_partition in range(logical_partitions.count)
+    ]
     for begin, end in ((0, 40), (40, 60), (60, 72)):
         for table in tables:
             name = table.declared.name
             batch = records[name][begin:end]
             own = [
-                row for row in batch if choose(str(row[table.declared.key]).encode(), homes.count) == table.partition
+                row
+                for row in batch
+                if choose(str(row[table.declared.key]).encode(), logical_partitions.count) == table.partition
             ]
             changes = table.apply(pa.Table.from_pylist(own, table.schema), begin + np.arange(len(own)))
             for run in runs:
@@ -102,9 +108,9 @@ def compare_with_partitions(view, homes, task_count, seed=0):
 
 
 @pytest.mark.parametrize("name", VIEWS)
-def test_home_reaches_the_result_without_its_key(name):
-    rows, _ = compare_with_partitions(plan(VIEWS[name], counts=COUNTS), Homes(3), task_count=2)
-    assert any(home for home, _ in rows)
+def test_logical_partition_reaches_the_result_without_its_key(name):
+    rows, _ = compare_with_partitions(plan(VIEWS[name], counts=COUNTS), LogicalPartitions(3), task_count=2)
+    assert any(logical_partition for logical_partition, _ in rows)
 
 
 @pytest.mark.parametrize("seed", split_seeds(range(24), default=1, unit=0, ci=6))
@@ -112,15 +118,15 @@ def test_tasks_publish_what_partitions_would(seed):
     rng = random.Random(seed)
     select, earlier = draw_view(seed, (1, 1, 2)[seed % 3], (Grammar, IncrementalGrammar)[seed % 2])
     view = plan(select, **earlier).in_version(rng.choice([1, 5, 6, 6]))
-    homes = Homes(rng.choice([1, 3, 4]), rng.choice(list(PARTITIONERS)))
+    logical_partitions = LogicalPartitions(rng.choice([1, 3, 4]), rng.choice(list(PARTITIONERS)))
     assert not any(map(explain_unsafe_ids, view.parts))
-    compare_with_partitions(view, homes, rng.choice([2, 5]), seed)
+    compare_with_partitions(view, logical_partitions, rng.choice([2, 5]), seed)
 
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_row_that_an_update_moves_to_another_task_gets_another_id(count):
     view = plan(UNUSED_WINDOW)
-    rows, records = compare_with_partitions(view, Homes(count), task_count=4)
+    rows, records = compare_with_partitions(view, LogicalPartitions(count), task_count=4)
     assert_same_rows(rows.values(), rows_by_sql(view, records))
     assert explain_unsafe_ids(view) is None
     assert "window function" in explain_unsafe_ids(view.in_version(5))
@@ -130,7 +136,7 @@ def test_row_that_an_update_moves_to_another_task_gets_another_id(count):
 def test_alerts_are_in_one_task_only_if_a_row_can_change_its_key(select, is_in_one_task):
     declaration = Declaration.from_sql(f"CREATE MATERIALIZED VIEW v WITH (alert = true, key = 'meter') AS {select};")
     [view] = Catalog([replace(declaration, tables=tuple(TABLES.values()))]).views
-    compare_with_partitions(view, Homes(2), task_count=5)
+    compare_with_partitions(view, LogicalPartitions(2), task_count=5)
     assert has_alerts_in_one_task(view.with_division(Division(1, 5))) == is_in_one_task
     assert not has_alerts_in_one_task(view)
 
@@ -149,10 +155,14 @@ def test_key_keeps_the_id_that_its_partition_has_given_it():
     assert store(tasks[0], 2, [9, 2]) == {(2, -1): first_ids[2, 1], (2, 1): first_ids[2, 1], (9, 1): new_id}
 
 
-@pytest.mark.parametrize(("homes", "expected"), [(None, [0]), ([2, 2], [2]), ([1, 2], [1, 2])])
-def test_records_have_the_homes_of_their_rows_and_the_versions_of_their_division(homes, expected):
+@pytest.mark.parametrize(("logical_partitions", "expected"), [(None, [0]), ([2, 2], [2]), ([1, 2], [1, 2])])
+def test_records_have_the_logical_partitions_of_their_rows_and_the_versions_of_their_division(
+    logical_partitions, expected
+):
     view = plan("SELECT id, weight FROM orders").with_division(Division(1, 8, version_base=1000))
-    update = {ID: [5, 5], SIGN: [-1, 1], "id": [1, 1], "weight": [1.0, 2.0]} | ({PARTITION: homes} if homes else {})
+    update = {ID: [5, 5], SIGN: [-1, 1], "id": [1, 1], "weight": [1.0, 2.0]} | (
+        {PARTITION: logical_partitions} if logical_partitions else {}
+    )
     records, is_deletion = changes_to_records(ViewChanges(view, pa.table(update), 0, partition=7, offset=19))
     assert records.columns["source_partition"].values.tolist() == expected
     assert set(records.columns["source_offset"].values) == {1019}
@@ -177,20 +187,22 @@ def test_stored_keys_tell_their_partitioner(name):
     ],
     ids=["median", "running", "scan"],
 )
-def test_homes_last_through_restarts_expiry_and_erasure(select, monkeypatch):
-    """With as many homes as partitions, the home of each row must be the partition that publishes it."""
+def test_logical_partitions_last_through_restarts_expiry_and_erasure(select, monkeypatch):
+    """With as many logical as real partitions, each row must be published by its logical partition."""
     published = []
 
     def note_changes(*fields):
         changes = ViewChanges(*fields)
-        published.extend((home, changes.partition) for home in changes.rows[PARTITION].to_pylist())
+        published.extend(
+            (logical_partition, changes.partition) for logical_partition in changes.rows[PARTITION].to_pylist()
+        )
         return changes
 
     monkeypatch.setattr("fluvial.stream_apps.views.runtime.outputs.ViewChanges", note_changes)
     cluster = ExpiringCluster(declare_expiring(select, {"peaks": "SELECT max(n) AS m FROM readings GROUP BY meter"}))
     for stage in cluster._stages.values():
         for runner in (runner for view in stage.operators_of(ViewOperator) for runner in view.runners):
-            runner.set_homes(Homes(3))
+            runner.set_logical_partitions(LogicalPartitions(3))
     cluster.send_four_hours(seed=1)
     cluster.check_rows()
     for meter in "abd":
@@ -208,10 +220,10 @@ def double_it(number: int) -> int:
     "select",
     ["SELECT double_it(version) AS d FROM orders", "SELECT sum(double_it(n)) AS s FROM readings GROUP BY meter"],
 )
-def test_home_passes_functions_and_the_exchange_that_checks_them(select):
+def test_logical_partition_passes_functions_and_the_exchange_that_checks_them(select):
     [view] = Catalog([replace(declare(select), functions=(double_it,))]).views
-    rows, _ = compare_with_partitions(view, Homes(3), task_count=2)
-    assert any(home for home, _ in rows)
+    rows, _ = compare_with_partitions(view, LogicalPartitions(3), task_count=2)
+    assert any(logical_partition for logical_partition, _ in rows)
 
 
 def test_truncated_key_keeps_its_id():

@@ -1,4 +1,4 @@
-"""*First steps* are the stateful nodes that read nothing but the events of their own partition, through maps.
+"""*First stateful nodes* are the stateful nodes that read nothing but the events of their own partition, through maps.
 Totals may also read a union of them, such as both sides of each transfer.
 
 Each has a *frozen state*: the one that it would have after only the expired events. With the table, that gives its present state.
@@ -28,7 +28,7 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes
 
 
 @dataclass(frozen=True)
-class FirstStep:
+class FirstStatefulNode:
     """A node of the view ``part``. Of a union, ``scan`` is the first."""
 
     part: PlannedView
@@ -42,7 +42,7 @@ class FirstStep:
 
     @cached_property
     def digest(self) -> str:
-        """Equal for steps that can continue each other's states, in any view and with any version of planner or DuckDB."""
+        """Equal for nodes that can continue each other's states, in any view and with any version of planner or DuckDB."""
         return self.compute_former_digest({})
 
     def compute_former_digest(self, former_names: Mapping[str, str]) -> str:
@@ -77,10 +77,10 @@ class FirstStep:
         return [column for column in erasable if column in copies or self.scan.fields.get(column) == field]
 
 
-def list_first_steps(part: PlannedView) -> list[FirstStep]:
+def list_first_stateful_nodes(part: PlannedView) -> list[FirstStatefulNode]:
     """Return those among a view's own nodes."""
     return [
-        FirstStep(part, scan, node)
+        FirstStatefulNode(part, scan, node)
         for node in part.nodes
         if isinstance(node, Recompute) and len(node.inputs) == 1 and not isinstance(node, ClockFilter)
         if isinstance(node, Accumulate) or isinstance(skip_maps(node.inputs[0]), Scan)

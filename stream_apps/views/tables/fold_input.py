@@ -1,11 +1,12 @@
-"""The input of a `Fold`: single events since version 6 of the planner, and *packs* before.
+"""The input of a `Fold`: single events since version 6 of the planner, and *nested rows* before.
 
-A pack is one row for the events of a batch that share a key and a period of up to a minute.
+A nested row is one row for the events of a batch that share a key and a period of up to a minute.
 
     (a, 10:00:01, 5), (b, 10:00:02, 7), (a, 10:00:03, 6)    becomes    (a, 10:00, [5, 6]), (b, 10:00, [7])
 
-So only packs are sorted. A pack's scope is the hash of its key, its position the start of its period, and its id that of its
-first event. Sorted packs have the events in an order that does not depend on the batches, and neither do sums of doubles.
+So only nested rows are sorted. A nested row's scope is the hash of its key, its position the start of its period, and its id that
+of its first event. Sorted nested rows have the events in an order that does not depend on the batches, and neither do sums of
+doubles.
 """
 
 import math
@@ -34,9 +35,10 @@ from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, StoredTable
 
-# The ids of a pack's events. They are only kept if an expression could fail, whose dead letter names the event.
+# The ids of a nested row's events. They are only kept if an expression could fail, whose dead letter names the event.
 EVENT_IDS = "__event_ids"
-# In a backlog, a refresh waits for so many bytes of packs. They are much smaller than their records, so its fixed cost matters.
+# In a backlog, a refresh waits for so many bytes of nested rows. They are much smaller than their records, so its fixed cost
+# matters.
 WAITING_BYTES = 6 << 20
 # That of time_bucket: Monday, 2000-01-03.
 _ORIGIN_US = 946_857_600_000_000
@@ -48,31 +50,34 @@ def floor_times(times: I64, width_us: int) -> I64:
     return (times - _ORIGIN_US) // width_us * width_us + _ORIGIN_US
 
 
-def unpack_events(packs: pa.Table, names: Sequence[str]) -> pa.Table:
-    """Return some columns for each event of some packs."""
-    lists = _find_lists(packs)
-    owners = np.repeat(np.arange(len(packs)), pc.list_value_length(packs[lists[0]]).to_numpy())
+def unnest_events(nested_rows: pa.Table, names: Sequence[str]) -> pa.Table:
+    """Return some columns for each event of some nested rows."""
+    lists = _find_lists(nested_rows)
+    owners = np.repeat(np.arange(len(nested_rows)), pc.list_value_length(nested_rows[lists[0]]).to_numpy())
     return pa.table(
-        {name: pc.list_flatten(packs[name]) if name in lists else packs[name].take(owners) for name in names}
+        {
+            name: pc.list_flatten(nested_rows[name]) if name in lists else nested_rows[name].take(owners)
+            for name in names
+        }
     )
 
 
 def can_wait(changes: pa.Table) -> bool:
     """Return whether a backlog can add more to some changes before they are folded."""
-    return _measure_packs(changes) < WAITING_BYTES
+    return _measure_nested_rows(changes) < WAITING_BYTES
 
 
-def _measure_packs(changes: pa.Table) -> int:
-    """Return their size as if each key and period had one pack, so that it does not depend on the batches."""
+def _measure_nested_rows(changes: pa.Table) -> int:
+    """Return their size as if each key and period had one nested row, so that it does not depend on the batches."""
     items = pa.table({name: pc.list_flatten(changes[name]) for name in _find_lists(changes)})
     periods = PairIndex(numbers_of(changes, SCOPE), numbers_of(changes, POSITION))
     shared = take_rows(changes.drop_columns(items.schema.names), periods.first_rows)
     return measure_rows(items) + measure_rows(shared)
 
 
-def _find_lists(packs: pa.Table) -> list[str]:
+def _find_lists(nested_rows: pa.Table) -> list[str]:
     """Return the columns with an item per event. No key is a list."""
-    return [field.name for field in packs.schema if pa.types.is_large_list(field.type)]
+    return [field.name for field in nested_rows.schema if pa.types.is_large_list(field.type)]
 
 
 def open_projection(view: PlannedView, table_name: str) -> Projection:
@@ -89,8 +94,8 @@ def open_projection(view: PlannedView, table_name: str) -> Projection:
 
 
 def open_fold_projection(view: PlannedView, fold: Fold) -> "FoldProjection":
-    """Like `open_projection`. Packing costs more than it saves, but decides the order of additions in earlier plans."""
-    return FoldProjection(view, fold) if fold.sorts_backlogs else Packer(view, fold)
+    """Like `open_projection`. Nesting costs more than it saves, but decides the order of additions in earlier plans."""
+    return FoldProjection(view, fold) if fold.sorts_backlogs else NestingProjection(view, fold)
 
 
 class FoldProjection(Projection):
@@ -158,8 +163,8 @@ class FoldProjection(Projection):
         return floor_times(numbers_of(events, self._time).view(np.int64), width_us)
 
 
-class Packer(FoldProjection):
-    """Turns events into packs."""
+class NestingProjection(FoldProjection):
+    """Turns events into nested rows."""
 
     only_selects = False
 
@@ -183,17 +188,17 @@ class Packer(FoldProjection):
         items = take_rows(events.select(self._lists), order)
         return self._attach_items(take_rows(events.select(self._shared), periods.first_rows), items, bounds)
 
-    def _attach_items(self, packs: pa.Table, items: pa.Table, bounds: I64) -> pa.Table:
+    def _attach_items(self, nested_rows: pa.Table, items: pa.Table, bounds: I64) -> pa.Table:
         offsets = pa.array(bounds)
         lists = {name: pa.LargeListArray.from_arrays(offsets, as_array(items[name])) for name in self._lists}
-        return with_columns(packs, lists)
+        return with_columns(nested_rows, lists)
 
     def find_groups(self, inputs: pa.Table) -> tuple[PairIndex, I64]:
         starts = floor_times(numbers_of(inputs, POSITION), self._width_us)
         return group_equal_rows(inputs.select(self._keys), numbers_of(inputs, SCOPE), starts), starts
 
     def list_events(self, inputs: pa.Table, names: Sequence[str]) -> pa.Table:
-        return unpack_events(inputs, [EVENT_IDS if name == ID else name for name in names])
+        return unnest_events(inputs, [EVENT_IDS if name == ID else name for name in names])
 
     def consolidate(self, inputs: pa.Table) -> pa.Table:
         removal_rows = np.flatnonzero(numbers_of(inputs, SIGN) == REMOVED)
@@ -203,7 +208,7 @@ class Packer(FoldProjection):
         groups = index.numbers
         last_removals = np.zeros(len(inputs), np.int64)
         np.maximum.at(last_removals, groups[removal_rows], removal_rows)
-        # A removal becomes the first pack of its group, so that the result can be consolidated again with later inputs.
+        # A removal becomes the first nested row of its group, so that the result can be consolidated again with later inputs.
         keys = {POSITION: numbers_of(inputs, POSITION).copy(), ID: numbers_of(inputs, ID).copy()}
         keys[POSITION][removal_rows] = starts[removal_rows]
         kept_rows = np.unique(last_removals[groups[removal_rows]])

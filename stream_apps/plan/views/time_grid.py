@@ -13,7 +13,7 @@ import duckdb
 
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.quoting import quote_text
-from fluvial.base.query.views.hints import TimeStep
+from fluvial.base.query.views.hints import TimeGrid
 from fluvial.stream_apps.plan.views.nodes import Fold, Map, Node, Recompute, Scan, columns_in
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.syntax import (
@@ -43,7 +43,7 @@ class _Rounding:
     zone: str | None = None
 
 
-def find_time_step(view: PlannedView, time: str) -> TimeStep | None:
+def find_time_grid(view: PlannedView, time: str) -> TimeGrid | None:
     """Return the step of one of a view's columns; None if its values are not known to be regular."""
     outputs = view.output_by_name
     tracer = _Tracer(view.original)
@@ -64,7 +64,7 @@ class _Tracer:
         self._view = view
         self._scanned = {column for node in view.nodes if isinstance(node, Scan) for column in node.fields}
 
-    def find_step(self, column: str) -> TimeStep | None:
+    def find_step(self, column: str) -> TimeGrid | None:
         rounding = self._follow_column(column, frozenset())
         if rounding is None:
             return None
@@ -77,7 +77,7 @@ class _Tracer:
         follows_clock = self._view.types[column] == _INSTANT and length_us % (1000 * DAY_MS) == 0
         zone = rounding.zone if follows_clock else None
         origin = f"timezone({quote_text(zone)}, {rounding.sample})" if zone else rounding.sample
-        return TimeStep(length_us // 1000, months, fetch_value(f"epoch_ms({origin})"), zone)
+        return TimeGrid(length_us // 1000, months, fetch_value(f"epoch_ms({origin})"), zone)
 
     def _follow_column(self, column: str, visited: frozenset[str]) -> _Rounding | None:
         if column in visited:  # such as a minimum that is merged with its previous value

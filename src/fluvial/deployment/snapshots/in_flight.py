@@ -1,7 +1,7 @@
-"""The *tails* of a snapshot: the records between its checkpoints and the ends of their logs.
+"""The *in-flight records* of a snapshot: the records between its checkpoints and the ends of their logs.
 
-Each partition writes its checkpoints alone, so one may have received what another has not sent yet. With the tails, a restore
-brings all to one moment; see `views.moving.settling`.
+Each partition writes its checkpoints alone, so one may have received what another has not sent yet. With the in-flight records, a
+restore brings all to one moment; see `views.moving.settling`.
 """
 
 import asyncio
@@ -32,14 +32,14 @@ from fluvial.stream_apps.checkpoints.table_lists import decode_array, encode_arr
 from fluvial.stream_apps.log.bounds import Log
 
 # They are in memory, also in that of the worker that takes the daily snapshot.
-MAX_TAIL_BYTES = 128 << 20
+MAX_IN_FLIGHT_BYTES = 128 << 20
 # Disconnecting waits for the last fetch, which finds no records.
 FETCH_WAIT_MS = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Tails:
-    """The tails of all partitions.
+class InFlightRecords:
+    """The in-flight records of all partitions.
 
     Attributes:
         batches: in the order of their offsets within each partition.
@@ -60,25 +60,25 @@ class Tails:
 
 
 class _TooLongError(Exception):
-    """The tails exceed `MAX_TAIL_BYTES`."""
+    """The in-flight records exceed `MAX_IN_FLIGHT_BYTES`."""
 
 
-def capture_tails(
+def capture_in_flight(
     settings: Settings, logs: Mapping[str, Log], first_offsets: Mapping[PartitionId, int]
-) -> tuple[Tails, str]:
+) -> tuple[InFlightRecords, str]:
     """Return the records from some offsets on; or else no records, and why. Blocking."""
     for (topic, partition), offset in first_offsets.items():
         if not logs[topic].first_offsets[partition] <= offset <= logs[topic].end_offsets[partition]:
-            return Tails(), f"{topic} did not have the records after its checkpoints"
+            return InFlightRecords(), f"{topic} did not have the records after its checkpoints"
     try:
         ends = KafkaAdmin.connect(settings.kafka).last_stable_offsets(list(first_offsets)) if first_offsets else {}
         ranges = {place: (first, ends[place]) for place, first in first_offsets.items() if first < ends[place]}
         batches = asyncio.run(_read_batches(settings, ranges)) if ranges else []
-        return Tails(batches, dict(_read_schemas(settings, batches))), ""
+        return InFlightRecords(batches, dict(_read_schemas(settings, batches))), ""
     except _TooLongError:
-        return Tails(), f"the checkpoints were more than {MAX_TAIL_BYTES >> 20} MB of records behind"
+        return InFlightRecords(), f"the checkpoints were more than {MAX_IN_FLIGHT_BYTES >> 20} MB of records behind"
     except (TransportError, RegistryUnavailableError) as error:  # the tables are worth a snapshot without them
-        return Tails(), error.message
+        return InFlightRecords(), error.message
 
 
 async def _read_batches(settings: Settings, ranges: Mapping[PartitionId, tuple[int, int]]) -> list[RecordColumns]:
@@ -92,7 +92,7 @@ async def _read_batches(settings: Settings, ranges: Mapping[PartitionId, tuple[i
                 records = before_offset(batch.columns(), end)
                 batches.append(_copy_records(select_records(records, np.flatnonzero(records.offset >= first))))
                 size_bytes += sum(array.nbytes for array in _list_arrays(batches[-1]).values())
-                if size_bytes > MAX_TAIL_BYTES:
+                if size_bytes > MAX_IN_FLIGHT_BYTES:
                     raise _TooLongError
     return batches
 
