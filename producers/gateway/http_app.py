@@ -23,7 +23,6 @@ from starlette.routing import Route
 from fluvial.base.diagnostics.metrics import READY, ServiceCollector, gauge, new_registry, render
 from fluvial.base.diagnostics.traces import CALLER, TRACEPARENT
 from fluvial.base.web.keys import Grant
-from fluvial.pipelines.declare.lookups import TOPIC_PREFIX
 from fluvial.producers.convert.mapping import DeviceMessage, PayloadMapping
 from fluvial.producers.convert.named_fields import SENSOR_ID
 from fluvial.producers.gateway.bodies import (
@@ -55,6 +54,7 @@ from fluvial.producers.gateway.ingest import (
 )
 from fluvial.producers.gateway.metrics import BridgeCounts, ingest_metrics
 from fluvial.producers.gateway.validation import EventValidator
+from fluvial.stream_apps.declare.topics import LOOKUP_PREFIX
 
 log = logging.getLogger(__name__)
 
@@ -164,7 +164,7 @@ def http_app(
         return await respond("http", _published(request), rejection_response, failure_response)
 
     async def store_versions(request: Request) -> Response:
-        request.path_params["topic"] = TOPIC_PREFIX + request.path_params["name"]
+        request.path_params["topic"] = LOOKUP_PREFIX + request.path_params["name"]
         return await publish(request)
 
     async def _published(request: Request) -> Response:

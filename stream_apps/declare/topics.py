@@ -11,6 +11,9 @@ from fluvial.stream_apps.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.stream_apps.declare.external import External
 
 LATE_SUFFIX = ".late"
+LOOKUP_PREFIX = "fluvial.lookup."
+# In the topics of a join of streams, the fields of the right side begin with it.
+RIGHT_PREFIX = "right_"
 DEAD_LETTER_SUFFIX = ".dead-letter"
 REPARTITION_SUFFIX = ".repartition"
 JOIN_SUFFIX = ".join"
@@ -141,3 +144,21 @@ READINGS = Topic(
 POSTS = Topic("social.posts", "fluvial.social.SocialPost", key="author_id", identity="post_id", identity_has_time=False)
 # Any declaration can read these by their names, also when the shipped pipelines are switched off.
 SHIPPED_TOPICS = (READINGS, POSTS)
+
+
+# The tables of the shipped pipelines. Some have CQL files among the shipped schemas.
+SHIPPED_TABLES = frozenset(
+    {
+        "sensor_minute",
+        "sensor_hour",
+        "site_day",
+        "sensor_latest",
+        "network_minute",
+        "hashtag_minute",
+        "trending_hour",
+        "hashtag_authors",
+        "hashtag_surprise",
+        "trending_surprise",
+        "author_sessions",
+    }
+)

@@ -10,6 +10,7 @@ from fluvial.pipelines.declare.alert_rules import AlertRule
 from fluvial.pipelines.declare.joins import Join
 from fluvial.pipelines.declare.lookups import Lookup
 from fluvial.pipelines.declare.pipelines import Pipeline, Rekey
+from fluvial.pipelines.plan.checks import check_rekey
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.plan.record_keys import IsDeployed
 from fluvial.pipelines.plan.row_schemas import rekeyed_schema
@@ -19,7 +20,6 @@ from fluvial.stream_apps.declare.defaults import is_default
 from fluvial.stream_apps.declare.sql.definitions import Macro, SavedQuery, SqlTable
 from fluvial.stream_apps.declare.sql.functions import Function
 from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS, Topic
-from fluvial.stream_apps.plan.checks import check_rekey
 from fluvial.stream_apps.plan.steps import Step
 from fluvial.stream_apps.plan.views.planned import PlannedView
 

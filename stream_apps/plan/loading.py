@@ -17,7 +17,6 @@ from fluvial.pipelines.declare.pipelines import Pipeline
 from fluvial.pipelines.plan.fingerprints import digest_of
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.shipped import DECLARATION
-from fluvial.pipelines.shipped_need import needs_shipped
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.sql.definitions import Location
@@ -26,6 +25,7 @@ from fluvial.stream_apps.declare.sql.problems import Problems
 from fluvial.stream_apps.declare.topics import REPARTITION_SUFFIX
 from fluvial.stream_apps.plan.deployed_subjects import DeployedSubjects, HasSubject
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.shipped_need import needs_shipped
 
 _HINT = "`fluvial up FILE` or worker.declarations lists SQL files, and Python files or modules with functions or a DECLARATION"
 

@@ -18,11 +18,11 @@ from fluvial.pipelines.plan.passes.place_joins import place_joins
 from fluvial.pipelines.plan.passes.place_windows import place_windows
 from fluvial.pipelines.plan.passes.repartition import repartition
 from fluvial.pipelines.plan.passes.resolve_source import resolve_source
+from fluvial.pipelines.plan.passes.resolve_topics import resolve_topics
 from fluvial.pipelines.plan.passes.roll_up import roll_up
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.plan.collect_tables import collect_tables
 from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
-from fluvial.stream_apps.plan.resolve_topics import resolve_topics
 from fluvial.stream_apps.plan.views.passes.collect_functions import collect_functions
 from fluvial.stream_apps.plan.views.passes.derive_view_rows import derive_view_rows
 from fluvial.stream_apps.plan.views.passes.place_views import place_views

@@ -23,12 +23,13 @@ from fluvial import Count, Declaration, Lookup, Pipeline, Sum, Topic, Tumbling
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.columnar.keys import record_keys
 from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.query.table_scan import plain_table
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.library.events import encode_table_rows
 from fluvial.pipelines.operators.lookup.enrichment import Lookups
 from fluvial.pipelines.operators.lookup.table import LookupTable
-from fluvial.pipelines.replay.arrow_rows import as_columns, plain_table, result_table
+from fluvial.pipelines.replay.arrow_rows import as_columns, result_table
 from fluvial.producers.ticks import partition_tick
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup, blocks_of
 from fluvial.stream_apps.plan.graph import Catalog

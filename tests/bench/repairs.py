@@ -27,9 +27,9 @@ from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.provision.deployment import provision
+from fluvial.pipelines.repair.deferred_log import DeferredLog
 from fluvial.pipelines.tasks.extension import PipelineTasks
 from fluvial.services.lifecycle import run_apps
-from fluvial.services.repair import DeferredLog
 from fluvial.services.sink import build_sink
 from fluvial.services.worker import build_worker
 from fluvial.settings import Settings, load_settings

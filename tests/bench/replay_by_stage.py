@@ -19,12 +19,13 @@ from fluvial import Count, Declaration, Hopping, Increase, Pipeline, Session, Su
 from fluvial.base.formats.columnar.columns import longs
 from fluvial.base.formats.columnar.records import Column, RecordColumns, take_columns
 from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.base.transport.messages import columns_of
 from fluvial.pipelines.repair.offline import run_repairs
 from fluvial.pipelines.repair.slices import Surroundings
 from fluvial.pipelines.replay.drivers.choice import new_driver
 from fluvial.pipelines.replay.drivers.task import ReplayTask
-from fluvial.pipelines.replay.ranges import Lateness, WindowRange
+from fluvial.pipelines.replay.ranges import Lateness
 from fluvial.stream_apps.declare.topics import READINGS
 from support.engine import rows_of
 from support.stages import Stages

@@ -14,8 +14,8 @@ from fluvial.base.diagnostics.progress import no_report
 from fluvial.errors import AuditError
 from fluvial.operations.audit.auditor import Audit, Auditor
 from fluvial.operations.audit.options import RowAuditOptions
-from fluvial.operations.audit.pipeline_tables import views
 from fluvial.operations.cluster import LocalCluster
+from fluvial.pipelines.audit.tables import views
 from fluvial.pipelines.oracle.comparison import NODE_LOCAL
 from fluvial.settings import KafkaSettings, Settings
 from support.deployment import BASE, MINUTE, Deployment, deployment, sample_records

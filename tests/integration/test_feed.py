@@ -15,7 +15,8 @@ import pytest
 
 from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.deployment.provision.deployment import provision
-from fluvial.pipelines.oracle.from_kafka import decode_message, read_messages
+from fluvial.operations.audit.plain_reading import read_messages
+from fluvial.pipelines.oracle.from_kafka import decode_message
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment

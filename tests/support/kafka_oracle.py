@@ -11,14 +11,8 @@ from uuid import UUID
 
 from confluent_kafka import Consumer
 
-from fluvial.pipelines.oracle.from_kafka import (
-    RegistryUnreachableError,
-    Schema,
-    SchemaById,
-    decode_message,
-    parse,
-    read_messages,
-)
+from fluvial.operations.audit.plain_reading import RegistryUnreachableError, Schema, SchemaById, parse, read_messages
+from fluvial.pipelines.oracle.from_kafka import decode_message
 from fluvial.pipelines.oracle.oracle import OracleResult, Record, run
 from fluvial.pipelines.plan.planned import PlannedPipeline
 

@@ -3,7 +3,8 @@
 from typing import Any
 
 from fluvial.base.formats.avro.schema import SCHEMA_DIR
-from fluvial.pipelines.oracle.from_kafka import decode_message, read_messages
+from fluvial.operations.audit.plain_reading import read_messages
+from fluvial.pipelines.oracle.from_kafka import decode_message
 from fluvial.settings import Settings
 from support.kafka_oracle import reader_schema, registry
 from support.transport import ends

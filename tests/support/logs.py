@@ -33,11 +33,12 @@ from fluvial.pipelines.aggregates import (
 )
 from fluvial.pipelines.declare.functions import Computed, EventFunction
 from fluvial.pipelines.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY
-from fluvial.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling, Window
+from fluvial.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling
 from fluvial.pipelines.oracle.oracle import Record
 from fluvial.pipelines.oracle.windows import covering
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.declare.windows import Window
 from support.aggregates import LeastExcess, Rises, Second, WeightedMean
 
 MAX_AHEAD_MS = 300_000

@@ -15,12 +15,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from typer.core import TyperCommand, TyperGroup
+from typer.models import CommandInfo, TyperInfo
 
 from fluvial.base import own_process
 from fluvial.base.diagnostics.logs import is_server_unavailable
 from fluvial.base.diagnostics.running_code import hanging_call_listeners
 from fluvial.base.transport.client_pool import CLIENT_POOL, TOPIC_POOL
 from fluvial.cli.console import print_error
+from fluvial.cli.engine import EXTENDED_GROUPS, CommandsFacet
 from fluvial.cli.forced_exit import schedule_exit
 from fluvial.cli.garbage import postpone_collections
 from fluvial.cli.options import is_file_name
@@ -53,14 +55,12 @@ COMMAND_FILES = (
     "explain",
     "import_",
     "infer",
-    "lookups",
     "run",
     "keys",
     "publish",
     "query",
     "sql",
     "audit",
-    "replay",
     "archive",
     "storage",
     "erase",
@@ -182,8 +182,14 @@ class GroupedCommands(TyperGroup):
                     formatter.write_dl(rows)
 
 
-def build_app(files: Iterable[str] = COMMAND_FILES) -> typer.Typer:
-    """Return the application with the commands of these files."""
+def build_app() -> typer.Typer:
+    """Return the application with all commands."""
+    app = _register(COMMAND_FILES)
+    CommandsFacet.load().register(app)
+    return app
+
+
+def _register(files: Iterable[str]) -> typer.Typer:
     app = typer.Typer(
         name="fluvial",
         cls=GroupedCommands,
@@ -212,7 +218,9 @@ def main(arguments: list[str] | None = None) -> None:
         from fluvial.services.memory import reuse_batch_memory
 
         reuse_batch_memory()  # before the check of the servers starts threads
-    app = build_app([own_command] if own_command in QUERY_COMMANDS else COMMAND_FILES)
+    app = _register([own_command] if own_command in QUERY_COMMANDS else COMMAND_FILES)
+    if name in EXTENDED_GROUPS or not any(_find_commands(app, name)):
+        CommandsFacet.load().register(app)
     _drop_other_commands(app, name)
     command = typer.main.get_command(app)
     if isinstance(command, TyperGroup):
@@ -245,12 +253,18 @@ def main(arguments: list[str] | None = None) -> None:
         CURRENT_COMMAND.reset(command_token)
 
 
-def _drop_other_commands(app: typer.Typer, name: str) -> None:
-    """Spare Typer the analysis of all their options. Help and suggestions need them if no command has this name."""
+def _find_commands(app: typer.Typer, name: str) -> tuple[list[CommandInfo], list[TyperInfo]]:
+    """Return the commands and the groups of a name."""
     named_commands = [
         one for one in app.registered_commands if (one.name or getattr(one.callback, "__name__", "")) == name
     ]
     named_groups = [group for group in app.registered_groups if group.name == name]
+    return named_commands, named_groups
+
+
+def _drop_other_commands(app: typer.Typer, name: str) -> None:
+    """Spare Typer the analysis of all their options. Help and suggestions need them if no command has this name."""
+    named_commands, named_groups = _find_commands(app, name)
     if named_commands or named_groups:
         app.registered_commands = named_commands
         app.registered_groups = named_groups

@@ -20,7 +20,7 @@ from fluvial.errors import FluvialError
 if TYPE_CHECKING:
     from fluvial.deployment.ledger.balance import LedgerLine
     from fluvial.operations.audit.auditor import Audit
-    from fluvial.operations.audit.pipeline_tables import AuditedRows
+    from fluvial.pipelines.audit.tables import AuditedRows
     from fluvial.pipelines.oracle.comparison import RowDifference
 
 WRONG, UNKNOWN = 1, 2

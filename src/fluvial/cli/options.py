@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from fluvial.base.query import Query, QueryTable
-    from fluvial.pipelines.declare.windows import Window
     from fluvial.settings import Settings
+    from fluvial.stream_apps.declare.windows import Window
 
 # Only archives are read from object stores. Other files are refused without a request, which could need credentials.
 _DATA_FILE = re.compile(r"/(?!topic=)[^/]+\.(csv|tsv|txt|json|jsonl|ndjson|parquet|avro|xlsx?|ods|zip|tar|gz|zst)$")

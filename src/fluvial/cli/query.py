@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from fluvial.base.query import Query, QueryTable
-    from fluvial.pipelines.declare.windows import Window
     from fluvial.settings import Settings
+    from fluvial.stream_apps.declare.windows import Window
 
 Format = Literal["table", "csv", "spreadsheet", "json", "parquet", "arrow"]
 _BY_SUFFIX: "dict[str, Format]" = {
@@ -267,7 +267,7 @@ def _read_batches(
     if not request.fill:
         return read_batches(session, query)
     from fluvial.base.query.fill import FillingReader, parse_fill, seen_in_catalogue
-    from fluvial.pipelines.declare.windows import AlignedWindow
+    from fluvial.stream_apps.declare.windows import AlignedWindow
 
     table = query.table
     aligned = window if isinstance(window, AlignedWindow) else None

@@ -21,13 +21,13 @@ from fluvial.secret_texts import mask_credentials
 
 if TYPE_CHECKING:
     from fluvial.base.transport.lease_topic import LeaseHolder
+    from fluvial.deployment.ledger.repair_counts import RepairCounts
     from fluvial.deployment.monitoring.incomplete import IncompleteView
     from fluvial.deployment.monitoring.observations import PipelineView
     from fluvial.deployment.monitoring.paused_views import PausedView
     from fluvial.deployment.monitoring.pipeline import PipelineObserver
     from fluvial.deployment.monitoring.stored_tables import StoredTableStatus
     from fluvial.deployment.monitoring.view_costs import ViewCost
-    from fluvial.pipelines.audit.repairs import RepairCounts
     from fluvial.settings import Settings
     from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 
@@ -49,7 +49,7 @@ def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
     topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
     if not any(topic.name.endswith(".late") and topic.records for topic in topics):
         return []
-    from fluvial.pipelines.audit.repairs import read_repairs
+    from fluvial.deployment.ledger.repair_counts import read_repairs
     from fluvial.stream_apps.plan.loading import load_catalog
 
     try:

@@ -11,9 +11,9 @@ from fluvial.base.transport.registry import Registry
 from fluvial.errors import PipelineError
 from fluvial.library.events import EventData, EventRecords, encode_events
 from fluvial.pipelines.lookups import find_lookup
+from fluvial.pipelines.lookups.validation import version_validators
 from fluvial.producers.convert.privacy import check_private_fields
 from fluvial.producers.event_topics import event_topic
-from fluvial.producers.gateway.lookups import version_validators
 from fluvial.producers.gateway.validation import EventValidator, event_validator
 from fluvial.producers.ticks import LatestTimes, completion_ticks, event_clock, publish_completion
 from fluvial.settings import Settings

@@ -20,9 +20,9 @@ from fluvial.operations.erase.archives import read_content
 from fluvial.operations.erase.remaining import UNTIL_DELETED, Found, Remaining
 from fluvial.operations.erase.topics import Subject, upstream_topics
 from fluvial.pipelines.aggregates.base import FieldValue
-from fluvial.pipelines.declare.joins import RIGHT_PREFIX
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
+from fluvial.stream_apps.declare.topics import RIGHT_PREFIX
 from fluvial.stream_apps.plan.graph import Catalog
 
 

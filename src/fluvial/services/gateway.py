@@ -19,13 +19,13 @@ from fluvial.base.web.access_log import access_log, begin_request, observed_logi
 from fluvial.base.web.http_server import HttpServer
 from fluvial.base.web.loopback import is_loopback, loopback_only
 from fluvial.errors import FluvialError, SettingsError
+from fluvial.pipelines.lookups.validation import version_validators
 from fluvial.producers.convert.mapping import load_mappings
 from fluvial.producers.gateway.auth import authenticator
 from fluvial.producers.gateway.grpc_service import LoopbackInterceptor, grpc_server, set_serving
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.idempotency import ResponseStore
 from fluvial.producers.gateway.ingest import IngestService
-from fluvial.producers.gateway.lookups import version_validators
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt import MqttBridge, SubscriptionFile
 from fluvial.producers.gateway.mqtt_delivery import RejectedMessageFile

@@ -12,11 +12,11 @@ from fluvial.base.transport.bad_ranges import BadRangeError
 from fluvial.base.transport.gaps import MissingOffsetsError
 from fluvial.deployment.changes.services import settings_without
 from fluvial.errors import FluvialError, LostStateError, ViewMemoryError
-from fluvial.pipelines.operators.functions import FunctionError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.readers import list_readers
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+from fluvial.stream_apps.worker.operators.errors import FunctionError
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -31,13 +31,13 @@ from fluvial.errors import FluvialError
 from fluvial.pipelines.lookups.loading import load_started_lookups
 from fluvial.pipelines.operators.alerts.corrections.evaluation import AlertHistory
 from fluvial.pipelines.rebuild.steps import plan_steps
+from fluvial.pipelines.repair.deferred_log import DeferredLog
 from fluvial.pipelines.tasks.extension import PipelineTasks
 from fluvial.services.encoders import topic_encoders
 from fluvial.services.lifecycle import run_apps, service_metrics
 from fluvial.services.memory import reuse_batch_memory
 from fluvial.services.overtaken import run_without_overtaken
 from fluvial.services.reloading import FollowRevisions, Revision, ignore_revisions
-from fluvial.services.repair import DeferredLog
 from fluvial.services.snapshot_tasks import SnapshotTasks
 from fluvial.services.warm_up import warm_up
 from fluvial.settings import Settings, load_settings, secrets_of

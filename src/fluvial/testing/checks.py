@@ -19,10 +19,11 @@ from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE
 from fluvial.base.transport.deletions import DELETED_HEADER
 from fluvial.errors import PipelineError
+from fluvial.operations.audit.plain_reading import parse
 from fluvial.pipelines.declare.pipelines import Pipeline
 from fluvial.pipelines.oracle.batch import batch_rows
 from fluvial.pipelines.oracle.comparison import WRITETIME, as_table, bits, identity
-from fluvial.pipelines.oracle.from_kafka import decode, parse
+from fluvial.pipelines.oracle.from_kafka import decode
 from fluvial.pipelines.oracle.oracle import Oracle, OracleResult, Record, Row, run
 from fluvial.pipelines.oracle.previews import with_previews
 from fluvial.pipelines.plan.lineage import lineage

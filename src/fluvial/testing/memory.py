@@ -36,6 +36,7 @@ from fluvial.pipelines.repair.corrections import CorrectionEncoder, Encoded
 from fluvial.pipelines.repair.offline import run_repairs
 from fluvial.pipelines.repair.protocol import Correction, EventCorrection
 from fluvial.pipelines.repair.slices import Offsets, Surroundings
+from fluvial.pipelines.testing.alert_history import MemoryHistory
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.stream_apps.declare.alerts import ALERT_ROW, ALERTS_TOPIC, WITHDRAWN
 from fluvial.stream_apps.declare.declaration import Declaration
@@ -46,7 +47,6 @@ from fluvial.stream_apps.worker.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, StageOutput
 from fluvial.stream_apps.worker.stage import PartitionStage
-from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
 from fluvial.testing.view_tables import MemoryViewTable
 

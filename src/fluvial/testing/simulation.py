@@ -26,8 +26,9 @@ from fluvial.base.transport.reading import OffsetGoneError
 from fluvial.errors import PublishError
 from fluvial.pipelines.operators.alerts.corrections.service import pending_corrections
 from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.plan.result_table import cql_type
 from fluvial.pipelines.tasks.extension import PipelineTasks
+from fluvial.pipelines.testing.alert_history import MemoryHistory
+from fluvial.pipelines.testing.repair_log import SimulatedRepairLog
 from fluvial.services.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic
@@ -36,12 +37,12 @@ from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
+from fluvial.stream_apps.plan.cql_types import cql_type
 from fluvial.stream_apps.plan.results import TableSpec
 from fluvial.stream_apps.plan.views.result_table import ViewResult
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker.app import Worker, WorkerServices
 from fluvial.stream_apps.worker.stage_factory import StageFactory
-from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.app import FetchConditions, SimulatedApp
 from fluvial.testing.cassandra import (
     Key,
@@ -54,7 +55,6 @@ from fluvial.testing.cassandra import (
 from fluvial.testing.kafka import FencedError, Group, NetworkConditions, SimulatedKafka, SimulatedPublisher, one_span
 from fluvial.testing.loop import NO_PROCESS, Process, ProcessKilled, StuckError, Trace, VirtualLoop, current_process
 from fluvial.testing.memory import Deployment
-from fluvial.testing.repair_log import SimulatedRepairLog
 
 KAFKA = KafkaSettings()
 KEYSPACE = "simulated"

@@ -29,6 +29,7 @@ from fluvial.pipelines.operators.windows.repair.recompute import WindowRecomputa
 from fluvial.pipelines.operators.windows.repair.state import WindowRepairs
 from fluvial.pipelines.repair import corrections
 from fluvial.pipelines.repair.corrections import CorrectionEncoder
+from fluvial.pipelines.testing.alert_history import MemoryHistory
 from fluvial.sinks import app as sink_app
 from fluvial.sinks import rows as sink_rows
 from fluvial.sinks import tables
@@ -40,7 +41,6 @@ from fluvial.stream_apps.worker.batches import path as batch_path
 from fluvial.stream_apps.worker.batches.scheduler import BatchScheduler
 from fluvial.stream_apps.worker.publishing import Publishers
 from fluvial.stream_apps.worker.stage import PartitionStage
-from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.loop import Process, current_process
 from support.simulated import plan_filters
 from support.simulated.runs import START_MS, Plan

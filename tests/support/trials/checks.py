@@ -12,9 +12,9 @@ from typing import Any
 from fluvial.base.formats.avro.schema import load_schema, read_datum
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.deployment.ledger.balance import read_ledger
+from fluvial.operations.audit.plain_reading import read_messages
 from fluvial.pipelines.oracle.batch import batch_rows
 from fluvial.pipelines.oracle.comparison import as_table, identity
-from fluvial.pipelines.oracle.from_kafka import read_messages
 from fluvial.pipelines.oracle.oracle import OracleResult, Row
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.settings import KafkaSettings, Settings

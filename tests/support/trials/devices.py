@@ -14,8 +14,9 @@ from confluent_kafka import KafkaException
 from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.deployment.ledger.balance import LedgerLine
 from fluvial.errors import FluvialError
+from fluvial.operations.audit.plain_reading import read_messages
 from fluvial.operations.cluster import LocalCluster
-from fluvial.pipelines.oracle.from_kafka import decode_message, read_messages
+from fluvial.pipelines.oracle.from_kafka import decode_message
 from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog

@@ -9,6 +9,7 @@ import pytest
 
 from fluvial import Count, Declaration, Hopping, Increase, Latest, Pipeline, Quantile, Session, Sum, Top, Tumbling
 from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
 from fluvial.pipelines.operators.windows import forgetting
@@ -19,7 +20,7 @@ from fluvial.pipelines.oracle.recompute import Recompute
 from fluvial.pipelines.repair.ranges import ENDLESS
 from fluvial.pipelines.replay.drivers.choice import new_driver
 from fluvial.pipelines.replay.drivers.task import ReplayTask
-from fluvial.pipelines.replay.ranges import ALL_PARTITIONS, WindowRange
+from fluvial.pipelines.replay.ranges import ALL_PARTITIONS
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
 from fluvial.stream_apps.declare.topics import READINGS
 from fluvial.stream_apps.worker.stage import PartitionStage

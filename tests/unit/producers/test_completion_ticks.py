@@ -12,13 +12,14 @@ from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling, Window
+from fluvial.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling
 from fluvial.pipelines.oracle.oracle import Record, run
 from fluvial.pipelines.plan.lineage import event_topic_of, lineage
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.producers.ticks import NO_TICK, LatestTimes, closing_instant, completion_ticks
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.declare.windows import Window
 from fluvial.stream_apps.plan.graph import Catalog
 from support.shipped import (
     AUTHOR_SESSIONS,

@@ -18,7 +18,10 @@ PIPELINES = "pipelines"
 FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
 # The oracle shares nothing with the engine but the declarations; the standard library comes on top.
 DATA = {
-    *(f"fluvial.stream_apps.declare.{name}" for name in ("calendars", "defaults", "external", "tables", "topics")),
+    *(
+        f"fluvial.stream_apps.declare.{name}"
+        for name in ("calendars", "defaults", "external", "tables", "topics", "windows")
+    ),
     *(
         f"fluvial.{PIPELINES}.declare.{name}"
         for name in ("alert_rules", "functions", "joins", "lookups", "pipelines", "tables", "windows")
@@ -27,10 +30,16 @@ DATA = {
     f"fluvial.{PIPELINES}.plan.planned",
     "fluvial.operations.audit.options",
 }
-ORACLE = {"fluvial.pipelines.aggregates", "fluvial.pipelines.oracle", *DATA}
+ORACLE = {"fluvial.pipelines.aggregates", "fluvial.pipelines.oracle", "fluvial.operations.audit.plain_reading", *DATA}
 ORACLE_LIBRARIES = {"fastavro", "confluent_kafka", "cassandra", "numpy"}
 # The oracle has its own reader on purpose; the other two create topics, users and permissions.
-KAFKA_CLIENT_PACKAGES = ("base.transport", f"{PIPELINES}.oracle", "deployment.provision", "operations.cluster")
+KAFKA_CLIENT_PACKAGES = (
+    "base.transport",
+    f"{PIPELINES}.oracle",
+    "operations.audit.plain_reading",
+    "deployment.provision",
+    "operations.cluster",
+)
 
 
 @cache
@@ -103,7 +112,7 @@ def test_few_packages_import_a_client_of_kafka() -> None:
 def test_repair_does_not_depend_on_replay() -> None:
     """Also not indirectly. The layers would allow it for `services.repair_sources`."""
     pending = {module for module in modules() if "repair" in module.split(".") and is_inside(module, PIPELINES)}
-    pending |= {"fluvial.services.repair_sources"}
+    pending |= {"fluvial.pipelines.repair.server_log"}
     dependencies = {"fluvial"}  # not followed: it names the whole public interface, and loads it on demand
     while pending:
         dependencies |= pending
@@ -115,7 +124,7 @@ def test_repair_does_not_depend_on_replay() -> None:
 def test_the_oracle_shares_no_code_with_the_engine() -> None:
     paths = sorted((Path(fluvial.__file__).parent / "pipelines" / "oracle").glob("*.py"))
     assert len(paths) > 5
-    for path in paths:
+    for path in (*paths, modules()["fluvial.operations.audit.plain_reading"]):
         for module in imports(path):
             top = module.split(".")[0]
             ours = module == "fluvial" or any(f"{module}.".startswith(f"{m}.") for m in ORACLE)

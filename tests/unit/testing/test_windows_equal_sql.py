@@ -9,8 +9,8 @@ import pytest
 from fluvial import Calendar, Declaration, Pipeline, Tumbling, testing
 from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime
-from fluvial.pipelines.declare.windows import Window
 from fluvial.stream_apps.declare.topics import READINGS
+from fluvial.stream_apps.declare.windows import Window
 from support import sql
 
 DISTINCT_READINGS = "SELECT DISTINCT * FROM readings"

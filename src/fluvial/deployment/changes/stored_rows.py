@@ -15,6 +15,7 @@ from fluvial.base.formats.row_versions import generation_of
 from fluvial.base.query import describe_tables
 from fluvial.base.query.key_ranges import KeyRange
 from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader
+from fluvial.base.query.table_scan import WindowRange, scan_rows
 from fluvial.base.query.tables import no_answer, stored_layouts
 from fluvial.base.query.views.versions import VERSION, scan_versions
 from fluvial.base.results.layout import ViewLayout
@@ -22,8 +23,6 @@ from fluvial.deployment.provision.alterations import TableChange, compare_table
 from fluvial.deployment.provision.tables import TableDefinitions
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table, read_sink_progress
 from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.replay.ranges import WindowRange
-from fluvial.pipelines.replay.table_scan import scan_rows
 from fluvial.stream_apps.log.replays import ReplayRecord, ReplayRecords
 from fluvial.stream_apps.plan.results import TableSpec
 

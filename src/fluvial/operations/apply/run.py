@@ -519,7 +519,7 @@ class Application:
 
     def _read_archives(self, names: Iterable[str]) -> None:
         if topics := self._archived_topics(names):
-            from fluvial.operations.apply.seeding import Seeding  # slow to import
+            from fluvial.pipelines.rebuild.seeding import Seeding  # slow to import
 
             deployed = read_deployed(self._settings, topics)
             with Registry(self._settings.registry) as registry:

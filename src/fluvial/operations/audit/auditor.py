@@ -29,8 +29,12 @@ from fluvial.deployment.monitoring.incomplete import find_incomplete_views
 from fluvial.deployment.stores.losses import find_losses
 from fluvial.deployment.stores.saved_views import SavedViews
 from fluvial.errors import AuditError
+from fluvial.operations.audit.log import AuditReader, SideTopicOffsets
 from fluvial.operations.audit.options import AuditSelection, RowAuditOptions, WindowStarts
-from fluvial.operations.audit.pipeline_tables import (
+from fluvial.operations.audit.views.results import AuditedView
+from fluvial.operations.audit.views.task_logs import TaskLog, read_router_generations
+from fluvial.pipelines.audit.recompute import Recomputed, SourceRecompute
+from fluvial.pipelines.audit.tables import (
     AuditedRows,
     AuditedTable,
     ReadView,
@@ -40,9 +44,6 @@ from fluvial.operations.audit.pipeline_tables import (
     unwritten_rows,
     views,
 )
-from fluvial.operations.audit.views.results import AuditedView
-from fluvial.operations.audit.views.task_logs import TaskLog, read_router_generations
-from fluvial.pipelines.audit.log import AuditReader, Recomputed, SideTopicOffsets, SourceRecompute
 from fluvial.pipelines.oracle.comparison import (
     AuditContext,
 )

@@ -31,12 +31,11 @@ from fluvial.base.formats.division import remove_division_number
 from fluvial.base.formats.record_batches import header_values
 from fluvial.base.query import parse_key
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
-from fluvial.pipelines.declare.joins import RIGHT_PREFIX
 from fluvial.pipelines.operators.alerts.corrections.messages import requests_with_fields
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.stream_apps.declare.alerts import ROW_HEADER
-from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, RIGHT_PREFIX, SOURCE_SUFFIX
 from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
 from fluvial.stream_apps.plan.results import ResultTable
 from fluvial.stream_apps.plan.views.id_columns import id_columns_of_view

@@ -15,17 +15,14 @@ from typing import Any
 
 import pyarrow as pa
 
-from fluvial.base.formats.avro.schema import DatumWriter, load_schema
 from fluvial.base.formats.columnar.columns import longs, spans_from_strings
-from fluvial.base.formats.columnar.records import Column, Spans
-from fluvial.base.formats.columnar.strings import joined
+from fluvial.base.formats.columnar.records import Column
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime, readable_utc
 from fluvial.base.query import QueryTable, TimeRange, describe_table, parse_key, plan, read
 from fluvial.base.query.tables import all_series
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.base.transport.publisher import ProducerRecord, Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import Publisher
 from fluvial.errors import PipelineError
 from fluvial.pipelines.declare.alert_rules import AlertRule, Silence, ZScore
 from fluvial.pipelines.operators.alerts.corrections.messages import request_records
@@ -34,7 +31,7 @@ from fluvial.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_ro
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.serving.alerts.stored import read_alerts
 from fluvial.settings import Settings
-from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC, WITHDRAWN
+from fluvial.stream_apps.declare.alerts import WITHDRAWN
 from fluvial.stream_apps.plan.graph import Catalog
 
 # While the pipeline runs, a row may reach Cassandra shortly before the alert that it triggers.
@@ -264,26 +261,3 @@ async def request_corrections(settings: Settings, catalog: Catalog, alerts: Sequ
                 plans[pipeline.source], pipeline, partition=partition, generation=deployment.generation(name), rows=rows
             )
             await (await publisher.publish_records(pipeline.source, records))
-
-
-async def publish_alerts(settings: Settings, records: Sequence[Mapping[str, Any]]) -> None:
-    """Publish alerts to the workers' topic and wait until Kafka has acknowledged them (acks=all). Times are epoch ms.
-
-    Raises:
-        PublishError: Kafka did not acknowledge them.
-        FluvialError: the registry does not answer.
-    """
-    schema, topic = load_schema(ALERT), settings.kafka.topic(ALERTS_TOPIC)
-    with Registry(settings.registry) as registry:
-        writer = DatumWriter(schema, await asyncio.to_thread(registry.schema_id, f"{topic}-value", schema))
-    columns: list[Spans] = [_texts(records, name) for name in ("rule", "key")]
-    keys = joined(columns)
-    made = [ProducerRecord(keys.bytes_at(i), writer.write(dict(r))) for i, r in enumerate(records)]
-    async with Publisher(settings.kafka) as publisher:
-        await (await publisher.publish_records(topic, made))
-
-
-def _texts(records: Sequence[Mapping[str, Any]], name: str) -> Spans:
-    column: Column = spans_from_strings([str(r[name]) for r in records])
-    assert isinstance(column, Spans)
-    return column

@@ -9,7 +9,6 @@ from fluvial.base.formats.parsing.arguments import CheckedArguments
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.declare.topics import Names, Topic, field_names
 
-RIGHT_PREFIX = "right_"
 MATCHED = "matched"
 MATCHES = "matches"
 # In copies of right events: the hash of the event's identity; null if it has none.

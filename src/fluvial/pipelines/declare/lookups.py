@@ -9,6 +9,7 @@ from fluvial.base.formats.parsing.arguments import CheckedArguments, invalid_arg
 from fluvial.errors import PipelineError
 from fluvial.pipelines.declare.functions import FIELD_NAME
 from fluvial.stream_apps.declare.defaults import NO_EFFECT_ON_STATE
+from fluvial.stream_apps.declare.topics import LOOKUP_PREFIX
 
 LookupType = Literal["string", "long", "double", "boolean"]
 
@@ -16,7 +17,6 @@ VALID_FROM = "valid_from"
 VALID_TO = "valid_to"
 DELETED = "deleted"
 STORED_AT = "stored_at"
-TOPIC_PREFIX = "fluvial.lookup."
 
 # Valid in SQL, as the name of an Avro record, and in that of a topic.
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
@@ -90,7 +90,7 @@ class Lookup(metaclass=CheckedArguments):
     @property
     def topic(self) -> str:
         """The topic of its versions, without ``kafka.topic_prefix``."""
-        return TOPIC_PREFIX + self.name
+        return LOOKUP_PREFIX + self.name
 
     def describe(self) -> str:
         """Return its name, the field on which it is joined, and its fields."""

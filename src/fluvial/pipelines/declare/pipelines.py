@@ -18,7 +18,6 @@ from fluvial.pipelines.declare.functions import FIELD_NAME, Computed, EventFunct
 from fluvial.pipelines.declare.joins import Join
 from fluvial.pipelines.declare.lookups import Lookup
 from fluvial.pipelines.declare.tables import DerivedTable, derive_table, fit_table
-from fluvial.pipelines.declare.windows import Window
 from fluvial.stream_apps.declare.defaults import (
     DEFAULT_TRUE,
     NO_EFFECT_ON_STATE,
@@ -29,6 +28,7 @@ from fluvial.stream_apps.declare.defaults import (
 )
 from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.declare.topics import Names, Topic, field_names
+from fluvial.stream_apps.declare.windows import Window
 
 # Identifies rekeyed records only by their origin: (upstream_partition, upstream_offset, upstream_index).
 UPSTREAM_IDENTITY = ("upstream_offset",)

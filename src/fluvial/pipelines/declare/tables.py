@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.errors import PipelineError
-from fluvial.pipelines.declare.windows import Window
 from fluvial.stream_apps.declare.defaults import is_default
 from fluvial.stream_apps.declare.tables import MAX_PARTITION_ROWS, Table
+from fluvial.stream_apps.declare.windows import Window
 
 # A month's partition is preferred up to this size, because long ranges then need fewer reads.
 ROWS_PER_MONTH = 10_000

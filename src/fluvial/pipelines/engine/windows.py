@@ -17,7 +17,7 @@ from fluvial.base.formats.columnar.records import I64, Column, Doubles, EventCol
 from fluvial.errors import PipelineError
 from fluvial.pipelines.aggregates.named import state_column
 from fluvial.pipelines.declare.pipelines import UPSTREAM_IDENTITY
-from fluvial.pipelines.declare.windows import Latest, Session, Window
+from fluvial.pipelines.declare.windows import Latest, Session
 from fluvial.pipelines.engine.aligned_windows import AlignedWindows
 from fluvial.pipelines.engine.dirty import NEVER_FLUSHED, DirtyFlags
 from fluvial.pipelines.engine.key_ids import IdTranslation
@@ -40,6 +40,7 @@ from fluvial.pipelines.engine.rows import Late, Rows
 from fluvial.pipelines.engine.session_windows import SessionWindows
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, arrays_of, load_table, part_of, with_prefix
+from fluvial.stream_apps.declare.windows import Window
 from fluvial.stream_apps.worker.operators.batch import EVENT, KEYED_TICK, StageBatch
 from fluvial.stream_apps.worker.operators.flush import Destination, Flush, FlushReason
 

@@ -10,6 +10,7 @@ from fluvial.base.formats.columnar.records import Column, Spans
 from fluvial.base.formats.parsing.timestamps import iso
 from fluvial.pipelines.declare.lookups import DELETED, VALID_FROM, VALID_TO, Lookup
 from fluvial.pipelines.lookups import LookupsError
+from fluvial.pipelines.lookups.preparation import complete_versions, version_fields
 from fluvial.pipelines.lookups.versions import equals_previous, sort_versions, to_arrow
 from fluvial.producers.convert.privacy import PrivacyRules
 from fluvial.producers.convert.times import TimeRules
@@ -19,7 +20,6 @@ from fluvial.producers.files.events import build_events
 from fluvial.producers.files.import_plan import ImportPlan, ImportRequest, plan_import
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import Chunk, SourceFile, list_names
-from fluvial.producers.lookup_versions import complete_versions, version_fields
 
 # Columns that say where a version is from. No field of a lookup has two underscores.
 _FILE, _LINE = "__file", "__line"

@@ -13,9 +13,9 @@ from fluvial.base.formats.columnar.records import Column
 from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.pipelines.declare.lookups import DELETED, VALID_FROM, Lookup
+from fluvial.pipelines.lookups.preparation import new_record_keys
 from fluvial.pipelines.lookups.versions import equals_previous, sort_versions
 from fluvial.pipelines.plan.row_schemas import version_schema
-from fluvial.producers.lookup_versions import new_record_keys
 from fluvial.settings import Settings
 
 _IS_NEW = "__is_new"

@@ -11,11 +11,11 @@ from numpy.typing import NDArray
 from fluvial.base.formats.columnar.columns import concat_spans, spans_from_strings
 from fluvial.base.formats.columnar.hashing import Interner
 from fluvial.base.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
-from fluvial.errors import PipelineError
 from fluvial.pipelines.declare.functions import EventFunction
 from fluvial.pipelines.operators.lookup.enrichment import filter_unmatched, with_lookup_fields
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, StageBatch
+from fluvial.stream_apps.worker.operators.errors import FunctionError
 
 # numpy's strings all take as much room as the longest one: with long ones, fewer events are handled at a time.
 MOST_BYTES = 64 << 20
@@ -111,14 +111,6 @@ def _strings(spans: Spans) -> NDArray[np.str_]:
     ends = at[: interner.count + 1].tolist()
     names = [data[a:b].decode(errors="replace") for a, b in pairwise(ends)]
     return np.array([*names, ""])[ids]  # the last one is for nulls, whose id is −1
-
-
-class FunctionError(PipelineError):
-    """A function of a ``pipeline`` has failed at some events."""
-
-    def __init__(self, message: str, *, hint: str = "", pipeline: str = "") -> None:
-        super().__init__(message, hint=hint)
-        self.pipeline = pipeline
 
 
 def _apply(

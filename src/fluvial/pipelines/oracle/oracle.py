@@ -15,11 +15,12 @@ from numpy.typing import NDArray
 
 from fluvial.pipelines.declare.functions import EventFunction
 from fluvial.pipelines.declare.pipelines import UPSTREAM_IDENTITY
-from fluvial.pipelines.declare.windows import Latest, Session, Window
+from fluvial.pipelines.declare.windows import Latest, Session
 from fluvial.pipelines.oracle.aggregates import add_readings, aggregate
 from fluvial.pipelines.oracle.series import Event, HeldEvent, Series
 from fluvial.pipelines.oracle.windows import closed_through, covering
 from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.declare.windows import Window
 
 Kind = Literal["event", "tick", "keyed_tick", "bad"]
 Row = dict[str, Any]

@@ -9,13 +9,14 @@ from heapq import heappush, heapreplace
 from typing import Any
 
 from fluvial.operations.audit.options import WindowStarts
-from fluvial.pipelines.declare.windows import Session, Window
+from fluvial.pipelines.declare.windows import Session
 from fluvial.pipelines.oracle.aggregates import add_readings
 from fluvial.pipelines.oracle.oracle import Instant, Key, OpenWindow, Oracle, Record, Row, is_preview
 from fluvial.pipelines.oracle.repaired import RepairedRows
 from fluvial.pipelines.oracle.series import Event, Series
 from fluvial.pipelines.oracle.windows import covering
 from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.declare.windows import Window
 
 Values = tuple[Any, ...]
 # Offset, event time, event, identity.

@@ -6,7 +6,8 @@ from functools import cache, lru_cache
 from importlib import resources
 from zoneinfo import ZoneInfo
 
-from fluvial.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling, Window
+from fluvial.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling
+from fluvial.stream_apps.declare.windows import Window
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)

@@ -4,9 +4,10 @@ from typing import Any
 
 from fluvial.base.formats.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.errors import SchemaError
-from fluvial.pipelines.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH, Join
+from fluvial.pipelines.declare.joins import MATCHED, MATCHES, UPSTREAM_IDENTITY_HASH, Join
 from fluvial.pipelines.plan.planned import PlannedJoin
 from fluvial.pipelines.plan.row_schemas import optional_field, origin_fields
+from fluvial.stream_apps.declare.topics import RIGHT_PREFIX
 
 
 def joined_schema(join: Join, left: RecordSchema, right: RecordSchema) -> dict[str, Any]:

@@ -11,10 +11,9 @@ from fluvial.base.formats.durations import DAY_MS, format_duration
 from fluvial.base.formats.parsing.arguments import invalid_argument
 from fluvial.pipelines.aggregates.named import NamedAggregates
 from fluvial.pipelines.declare.functions import EventFunction
-from fluvial.pipelines.declare.joins import RIGHT_PREFIX
 from fluvial.pipelines.declare.pipelines import Pipeline, Rekey
 from fluvial.stream_apps.declare.defaults import NO_EFFECT_ON_STATE
-from fluvial.stream_apps.declare.topics import REPARTITION_SUFFIX, Topic
+from fluvial.stream_apps.declare.topics import REPARTITION_SUFFIX, RIGHT_PREFIX, Topic
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,21 +7,10 @@ from fluvial.base.formats.columnar.records import I64, Column, EventColumns, Lon
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms
 from fluvial.base.formats.table_comments import OWN_NAMES
-from fluvial.errors import ProvisioningError
 from fluvial.pipelines.plan.lineage import event_topics_of, lineage
 from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.plan.cql_types import cql_type
 from fluvial.stream_apps.plan.results import ResultTable, TableSpec
-
-_CQL_TYPES = {
-    "string": "text",
-    "bytes": "blob",
-    "boolean": "boolean",
-    "int": "int",
-    "long": "bigint",
-    "float": "float",
-    "double": "double",
-}
-_LOGICAL = {"timestamp-millis": "timestamp", "date": "date"}
 
 
 class PipelineResult(ResultTable):
@@ -80,30 +69,3 @@ def table_spec(pipeline: PlannedPipeline, rows: Mapping[str, Any]) -> TableSpec:
     clustering = tuple((name, "desc" if name == "window_start" else "asc") for name in table.clustering_columns())
     note = "" if pipeline.named_aggregates.agrees_with_short_form() else OWN_NAMES
     return TableSpec(table.name, columns, table.partition_columns, clustering, note)
-
-
-def cql_type(avro: Any) -> str:
-    """Return the CQL type for an Avro type; nullable types use their other branch.
-
-    Raises:
-        ProvisioningError: there is none.
-    """
-    if isinstance(avro, list):
-        rest = [b for b in avro if b != "null"]
-        if len(rest) == 1:
-            return cql_type(rest[0])
-    elif isinstance(avro, Mapping):
-        if avro.get("logicalType") in _LOGICAL:
-            return _LOGICAL[avro["logicalType"]]
-        if avro["type"] == "array":
-            return f"frozen<list<{cql_type(avro['items'])}>>"
-        if avro["type"] == "enum":
-            return "text"
-        if avro["type"] == "fixed":
-            return "blob"
-        return cql_type(avro["type"])
-    elif avro in _CQL_TYPES:
-        return _CQL_TYPES[avro]
-    raise ProvisioningError(
-        f"there is no CQL type for the Avro type {avro}", hint="use a plain type in the event's schema"
-    )

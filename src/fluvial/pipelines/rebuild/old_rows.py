@@ -13,15 +13,15 @@ from fluvial.base.formats.avro.fields import RecordSchema
 from fluvial.base.formats.columnar.columns import longs
 from fluvial.base.formats.columnar.records import Column
 from fluvial.base.formats.row_versions import MAX_OFFSET
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.deployment import Rebuild
 from fluvial.base.transport.publisher import Publisher
 from fluvial.deployment.changes.stored_rows import ALL_TIMES, LATEST_MS, KeyspaceReader, numbers
-from fluvial.pipelines.alerts.check import publish_alerts
 from fluvial.pipelines.operators.alerts.corrections.messages import request_records
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.replay.arrow_rows import as_columns
-from fluvial.pipelines.replay.ranges import WindowRange
+from fluvial.serving.alerts.publishing import publish_alerts
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.alerts import WITHDRAWN

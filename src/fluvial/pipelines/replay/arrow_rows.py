@@ -9,27 +9,13 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.arrow_columns import column_to_arrow, spans_from_arrow
 from fluvial.base.formats.columnar.columns import double_lists, doubles, longs, string_lists
 from fluvial.base.formats.columnar.records import Column
+from fluvial.base.query.table_scan import plain_table
 from fluvial.pipelines.plan.planned import PlannedPipeline
 
 
 def result_table(columns: Mapping[str, Column]) -> pa.Table:
     """Convert result columns to an Arrow table; see `plain_table` for the types."""
     return plain_table(pa.table({name: column_to_arrow(c) for name, c in columns.items()}))
-
-
-def plain_table(table: pa.Table) -> pa.Table:
-    """Convert texts to ``string``, and times (epoch ms), booleans and integers to ``int64``."""
-    columns = []
-    for column in table.columns:
-        kind = column.type
-        if pa.types.is_large_string(kind):
-            column = column.cast(pa.string())
-        elif pa.types.is_timestamp(kind) or pa.types.is_boolean(kind) or pa.types.is_integer(kind):
-            column = column.cast(pa.int64())
-        elif pa.types.is_list(kind) and pa.types.is_large_string(kind.value_type):
-            column = column.cast(pa.list_(pa.string()))
-        columns.append(column)
-    return pa.Table.from_arrays(columns, names=table.column_names)
 
 
 def deletion_columns(pipeline: PlannedPipeline, rows: pa.Table, generation: int) -> dict[str, Column]:

@@ -8,10 +8,11 @@ from pathlib import Path
 from fluvial.base.compiling.kernel_cache import kernel_digest, kernel_sources, loaded_digest
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.errors import PipelineError
 from fluvial.pipelines.plan.fingerprints import digest_of
 from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.replay.ranges import Lateness, WindowRange, event_times, overlapping_windows
+from fluvial.pipelines.replay.ranges import Lateness, event_times, overlapping_windows
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.replays import ReplayError
 from fluvial.stream_apps.log.sources import LogExtent

@@ -1,9 +1,8 @@
 """What a replay covers: windows, event times, partitions and late events."""
 
-from dataclasses import dataclass
 from typing import Literal
 
-from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.pipelines.engine import layout as k
 from fluvial.pipelines.plan.planned import PlannedPipeline
 
@@ -12,18 +11,6 @@ ALL_PARTITIONS = -1
 
 # The allowed lateness: as the pipeline declares, a number of ms, or without limit.
 Lateness = Literal["declared", "unlimited"] | int
-
-
-@dataclass(frozen=True, slots=True)
-class WindowRange:
-    """Windows that start at or after ``begin`` and before ``end`` (epoch ms)."""
-
-    begin: int
-    end: int
-
-    def holds(self, start: I64) -> Mask:
-        """Return for each window start whether the window belongs to the span."""
-        return (start >= self.begin) & (start < self.end)
 
 
 def overlapping_windows(pipeline: PlannedPipeline, begin: int, end: int) -> WindowRange:

@@ -3,9 +3,10 @@
 from typing import cast
 
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.replay.plan import ReplayPlan, fingerprint
-from fluvial.pipelines.replay.ranges import Lateness, WindowRange
+from fluvial.pipelines.replay.ranges import Lateness
 from fluvial.stream_apps.log.replays import READING, WRITING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.stream_apps.plan.plans import TopicPlan
 

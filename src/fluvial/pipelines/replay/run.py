@@ -15,6 +15,7 @@ from fluvial.base.cassandra.future_timestamps import require_writable_generation
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, format_duration, no_report
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.query import QueryTable, describe_table
+from fluvial.base.query.table_scan import WindowRange, scan_rows
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.passed_ranges import PassedRanges
@@ -22,6 +23,7 @@ from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.paths import local_path, object_url
 from fluvial.pipelines.operators.lookup.enrichment import Enrichment
+from fluvial.pipelines.repair.erased import erased_for
 from fluvial.pipelines.replay.cascade import Cascade, new_encoder
 from fluvial.pipelines.replay.drivers.task import ReplayCounts
 from fluvial.pipelines.replay.events import PartitionReader
@@ -36,11 +38,10 @@ from fluvial.pipelines.replay.plan import (
     pipeline_and_topic,
     plan_replay,
 )
-from fluvial.pipelines.replay.ranges import WindowRange, overlapping_windows
+from fluvial.pipelines.replay.ranges import overlapping_windows
 from fluvial.pipelines.replay.resuming import new_run, plan_of_run, unfinished_run
 from fluvial.pipelines.replay.side_tables import SideTable, create_side_table, side_name, table_exists
 from fluvial.pipelines.replay.spool import RowSpool
-from fluvial.pipelines.replay.table_scan import scan_rows
 from fluvial.pipelines.replay.writing import (
     Destination,
     RowCounts,
@@ -49,7 +50,6 @@ from fluvial.pipelines.replay.writing import (
     wait_for_sink,
 )
 from fluvial.settings import Settings
-from fluvial.stream_apps.log.erased import erased_for
 from fluvial.stream_apps.log.replays import DONE, PARTIAL, REFUSED, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.stream_apps.log.sources import ArchiveSource, LogSource, TopicSource
 from fluvial.stream_apps.plan.graph import Catalog

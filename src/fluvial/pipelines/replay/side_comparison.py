@@ -11,10 +11,9 @@ from fluvial.base.formats.columnar.records import I64
 from fluvial.base.formats.parsing.timestamps import EARLIEST, ms_from_datetime
 from fluvial.base.query import QueryTable, describe_table
 from fluvial.base.query.plan import limited
+from fluvial.base.query.table_scan import WindowRange, read_rows
 from fluvial.pipelines.replay.comparison import PROVENANCE, RowDifferences, compare_rows, primary_key
-from fluvial.pipelines.replay.ranges import WindowRange
 from fluvial.pipelines.replay.side_tables import side_name, table_exists
-from fluvial.pipelines.replay.table_scan import read_rows
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.replays import DONE, ReplayError, ReplayRecord, ReplayRecords
 

@@ -17,7 +17,6 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from fluvial.base.diagnostics import metrics
 from fluvial.base.diagnostics.metrics import counter, gauge, histogram
 from fluvial.base.query.key_lookups.views import KeyLookups
-from fluvial.pipelines.declare.windows import Window
 from fluvial.serving.api.access import AccessControl, ReadAccess
 from fluvial.serving.api.capacity import Capacity, run_while_connected
 from fluvial.serving.api.declaration import DeclarationAnswer
@@ -28,6 +27,7 @@ from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
 from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.api.stored_views import StoredViews
+from fluvial.stream_apps.declare.windows import Window
 
 T = TypeVar("T")
 ReadinessCheck = Callable[[], Awaitable[str | None]]

@@ -23,10 +23,10 @@ from fluvial.base.formats.parsing.timestamps import parse_time
 from fluvial.base.query import QueryError, TimeRange, iso, parse_key
 from fluvial.base.query.fill import Method
 from fluvial.errors import FluvialError
-from fluvial.pipelines.declare.windows import Window
 from fluvial.serving.api.formats import Format
 from fluvial.serving.api.problems import ApiError
 from fluvial.stream_apps.declare.calendars import load_zone
+from fluvial.stream_apps.declare.windows import Window
 
 # The values of clustering columns may be long; servers accept URLs of this length.
 MAX_LENGTH = 16_384

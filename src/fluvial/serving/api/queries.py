@@ -37,7 +37,6 @@ from fluvial.base.query.fill import (
 )
 from fluvial.base.query.plan import NoAnswerError, QueryTooLargeError
 from fluvial.errors import FluvialError
-from fluvial.pipelines.declare.windows import AlignedWindow, Window
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.capacity import ThreadShare
 from fluvial.serving.api.formats import MEDIA_TYPES, Format, join_texts, json_columns
@@ -45,6 +44,7 @@ from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, miss
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
 from fluvial.stream_apps.declare.calendars import load_zone
+from fluvial.stream_apps.declare.windows import AlignedWindow, Window
 
 # Columns that are also read, to determine whether the response can still change.
 _SETTLED = ("window_end", "final")

@@ -11,7 +11,6 @@ from fluvial.base.formats.parsing.timestamps import datetime_from_ms
 from fluvial.base.query import Query, TimeRange, key_text
 from fluvial.base.query.fill import FillingReader, filled_table, parse_fill
 from fluvial.errors import FluvialError
-from fluvial.pipelines.declare.windows import AlignedWindow
 from fluvial.serving.sql.conditions import MAX_MS, MIN_MS
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.errors import StatementError
@@ -20,6 +19,7 @@ from fluvial.serving.sql.series import DistinctSeries, catalogued_series, series
 from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
 from fluvial.serving.sql.statements import FilledTable
 from fluvial.serving.sql.store import SERIES_SCHEMA
+from fluvial.stream_apps.declare.windows import AlignedWindow
 
 
 class FilledResultTable(Source):

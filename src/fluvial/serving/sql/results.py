@@ -13,7 +13,6 @@ from fluvial.base.query import QueryTable
 from fluvial.base.query.plan import limited, limits
 from fluvial.base.query.tables import SHARDS
 from fluvial.base.results.layout import BUCKET_DTYPES
-from fluvial.pipelines.declare.windows import Window
 from fluvial.serving.alerts.stored import TABLE as ALERTS
 from fluvial.serving.sql.conditions import Condition, listed_keys
 from fluvial.serving.sql.demands import Demand
@@ -21,6 +20,7 @@ from fluvial.serving.sql.series import DistinctSeries, catalogued_series, listed
 from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
 from fluvial.serving.sql.store import Partitions, ResultStore, ScanOptions
 from fluvial.stream_apps.declare.tables import MAX_PARTITION_ROWS
+from fluvial.stream_apps.declare.windows import Window
 
 # Up to this number of buckets per key, reading them all is quicker than asking the catalogue which ones exist.
 FEW_BUCKETS = 8

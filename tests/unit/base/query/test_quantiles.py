@@ -19,15 +19,14 @@ from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
 from fluvial.base.query import QueryTable, TimeRange, describe_tables, plan
 from fluvial.base.query.plan import QUANTILES, limited, limits
+from fluvial.base.query.table_scan import WindowRange, plain_table
 from fluvial.pipelines.aggregates import Count, Max, Min, Quantile
 from fluvial.pipelines.alerts import check
 from fluvial.pipelines.declare.pipelines import AGGREGATES, Pipeline
 from fluvial.pipelines.declare.windows import Hopping
 from fluvial.pipelines.oracle.sketches import quantile
 from fluvial.pipelines.plan.result_table import table_spec
-from fluvial.pipelines.replay.arrow_rows import plain_table
 from fluvial.pipelines.replay.comparison import compare_rows
-from fluvial.pipelines.replay.ranges import WindowRange
 from fluvial.pipelines.replay.side_comparison import SideTableComparison
 from fluvial.pipelines.shipped import DECLARATION
 from fluvial.serving.api.live_topics import LiveRowEncoder

@@ -16,11 +16,11 @@ from fluvial.base.formats.columnar.records import EARLIEST_MS
 from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.errors import PipelineError
 from fluvial.pipelines.declare import windows
-from fluvial.pipelines.declare.windows import Window
 from fluvial.pipelines.oracle.windows import covering
 from fluvial.pipelines.plan.fingerprints import digest_of
 from fluvial.stream_apps.declare import calendars
 from fluvial.stream_apps.declare.topics import READINGS
+from fluvial.stream_apps.declare.windows import Window
 from fluvial.stream_apps.plan.graph import Catalog
 from support.logs import CALENDAR_DATES
 

@@ -26,6 +26,7 @@ from fluvial import (
     Tumbling,
     testing,
 )
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.errors import PipelineError
@@ -35,7 +36,6 @@ from fluvial.pipelines.oracle.oracle import Record, run
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.replay.drivers.choice import new_driver
 from fluvial.pipelines.replay.drivers.task import ReplayTask
-from fluvial.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason

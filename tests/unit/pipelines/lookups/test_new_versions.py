@@ -17,7 +17,9 @@ from fluvial.base.output import tabular
 from fluvial.base.web.keys import Grant
 from fluvial.errors import FluvialError
 from fluvial.pipelines.lookups.new_versions import FileRules, parse_version, read_files
+from fluvial.pipelines.lookups.preparation import version_privacy
 from fluvial.pipelines.lookups.storing import compare_versions
+from fluvial.pipelines.lookups.validation import VersionValidator
 from fluvial.pipelines.lookups.versions import effective_versions, valid_at, versions_schema
 from fluvial.pipelines.plan.row_schemas import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, stored_ids
@@ -26,8 +28,6 @@ from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.ingest import IngestService
-from fluvial.producers.gateway.lookups import VersionValidator
-from fluvial.producers.lookup_versions import version_privacy
 from fluvial.settings import GatewaySettings
 from fluvial.stream_apps.plan.graph import Catalog
 from support.gateway_ingest import NOW_MS, HeldPublisher

@@ -25,9 +25,9 @@ from fluvial.pipelines.operators.windows import forgetting
 from fluvial.pipelines.operators.windows.in_stage import aggregations_of
 from fluvial.pipelines.oracle.alerts import AlertRow, changes_of_rows
 from fluvial.pipelines.shipped import SENSOR_HOUR
+from fluvial.pipelines.testing.alert_history import MemoryHistory
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
-from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.memory import ANY_TIME_MS
 from support.alert_rules import bounded, z_scores
 from support.engine import rows_of

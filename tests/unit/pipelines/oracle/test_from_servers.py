@@ -10,9 +10,10 @@ import fastavro
 import pytest
 from confluent_kafka import Producer
 
+from fluvial.operations.audit.plain_reading import parse
 from fluvial.pipelines.declare.windows import Tumbling
 from fluvial.pipelines.oracle.comparison import as_table
-from fluvial.pipelines.oracle.from_kafka import decode, parse
+from fluvial.pipelines.oracle.from_kafka import decode
 from fluvial.pipelines.oracle.oracle import Record
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.declare.tables import Table

@@ -7,8 +7,9 @@ from datetime import timedelta
 import pytest
 
 from fluvial import Count, Declaration, Hopping, Mean, Pipeline, Sum, Tumbling
+from fluvial.operations.audit.plain_reading import parse
 from fluvial.pipelines.oracle.comparison import AuditContext, FoundRow, TableComparison, plain
-from fluvial.pipelines.oracle.from_kafka import decode, parse
+from fluvial.pipelines.oracle.from_kafka import decode
 from fluvial.pipelines.oracle.recompute import Recompute
 from support.aggregates import MEASURES, measures, write_schema
 from support.repairs import SteppedWorker

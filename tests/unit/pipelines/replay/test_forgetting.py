@@ -6,12 +6,12 @@ import pytest
 
 from fluvial import Declaration, Pipeline, Tumbling
 from fluvial.base.formats.durations import DAY_MS, MINUTE_MS
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.pipelines.operators.windows import forgetting
 from fluvial.pipelines.replay import forgetting as replay_forgetting
 from fluvial.pipelines.replay.groups import new_drivers
 from fluvial.pipelines.replay.plan import ReplayPlan
-from fluvial.pipelines.replay.ranges import WindowRange
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.declare.topics import READINGS

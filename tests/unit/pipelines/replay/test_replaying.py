@@ -8,6 +8,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.pipelines.aggregates import Increase
 from fluvial.pipelines.declare.windows import Hopping, Session, Tumbling
 from fluvial.pipelines.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
@@ -16,13 +17,7 @@ from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.replay.drivers.base import Driver
 from fluvial.pipelines.replay.drivers.choice import new_driver
 from fluvial.pipelines.replay.drivers.task import ReplayedRows, ReplayTask
-from fluvial.pipelines.replay.ranges import (
-    ALL_PARTITIONS,
-    Lateness,
-    WindowRange,
-    event_times,
-    overlapping_windows,
-)
+from fluvial.pipelines.replay.ranges import ALL_PARTITIONS, Lateness, event_times, overlapping_windows
 from fluvial.stream_apps.declare.tables import Table
 from support.engine import batch_of, rows_of
 from support.logs import (

@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 
 from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.query import QueryTable
+from fluvial.base.query.table_scan import group_keys
 from fluvial.cli import build_app
 from fluvial.errors import TransportError
 from fluvial.pipelines.replay.comparison import compare_rows, primary_key
@@ -28,7 +29,6 @@ from fluvial.pipelines.replay.resuming import unfinished_run
 from fluvial.pipelines.replay.side_comparison import SideTableComparison
 from fluvial.pipelines.replay.side_tables import side_name
 from fluvial.pipelines.replay.spool import RowSpool
-from fluvial.pipelines.replay.table_scan import group_keys
 from fluvial.pipelines.replay.writing import check_table_generation
 from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import Settings
@@ -122,9 +122,9 @@ def test_promotion_compares_after_the_sink_has_caught_up(monkeypatch: pytest.Mon
 
     monkeypatch.setattr("fluvial.pipelines.replay.promotion.wait_for_table", sink)
     monkeypatch.setattr("fluvial.pipelines.replay.promotion.promote_rows", publish)
-    monkeypatch.setattr("fluvial.cli.replay._compared", compare)
+    monkeypatch.setattr("fluvial.pipelines.commands.replay._compared", compare)
     monkeypatch.setattr("fluvial.deployment.provision.lease.hold_command_lease", lambda *_: nullcontext())
-    monkeypatch.setattr("fluvial.cli.replay._show_comparison", lambda *_: None)
+    monkeypatch.setattr("fluvial.pipelines.commands.replay._show_comparison", lambda *_: None)
     done = CliRunner().invoke(build_app(), ["promote", "sensor_minute", "side", "--yes"], catch_exceptions=False)
     assert done.exit_code == 0
     assert events == ["sink", "compare", [3]]

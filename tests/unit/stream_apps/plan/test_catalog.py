@@ -25,11 +25,12 @@ from fluvial.deployment.provision.tables import (
 )
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
 from fluvial.errors import PipelineError, SchemaError, SettingsError
-from fluvial.pipelines.plan.result_table import cql_type, table_spec
+from fluvial.pipelines.plan.result_table import table_spec
 from fluvial.pipelines.shipped import DECLARATION, POSTS_BY_HASHTAG, SENSOR_MINUTE, TRENDING_HOUR
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.plan.cql_types import cql_type
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.plan.results import TableSpec

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.base.transport.deployment import Horizon, Rebuild
 from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.stored_rows import ALL_TIMES, numbers
@@ -12,8 +13,6 @@ from fluvial.operations.apply.planning.changes import Change, table_effects
 from fluvial.operations.apply.planning.reasons import Findings
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.rebuild.replays import needs_written_rows
-from fluvial.pipelines.rebuild.steps import RebuildUnit
-from fluvial.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 

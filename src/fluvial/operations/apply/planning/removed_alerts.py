@@ -18,6 +18,7 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.formats.avro.schema import DatumReader, load_schema
 from fluvial.base.formats.parsing.timestamps import bucket_from_ms
 from fluvial.base.formats.row_versions import generation_of, offset_of, version_of
+from fluvial.base.query.table_scan import plain_table
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.erased import read_erased
@@ -26,8 +27,7 @@ from fluvial.base.transport.ranges import read_range
 from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.operations.apply.planning.changes import Change
-from fluvial.pipelines.alerts.check import publish_alerts
-from fluvial.pipelines.replay.arrow_rows import plain_table
+from fluvial.serving.alerts.publishing import publish_alerts
 from fluvial.serving.alerts.stored import TABLE, list_alert_ranges, read_batches_of_rule
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC, FIRING

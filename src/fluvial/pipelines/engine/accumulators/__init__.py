@@ -12,7 +12,6 @@ from fluvial.base.formats.columnar.records import I64, Column, Mask
 from fluvial.pipelines.aggregates import Aggregate, Count, OrderedAggregate, Top
 from fluvial.pipelines.aggregates.base import SketchAggregate
 from fluvial.pipelines.aggregates.named import NamedAggregates
-from fluvial.pipelines.declare.windows import Window
 from fluvial.pipelines.engine.accumulators.base import Accumulator, Context, Extent, Inputs, state_key
 from fluvial.pipelines.engine.accumulators.ordered import OrderedAccumulator
 from fluvial.pipelines.engine.accumulators.plain import PlainAccumulator
@@ -20,6 +19,7 @@ from fluvial.pipelines.engine.accumulators.rankings import RankingAccumulator
 from fluvial.pipelines.engine.accumulators.sketches import SketchAccumulator
 from fluvial.pipelines.engine.tape import Tape
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
+from fluvial.stream_apps.declare.windows import Window
 
 # So many texts that no state has any more are always tolerated.
 UNUSED_TEXTS = 4_096

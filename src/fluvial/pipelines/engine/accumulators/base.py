@@ -22,7 +22,6 @@ from fluvial.pipelines.aggregates.base import (
     SketchAggregate,
 )
 from fluvial.pipelines.aggregates.named import state_column
-from fluvial.pipelines.declare.windows import Window
 from fluvial.pipelines.engine.accumulators.methods import (
     MethodKernel,
     method_kernel,
@@ -33,6 +32,7 @@ from fluvial.pipelines.engine.layout import enlarged, grown
 from fluvial.pipelines.engine.regions import ranges
 from fluvial.pipelines.engine.tape import Tape
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
+from fluvial.stream_apps.declare.windows import Window
 
 # What a `FieldValue` is, as checkpoints have it. It is unknown before the first batch.
 UNKNOWN_VALUE, DOUBLE_VALUE, LONG_VALUE, TEXT_VALUE = range(4)

@@ -17,7 +17,6 @@ from fluvial.base.compiling import inlined, internal, non_negative, prefetch
 from fluvial.base.formats.columnar.record_arrays import Table, mapped
 from fluvial.base.formats.columnar.records import I64, Column, Mask
 from fluvial.pipelines.aggregates.base import Aggregate
-from fluvial.pipelines.declare.windows import Window
 from fluvial.pipelines.engine.accumulators.base import Context, Extent, Inputs, RecordAccumulator
 from fluvial.pipelines.engine.accumulators.methods import template_name
 from fluvial.pipelines.engine.layout import (
@@ -42,6 +41,7 @@ from fluvial.pipelines.engine.regions import (
 )
 from fluvial.pipelines.engine.tape import Tape
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
+from fluvial.stream_apps.declare.windows import Window
 
 # Two states of each key only save time: `before` has passed its first readings, and `inside` those up to some point of
 # the window that starts at `inside_start`. A number of 0 readings means that the state has to be computed again.

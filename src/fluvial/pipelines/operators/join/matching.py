@@ -16,11 +16,12 @@ from fluvial.base.formats.columnar.hashing import Interner
 from fluvial.base.formats.columnar.keys import key_spans
 from fluvial.base.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, is_null, take
 from fluvial.base.formats.row_versions import OFFSET_BITS
-from fluvial.pipelines.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH
+from fluvial.pipelines.declare.joins import MATCHED, MATCHES, UPSTREAM_IDENTITY_HASH
 from fluvial.pipelines.engine.runs import places_after, run_bounds
 from fluvial.pipelines.plan.planned import PlannedJoin
 from fluvial.pipelines.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.pipelines.repair.ranges import combine, hash_keys
+from fluvial.stream_apps.declare.topics import RIGHT_PREFIX
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch
 
 Columns = dict[str, Column]

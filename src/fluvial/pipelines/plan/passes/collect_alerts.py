@@ -5,7 +5,7 @@ Output: graph.alerts["hot"], if sensor_minute has final rows with a numeric colu
 """
 
 from fluvial.errors import PipelineError
-from fluvial.stream_apps.plan.checks import check_readable
+from fluvial.pipelines.plan.checks import check_readable
 from fluvial.stream_apps.plan.drafts import GraphDraft
 
 # The Avro types of the columns that rules can read.

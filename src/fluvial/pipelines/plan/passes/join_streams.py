@@ -7,11 +7,11 @@ Output: both topics → "fluvial.paid.join" by order_id → "fluvial.paid.repart
 from dataclasses import replace
 
 from fluvial.base.formats.avro.fields import field_kind, field_type
-from fluvial.pipelines.declare.joins import RIGHT_PREFIX, Join
+from fluvial.pipelines.declare.joins import Join
+from fluvial.pipelines.plan.checks import check_rekey
 from fluvial.pipelines.plan.join_schemas import copies_schema, copyable_fields
 from fluvial.pipelines.plan.planned import JoinSide, PlannedJoin, PlannedPipeline
-from fluvial.stream_apps.declare.topics import Topic
-from fluvial.stream_apps.plan.checks import check_rekey
+from fluvial.stream_apps.declare.topics import RIGHT_PREFIX, Topic
 from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
 
 

@@ -9,11 +9,11 @@ from dataclasses import replace
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.pipelines.declare.joins import Join
 from fluvial.pipelines.declare.pipelines import Rekey
+from fluvial.pipelines.plan.checks import check_readable
 from fluvial.pipelines.plan.join_schemas import joined_schema
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.declare.defaults import is_default
 from fluvial.stream_apps.declare.topics import JOIN_SUFFIX, Topic
-from fluvial.stream_apps.plan.checks import check_readable
 from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
 
 

@@ -15,8 +15,9 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.errors import PipelineError
 from fluvial.pipelines.aggregates import Mean, TimeWeightedMean
 from fluvial.pipelines.aggregates.named import NamedAggregates
-from fluvial.pipelines.declare.windows import AlignedWindow, Tumbling
+from fluvial.pipelines.declare.windows import Tumbling
 from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.declare.windows import AlignedWindow
 from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
 
 # The years 2000 to 2099 decide. Earlier, most zones had offsets into which not even minutes fit.

@@ -4,11 +4,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from fluvial.base.formats.columnar.records import Column, Spans
+from fluvial.base.query.table_scan import WindowRange
 from fluvial.pipelines.engine.windows import Aggregation
 from fluvial.pipelines.operators.windows.forgetting import ForgettingOffsets
 from fluvial.pipelines.operators.windows.repair.recompute import without_lateness
 from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.replay.ranges import Lateness, WindowRange
+from fluvial.pipelines.replay.ranges import Lateness
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 
 from fluvial.base.formats.columnar.record_arrays import Table
 from fluvial.base.formats.columnar.records import I64
-from fluvial.pipelines.declare.windows import Window
 from fluvial.pipelines.engine.layout import fields
 from fluvial.pipelines.repair.queue import split_entry
 from fluvial.pipelines.repair.ranges import ENDLESS
 from fluvial.stream_apps.checkpoints.snapshots import stored_field
+from fluvial.stream_apps.declare.windows import Window
 
 
 class EntryKind(IntEnum):

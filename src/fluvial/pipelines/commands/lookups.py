@@ -79,6 +79,7 @@ def load(
     """
     from fluvial.cli.import_ import parse_pairs, parse_zone_option, print_findings
     from fluvial.pipelines.lookups.new_versions import FileRules, read_files
+    from fluvial.pipelines.lookups.preparation import version_privacy
     from fluvial.pipelines.lookups.storing import compare_versions, store_versions
     from fluvial.pipelines.lookups.versions import read_history
     from fluvial.producers.convert.time_formats import check_format
@@ -87,7 +88,6 @@ def load(
     from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.input_files import input_files
     from fluvial.producers.files.text_files import check_encoding
-    from fluvial.producers.lookup_versions import version_privacy
 
     settings, catalog, lookup = _find(name)
     times = TimeRules(None if timezone is None else parse_zone_option(timezone), time_format=check_format(time_format))
@@ -131,8 +131,8 @@ def set_(
     from fluvial.cli.import_ import parse_pairs
     from fluvial.pipelines.lookups import LookupsError
     from fluvial.pipelines.lookups.new_versions import parse_version
+    from fluvial.pipelines.lookups.preparation import version_privacy
     from fluvial.pipelines.lookups.versions import effective_versions, valid_at
-    from fluvial.producers.lookup_versions import version_privacy
 
     settings, catalog, lookup = _find(name)
     texts, time_ms = parse_pairs("FIELD=VALUE", fields), _milliseconds(valid_from)
@@ -157,7 +157,7 @@ def delete(name: NameArgument, key: KeyArgument, valid_from: ValidFromOption = "
     """
     from fluvial.pipelines.declare.lookups import DELETED
     from fluvial.pipelines.lookups.new_versions import parse_version
-    from fluvial.producers.lookup_versions import version_privacy
+    from fluvial.pipelines.lookups.preparation import version_privacy
 
     settings, catalog, lookup = _find(name)
     privacy = version_privacy(settings.gateway, catalog, lookup)
@@ -229,10 +229,10 @@ def _read_history(settings: "Settings", catalog: "Catalog", lookup: "Lookup", ke
     import pyarrow as pa
     import pyarrow.compute as pc
 
+    from fluvial.pipelines.lookups.preparation import private_field
     from fluvial.pipelines.lookups.versions import read_history
     from fluvial.producers.convert.accents import list_spellings
     from fluvial.producers.convert.privacy import stored_ids
-    from fluvial.producers.lookup_versions import private_field
 
     stored = read_history(settings, lookup)
     if key is None:

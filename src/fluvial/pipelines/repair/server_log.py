@@ -17,9 +17,9 @@ from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, read_er
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.paths import local_path, object_url
 from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.repair.erased import erased_for
 from fluvial.pipelines.repair.slices import Offsets, StartRange, Surroundings
 from fluvial.settings import Settings
-from fluvial.stream_apps.log.erased import erased_for
 from fluvial.stream_apps.log.replays import REFUSED, MissingReplaysError, ReplayRecord, ReplayRecords
 from fluvial.stream_apps.log.sources import ArchiveSource, TopicSource
 from fluvial.stream_apps.plan.graph import Catalog

@@ -14,8 +14,10 @@ from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import bucket_from_ms
 from fluvial.base.transport.groups import GroupPosition
 from fluvial.errors import AuditError
+from fluvial.operations.audit.log import AuditReader
 from fluvial.operations.audit.options import AuditSelection
-from fluvial.pipelines.audit.log import AuditReader, Recomputed
+from fluvial.operations.audit.plain_reading import parse
+from fluvial.pipelines.audit.recompute import Recomputed
 from fluvial.pipelines.oracle.comparison import (
     NODE_LOCAL,
     AuditContext,
@@ -27,7 +29,6 @@ from fluvial.pipelines.oracle.comparison import (
     TableReader,
     plain,
 )
-from fluvial.pipelines.oracle.from_kafka import parse
 from fluvial.pipelines.oracle.split_windows import WindowPart
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.settings import CassandraSettings

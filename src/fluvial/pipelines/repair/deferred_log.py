@@ -47,7 +47,7 @@ class DeferredLog:
 
     def _ensure_log(self) -> RepairLog:
         if self._log is None:
-            from fluvial.services.repair_sources import ServerLog
+            from fluvial.pipelines.repair.server_log import ServerLog
 
             self._log = ServerLog(self._settings, self._catalog)
         return self._log

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
@@ -10,20 +11,31 @@ from cassandra import ReadFailure
 
 from fluvial.base.cassandra import DRIVER_ERRORS, max_in_values
 from fluvial.base.formats.columnar.arrow import arrow_array
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.base.formats.parsing.timestamps import bucket_from_ms
 from fluvial.base.query import QueryError, QueryTable
 from fluvial.base.query.cells import RawPage, decoded
 from fluvial.base.query.key_ranges import KeyRange
 from fluvial.base.query.table_reader import PAGE_ROWS, CqlSelect, KeyRangeReader, read_ahead
 from fluvial.base.query.tables import TOMBSTONES_HINT
-from fluvial.pipelines.replay.arrow_rows import plain_table
-from fluvial.pipelines.replay.ranges import WindowRange
 
 # A request costs the driver and the node more than the rows of a small partition. The node reads the partitions of one request
 # in turn, within one timeout.
 PARTITIONS_PER_REQUEST = 25
 REQUESTS_AHEAD = 16
 BATCH_ROWS = 50_000
+
+
+@dataclass(frozen=True, slots=True)
+class WindowRange:
+    """Windows that start at or after ``begin`` and before ``end`` (epoch ms)."""
+
+    begin: int
+    end: int
+
+    def holds(self, start: I64) -> Mask:
+        """Return for each window start whether the window belongs to the span."""
+        return (start >= self.begin) & (start < self.end)
 
 
 def read_rows(session: Any, table: QueryTable, span: WindowRange) -> pa.Table:
@@ -93,3 +105,18 @@ def _decoded_parts(table: QueryTable, pages: Iterable[RawPage]) -> Iterator[pa.T
             rows = 0
     arrays = decoded(undecoded, columns) if undecoded else [arrow_array([], kind) for _, kind in columns]
     yield join_arrays(arrays)
+
+
+def plain_table(table: pa.Table) -> pa.Table:
+    """Convert texts to ``string``, and times (epoch ms), booleans and integers to ``int64``."""
+    columns = []
+    for column in table.columns:
+        kind = column.type
+        if pa.types.is_large_string(kind):
+            column = column.cast(pa.string())
+        elif pa.types.is_timestamp(kind) or pa.types.is_boolean(kind) or pa.types.is_integer(kind):
+            column = column.cast(pa.int64())
+        elif pa.types.is_list(kind) and pa.types.is_large_string(kind.value_type):
+            column = column.cast(pa.list_(pa.string()))
+        columns.append(column)
+    return pa.Table.from_arrays(columns, names=table.column_names)

@@ -8,13 +8,13 @@ from fluvial.base.formats.avro.schema import SchemaSource
 from fluvial.base.formats.columnar.records import Column, Spans
 from fluvial.base.transport.registry import Registry
 from fluvial.pipelines.declare.lookups import VALID_FROM, Lookup
+from fluvial.pipelines.lookups.preparation import complete_versions, new_record_keys, version_fields, version_privacy
 from fluvial.pipelines.plan.row_schemas import version_schema
 from fluvial.producers.convert.objects import ObjectReader
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.validation import EventValidator, KeyPrefix, ValidatedBatch
 from fluvial.producers.gateway.writer_schemas import CachedSchemas
-from fluvial.producers.lookup_versions import complete_versions, new_record_keys, version_fields, version_privacy
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 
