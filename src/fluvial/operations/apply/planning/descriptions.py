@@ -13,6 +13,7 @@ from fluvial.operations.apply.planning.changes import Change, table_effects
 from fluvial.operations.apply.planning.reasons import Findings
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.rebuild.replays import needs_written_rows
+from fluvial.pipelines.rebuild.steps import RebuildUnit
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 
