@@ -14,12 +14,13 @@ from fluvial.base.transport.reading import LogReader
 from fluvial.errors import CheckpointError, StorageUnavailableError
 from fluvial.pipelines.operators.windows.in_stage import awaits_identity, identify_from
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile, arrays_of
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.worker.context import WorkerContext
 from fluvial.stream_apps.worker.moved_sources import require_same_sources
 from fluvial.stream_apps.worker.operators.protocol import ignore_progress
 from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.stream_apps.worker.stage import PartitionStage
+from fluvial.stream_apps.worker.table_starts import build_table_starter
 from fluvial.stream_apps.worker.tasks.checkpoint_writer import CheckpointWriter
 from fluvial.stream_apps.worker.tasks.first_checkpoints import list_new_steps
 from fluvial.stream_apps.worker.tasks.topic_guard import require_same_shape
@@ -52,9 +53,6 @@ class Assignment:
     # These outlast an interrupted update too: converting the copies of 0.3 may take longer than the time between two rebalances.
     _restores: dict[TP, asyncio.Task[None]] = field(default_factory=dict)
     _has_checked_other_tables: bool = False
-
-    def __post_init__(self) -> None:
-        self.checkpoints.store.segments.keep = self._keep_segment
 
     def keep_only(self, tps: frozenset[TP]) -> None:
         """Drop the partitions that are no longer assigned."""
@@ -129,14 +127,6 @@ class Assignment:
         self._loads.append(asyncio.ensure_future(asyncio.to_thread(lambda: next(groups, {}))))
         return await asyncio.shield(self._loads[-1])
 
-    def _keep_segment(self, file: StoredFile) -> Immutable:
-        # Only deployments with views load DuckDB and Arrow.
-        from fluvial.stream_apps.views.storage.segments import cache_segment
-
-        if self.context.app.should_stop:
-            raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")
-        return cache_segment(self.context.factory.settings, file)
-
     async def wait_for_restores(self) -> None:
         """Return when no partition is being restored, also not for an interrupted `update`."""
         for tp, task in list(self._restores.items()):
@@ -197,12 +187,9 @@ class Assignment:
         stage.limit.examined_before = 0  # the path of batches can look ahead
         ended_names = stage.rebuilds.list_ended_operators(snapshot)
         stage.branches = [branch for branch in stage.branches if branch.head.name not in ended_names]
-        tables = None
-        if stage.plan.tables:
-            # Only deployments with tables load DuckDB and Arrow.
-            from fluvial.stream_apps.views.deployment.table_starter import TableStarter
-
-            tables = TableStarter(stage, snapshot, self.context.factory.settings, self.context.factory.table_logs)
+        factory = self.context.factory
+        tables = build_table_starter(stage, snapshot, factory.settings, factory.table_logs)
+        if tables is not None:
             snapshot = await asyncio.to_thread(tables.add_listed, self.checkpoints.store, self._shape_of(tp))
         if seed_names := stage.rebuilds.list_missing_seeds(snapshot):
             seeds = loaded_seeds | await self._load_seeds(tp, (name for name in seed_names if name not in loaded_seeds))

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, replace
 from functools import partial
+from pkgutil import resolve_name
 from typing import Protocol
 
 import numpy as np
@@ -53,9 +54,9 @@ def decode_and_validate(
     events = decoder.decode(packed.records)
     guesses = header_values(records, GUESSED_HEADER)
     if guesses is not None and (guesses.length >= 0).any() and plan.tables and isinstance(decoder, Decoder):
-        from fluvial.stream_apps.views.routing.guesses import refuse_misrouted  # loads Arrow
-
-        events = refuse_misrouted(plan.tables[0].table, decoder, packed, events, records.offset[guesses.length >= 0])
+        step = plan.tables[0]
+        refuse_misrouted = resolve_name(step.guess_check)
+        events = refuse_misrouted(step.table, decoder, packed, events, records.offset[guesses.length >= 0])
     if oversized_rows := np.flatnonzero(packed.entries["lengths"][:, VALUE] == TOO_LARGE).tolist():
         message = "it is too large for a task topic, or for kafka.max_request_bytes"
         oversized = [RowError(row, "decode", "RecordTooLarge", message) for row in oversized_rows]

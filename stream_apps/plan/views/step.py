@@ -73,9 +73,16 @@ def describe_constraints(table: SqlTable) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class TableStep(Step):
-    """Stores the rows of a table."""
+    """Stores the rows of a table.
+
+    Attributes:
+        starter: the class that gives the table a state if a checkpoint lacks one. Like ``operator``, it is a name.
+        guess_check: likewise the function that refuses the events for which a router has guessed the wrong task.
+    """
 
     operator = "fluvial.stream_apps.views.runtime.table_operator:TableOperator"
+    starter = "fluvial.stream_apps.views.deployment.table_starter:TableStarter"
+    guess_check = "fluvial.stream_apps.views.routing.guesses:refuse_misrouted"
     graph = _GRAPH
     needs_ticks = False
     flushes_rows = False

@@ -4,7 +4,6 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from fluvial.base.transport.admin import TopicShape
 from fluvial.settings import WorkerSettings
@@ -13,14 +12,14 @@ from fluvial.stream_apps.views.deployment.first_state import Component, TableSou
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.worker.first_offsets import TableLogs
 from fluvial.stream_apps.worker.stage import PartitionStage
+from fluvial.stream_apps.worker.table_starts import Snapshot, StateStarter
 from fluvial.stream_apps.worker.tasks.topic_guard import require_same_shape
 
 log = logging.getLogger(__name__)
-Snapshot = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class TableStarter:
+class TableStarter(StateStarter):
     """Blocking. ``stage`` is not restored yet, and ``checkpoint`` is its snapshot as it was stored."""
 
     stage: PartitionStage

@@ -11,7 +11,8 @@ from fluvial.base.transport.app import VIEW_COMMIT_BURST, FetchOptions
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.fetch_pace import BACKLOG_WAIT_MS
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.errors import CorruptRecordBatchError
+from fluvial.errors import CheckpointError, CorruptRecordBatchError
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import ViewStep
 from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
@@ -68,6 +69,7 @@ class ViewTasks(WorkerExtension):
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
         self._positions: dict[TP, ConfirmedPositions] = {}
         self._cache_tasks = None
+        worker.checkpoints.store.segments.keep = self._keep_segment
         if any(plan.erasing_steps for plan in context.plans.values()):  # `fluvial apply` may add the first view
             from fluvial.stream_apps.views.scheduling.cache_tasks import CacheTasks  # loads DuckDB and Arrow
 
@@ -210,6 +212,13 @@ class ViewTasks(WorkerExtension):
         """Begin to publish the barriers that are due. An error stops the worker."""
         if barriers := self._list_barriers(FlushReason.TIMER):
             self._context.start_visit(self._context.list_states()[0], lambda _: self._publish(barriers))
+
+    def _keep_segment(self, file: StoredFile) -> Immutable:
+        from fluvial.stream_apps.views.storage.segments import cache_segment  # loads DuckDB and Arrow
+
+        if self._context.app.should_stop:
+            raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")
+        return cache_segment(self._context.factory.settings, file)
 
     async def _publish(self, barriers: list[EncodedRecords]) -> None:
         await self._publish_and_wait(barriers)
