@@ -39,7 +39,7 @@ from fluvial.base.formats.durations import HOUR_MS
 from fluvial.base.formats.record_batches import TICK_HEADER
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.partitioner import partition_for
-from fluvial.base.transport.publisher import Delivery, ProducerRecord, Publisher
+from fluvial.base.transport.publisher import Delivery, ProducerRecord, Publisher, open_publisher
 from fluvial.errors import PublishError, TransportError
 from fluvial.pipelines.plan.lineage import event_topics_of, lineage
 from fluvial.pipelines.plan.planned import PlannedPipeline
@@ -119,7 +119,7 @@ def event_clock(kafka: KafkaSettings, partitions: Mapping[str, int]) -> Callable
 
 
 async def _probe_time(kafka: KafkaSettings, topic: str) -> int:
-    async with Publisher(kafka, timeout_seconds=TIMEOUT_SECONDS) as publisher:
+    async with open_publisher(kafka, timeout_seconds=TIMEOUT_SECONDS) as publisher:
         clock = await broker_clock(publisher, topic)
     return clock()
 

@@ -23,10 +23,9 @@ from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.schema import RegistryUnavailableError
 from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns, RowError, Spans
 from fluvial.base.formats.parsing.timestamps import readable_utc
-from fluvial.base.transport.app import BatchApp, BatchTopic
+from fluvial.base.transport.app import BatchApp, BatchTopic, batch_app
 from fluvial.base.transport.background import BackgroundTasks
 from fluvial.base.transport.bad_ranges import BadRangeError
-from fluvial.base.transport.clients import DEFAULT_CLIENTS, Clients
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimits
 from fluvial.base.transport.deletions import is_deletion
 from fluvial.base.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records
@@ -36,7 +35,7 @@ from fluvial.base.transport.joined_batches import EXPANSION, read_records
 from fluvial.base.transport.lag import GroupMetrics
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.base.transport.pauses import Pauses
-from fluvial.base.transport.publisher import ProducerRecord, Publisher, traceparents
+from fluvial.base.transport.publisher import ProducerRecord, Publisher, open_publisher, traceparents
 from fluvial.base.transport.stall_clock import MeasuredPool
 from fluvial.errors import FluvialError, SinkError
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
@@ -48,7 +47,7 @@ from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
 from fluvial.sinks.tables import Columns, TableTarget, prepare_insert, replica_owner, require_expiry
 from fluvial.sinks.topic_records import TopicRecords
 from fluvial.sinks.waiting_batches import SMALL_BYTES, SMALL_RECORDS, WaitingBatches, are_small
-from fluvial.sinks.writer import SLOW_WRITE_SECONDS, CassandraWriter, Urgency
+from fluvial.sinks.writer import SLOW_WRITE_SECONDS, Urgency, create_writer
 
 log = logging.getLogger(__name__)
 
@@ -143,7 +142,6 @@ class Sink:
         limits: DeadLetterLimits | None = None,
         traces: Tracer = NO_TRACING,
         wall_ms: Callable[[], int] = lambda: int(time.time() * 1000),
-        clients: Clients = DEFAULT_CLIENTS,
     ) -> None:
         """Check the tables and prepare their statements. `close` closes the session. Blocking.
 
@@ -161,23 +159,14 @@ class Sink:
         self._settings = settings
         self._session = session
         self._wall_ms = wall_ms
-        self._clients = clients
+        clients = kafka.clients
         self._cassandra = cassandra
         self._owner: ReplicaOwner | None = replica_owner(session, cassandra.keyspace)
         self._topics = {t.name: t for t in topics}
         self._plans = self._prepare_tables(topics)
-        self.writer = CassandraWriter(
-            session, max_in_flight=settings.max_in_flight, timeout_seconds=cassandra.request_timeout_seconds,
-            clock=clients.clock, rng=clients.rng,
-        )  # fmt: skip
+        self.writer = create_writer(session, cassandra, settings.max_in_flight)
         self.writer.on_slow_progress = self._report_progress
-        self._catalogue = open_catalogue(
-            session,
-            cassandra.keyspace,
-            self._owner,
-            max_in_flight=settings.max_in_flight,
-            timeout_seconds=cassandra.request_timeout_seconds,
-        )
+        self._catalogue = open_catalogue(session, cassandra, self._owner, max_in_flight=settings.max_in_flight)
         if self._catalogue is not None:
             self._catalogue.writer.on_slow_progress = self._report_progress
             if cassandra.bulk_load:
@@ -196,7 +185,7 @@ class Sink:
         self._released = asyncio.Event()
         self._paused = False
         self._warned_expired: set[str] = set()
-        self.app: BatchApp = clients.app(
+        self.app: BatchApp = (clients.app or batch_app)(
             settings.group,
             kafka,
             topics=[BatchTopic(name) for name in self._topics or self._idle_topics],
@@ -267,7 +256,7 @@ class Sink:
         return {name: self._open_loader(plan) for name, plan in plans.items() if self._cassandra.bulk_load}
 
     def _open_loader(self, plan: InsertPlan) -> BulkLoader:
-        return BulkLoader(self._session, plan, self._cassandra.request_timeout_seconds, self._clients.clock)
+        return BulkLoader(self._session, plan, self._cassandra.request_timeout_seconds, self._kafka.clients.clock)
 
     def _warm_up(self, topic: SinkTopic, plan: InsertPlan) -> None:
         """Process an empty batch, which compiles the loops and finds errors before the first row."""
@@ -641,7 +630,7 @@ class Sink:
 
     async def _ensure_publisher(self) -> Publisher:
         if self._publisher is None:
-            self._publisher = await self.app.add_async_context(self._clients.publisher(self._kafka))
+            self._publisher = await self.app.add_async_context(open_publisher(self._kafka))
         return self._publisher
 
 

@@ -56,7 +56,7 @@ from fluvial.sinks.rows import (
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, lifetime_of, read_around_expired, select_partitions
 from fluvial.sinks.tables import replica_owner
 from fluvial.sinks.waiting_batches import SMALL_RECORDS
-from fluvial.sinks.writer import CassandraWriter
+from fluvial.sinks.writer import CassandraWriter, create_writer
 
 log = logging.getLogger(__name__)
 
@@ -323,13 +323,14 @@ def _as_bounds(times: I64, catalogued: range) -> tuple[I64, I64]:
 
 
 def open_catalogue(
-    session: Any, keyspace: str, owner: ReplicaOwner | None, *, max_in_flight: int, timeout_seconds: float
+    session: Any, cassandra: CassandraSettings, owner: ReplicaOwner | None, *, max_in_flight: int
 ) -> SeriesCatalogue | None:
     """Return the keyspace's catalogue; log a warning and return None if its table does not exist. Blocking."""
+    keyspace = cassandra.keyspace
     if CATALOGUE not in session.cluster.metadata.keyspaces[keyspace].tables:
         log.warning("keyspace %s has no table %s: run `fluvial init`", keyspace, CATALOGUE)
         return None
-    writer = CassandraWriter(session, max_in_flight=max_in_flight, timeout_seconds=timeout_seconds)
+    writer = create_writer(session, cassandra, max_in_flight)
     return SeriesCatalogue(session, keyspace, writer, owner)
 
 
@@ -406,13 +407,7 @@ def rebuild_series(
     with connected(cassandra, "write", keyspace=cassandra.keyspace) as session, asyncio.Runner() as runner:
         space = cassandra.keyspace
         tables = [describe_table(session, space, name)] if name else describe_tables(session, space)
-        catalogue = open_catalogue(
-            session,
-            space,
-            replica_owner(session, space),
-            max_in_flight=AHEAD,
-            timeout_seconds=cassandra.request_timeout_seconds,
-        )
+        catalogue = open_catalogue(session, cassandra, replica_owner(session, space), max_in_flight=AHEAD)
         if catalogue is None:
             raise QueryError(f"keyspace {space} has no catalogue of series", hint="`fluvial init` creates it")
         for table in tables:

@@ -19,6 +19,7 @@ from fluvial.base.diagnostics import metrics
 from fluvial.base.diagnostics.metrics import ArrayHistogram
 from fluvial.base.formats.columnar.records import RowError
 from fluvial.errors import SinkError
+from fluvial.settings import CassandraSettings
 from fluvial.sinks.bursts import BatchRequest, BurstSender
 from fluvial.sinks.encoded_batches import EncodedBatch, EncodedBatchProtocol, EncodedBatchRows
 from fluvial.sinks.flow_control import (
@@ -428,4 +429,13 @@ def _refused(job: _Write, error: BaseException) -> SinkError:
     return SinkError(
         f"Cassandra rejects rows of {plan.keyspace}.{plan.name}: {describe_failure(error)}",
         hint=f"{correction_for(error)}; no row was skipped, the sink continues with the same ones",
+    )
+
+
+def create_writer(session: Any, cassandra: CassandraSettings, max_in_flight: int) -> CassandraWriter:
+    """Return a writer with the timeout, the clock and the random numbers of the settings."""
+    clients = cassandra.clients
+    timeout_seconds = cassandra.request_timeout_seconds
+    return CassandraWriter(
+        session, max_in_flight=max_in_flight, timeout_seconds=timeout_seconds, clock=clients.clock, rng=clients.rng
     )

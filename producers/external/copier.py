@@ -22,8 +22,8 @@ from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.election import Election
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.gaps import AcceptedGaps
-from fluvial.base.transport.publisher import ProducerRecord, Publisher
-from fluvial.base.transport.reading import LogReader, is_topic_denied
+from fluvial.base.transport.publisher import ProducerRecord, Publisher, open_publisher
+from fluvial.base.transport.reading import LogReader, is_topic_denied, open_log_reader
 from fluvial.base.transport.transactions import TransactionalPublisher
 from fluvial.errors import CorruptRecordBatchError, FluvialError, ProvisioningError, PublishError, TransportError
 from fluvial.producers.external.bad_input import SourceLimit
@@ -192,7 +192,7 @@ class Copier:
             await announce_copied(self._kafka, self.topic, shapes[self.topic].partitions, started_ms)
 
     async def _wait_until_copied(self, shapes: Mapping[str, TopicShape], report: Callable[[int], None]) -> None:
-        async with LogReader(self._kafka, {self.source}) as reader:
+        async with open_log_reader(self._kafka, {self.source}) as reader:
             _, ends = await self._bounds(reader, shapes)
         ids = shapes[self.source].id, shapes[self.topic].id
         while True:
@@ -236,7 +236,7 @@ class Copier:
         self._converter = self._converter.without_erased(ErasedIdFilter(erasures, shapes[self.source].id))
         async with (
             TransactionalPublisher(self._kafka, self._id, timeout_seconds=TRANSACTION_SECONDS) as publisher,
-            LogReader(self._kafka, {self.source}, partition_bytes=FETCH_BYTES) as reader,
+            open_log_reader(self._kafka, {self.source}, partition_bytes=FETCH_BYTES) as reader,
         ):
             # Only now is the last transaction of the predecessor committed or aborted.
             stored = await self._read_own_position()
@@ -354,7 +354,7 @@ class Copier:
             await asyncio.Event().wait()
         while session.progress.copied_until_ms is None:  # noqa: ASYNC110 — `SourceWatermark` is pure
             await asyncio.sleep(COMMIT_SECONDS)
-        async with Publisher(self._kafka) as publisher:
+        async with open_publisher(self._kafka) as publisher:
             partitions = {self.topic: session.shapes[self.topic].partitions}
             ticker = Ticker(
                 publisher, partitions, tick_seconds=self._worker.tick_seconds, now_ms=session.progress.tick_ms
@@ -382,7 +382,7 @@ async def publish_portion(
 
 async def announce_copied(kafka: KafkaSettings, topic: str, partitions: int, until_ms: int) -> None:
     """Write one tick to each partition of a copy that has all that its source had at a time."""
-    async with Publisher(kafka) as publisher:
+    async with open_publisher(kafka) as publisher:
         instant = min(until_ms, (await broker_clock(publisher, topic))()) - DELAY_MS
         await publisher.publish_records(topic, [partition_tick(partition, instant) for partition in range(partitions)])
 

@@ -12,7 +12,7 @@ from fluvial.base.formats.avro.schema import UnknownSchemaError
 from fluvial.base.formats.columnar.records import RecordColumns, before_offset
 from fluvial.base.formats.record_batches import header_value
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.reading import LogReader, read_batches
+from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.errors import FluvialError, TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.external import Format
@@ -40,7 +40,7 @@ async def read_sample(kafka: KafkaSettings, topic: str, size: int) -> list[Recor
             f"topic {topic} does not exist", hint="give its full name; kafka.topic_prefix is not added"
         )
     batches: list[RecordColumns] = []
-    async with LogReader(kafka, {topic}, partition_bytes=FETCH_BYTES) as reader:
+    async with open_log_reader(kafka, {topic}, partition_bytes=FETCH_BYTES) as reader:
         bounds = await reader.bounds((topic, partition) for partition in range(shapes[topic].partitions))
         length = math.ceil(size / max(sum(end > first for first, end in bounds.values()), 1))
         # Compaction, tombstones and transactions leave offsets without values.

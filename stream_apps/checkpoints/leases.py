@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fluvial.base.transport.publisher import ProducerRecord, Publisher
+from fluvial.base.transport.publisher import ProducerRecord, open_publisher
 from fluvial.errors import FluvialError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.index import StoredRecord
@@ -42,7 +42,7 @@ def hold_lease(kafka: KafkaSettings, topic: str, partitions: int) -> Iterator[No
     async def write(value: bytes | None) -> None:
         records = [ProducerRecord(key, value, partition=partition) for partition in range(partitions)]
         try:
-            async with Publisher(kafka, timeout_seconds=WRITE_SECONDS) as publisher:
+            async with open_publisher(kafka, timeout_seconds=WRITE_SECONDS) as publisher:
                 await (await publisher.publish_records(topic, records))
         except FluvialError as error:
             log.warning("workers may remove files that this command reads for more than some minutes: %s", error)

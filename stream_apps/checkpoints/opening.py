@@ -5,9 +5,9 @@ import hashlib
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 
-from fluvial.base.archive.locations import file_client_at
+from fluvial.base.archive.locations import open_file_client
 from fluvial.base.transport.admin import KafkaAdmin, count_partitions
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import open_publisher
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.leases import hold_lease
@@ -45,7 +45,7 @@ def open_storage(settings: Settings, admin: KafkaAdmin) -> FileStorage | None:
     identity = (shape.id if shape else "").strip("A") or admin.metadata().cluster_id
     digest = hashlib.blake2b(f"{identity} {topic}".encode(), digest_size=6).hexdigest()
     group = settings.kafka.topic(settings.worker.group)
-    return FileStorage(url, file_client_at(url), f"{escape_name(group)}/{digest}")
+    return FileStorage(url, open_file_client(settings.clients, url), f"{escape_name(group)}/{digest}")
 
 
 def choose_grace_seconds(settings: Settings) -> float:
@@ -74,7 +74,7 @@ async def remove_unused_files(settings: Settings, offsets: Mapping[tuple[str, in
             table = await asyncio.to_thread(read_list, store.storage, folder)
             if table is not None and table.component["next_offset"] < offset:
                 outdated_lists.append(f"{folder}/{LISTS}")
-    async with Publisher(settings.kafka) as publisher:
+    async with open_publisher(settings.kafka) as publisher:
         return outdated_lists + await store.remover.purge(publisher)
 
 

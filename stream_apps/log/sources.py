@@ -18,7 +18,7 @@ from fluvial.base.archive.reader import (
 )
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.fetch import FetchedBatch, batch_of
-from fluvial.base.transport.reading import LogReader, read_batches
+from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.log.bounds import Log
 from fluvial.stream_apps.log.replays import ReplayError
@@ -56,7 +56,7 @@ class TopicSource:
         self._kafka = kafka
         self._topic = self.name = topic
         fetch_bytes = int(min(max(rate * 16, 64 << 10), fetch_bytes)) if rate else fetch_bytes
-        self._reader = LogReader(kafka, {topic}, partition_bytes=fetch_bytes)
+        self._reader = open_log_reader(kafka, {topic}, partition_bytes=fetch_bytes)
 
     async def __aenter__(self) -> "TopicSource":
         await self._reader.__aenter__()

@@ -19,11 +19,11 @@ class DeployedSubjects:
 
     def has_subject(self, subject: str) -> bool | None:
         """See `HasSubject`."""
-        from fluvial.base.transport.registry import Registry  # slow to import
+        from fluvial.base.transport.registry import open_registry  # slow to import
 
         if subject not in self._answers and not self._has_failed:
             try:
-                with Registry(self._settings) as registry:
+                with open_registry(self._settings) as registry:
                     self._answers[subject] = registry.has_subject(subject)
             except FluvialError:
                 self._has_failed = True

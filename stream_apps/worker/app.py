@@ -13,13 +13,13 @@ from typing import TypeVar
 from faust.types import TP
 
 from fluvial.base.diagnostics.traces import NO_TRACING, Tracer
-from fluvial.base.transport.app import BatchApp, BatchTopic
-from fluvial.base.transport.clients import DEFAULT_CLIENTS, Clients
+from fluvial.base.transport.app import BatchApp, BatchTopic, batch_app
 from fluvial.base.transport.erased import ErasedOffsets
 from fluvial.base.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS
+from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.assignment import Assignment
@@ -63,6 +63,8 @@ class WorkerServices:
     guard: TopicGuard | None = None
     check_stores: Callable[[], None] | None = None
     erased: ErasedOffsets = field(default_factory=dict)
+    #: None if Kafka holds the files.
+    storage: FileStorage | None = None
     #: How long unused files stay.
     grace_seconds: float = GRACE_SECONDS
 
@@ -79,7 +81,6 @@ class Worker:
         from_available: AcceptedGaps | None = None,
         *,
         traces: Tracer = NO_TRACING,
-        clients: Clients = DEFAULT_CLIENTS,
     ) -> None:
         """Create a worker; it does not connect before the app starts. ``from_available`` are accepted gaps in the log."""
         settings = factory.settings
@@ -92,7 +93,7 @@ class Worker:
             readers=lambda gap: [] if self.app.should_stop else advisor.find_readers(gap),
             can_skip=advisor.can_skip,
         )
-        self.app: BatchApp = clients.app(
+        self.app: BatchApp = (kafka.clients.app or batch_app)(
             settings.group,
             kafka,
             topics=[BatchTopic(topic, factory.partitions[topic]) for topic in factory.plans],
@@ -106,9 +107,9 @@ class Worker:
             buffered_batches=BUFFERED_BATCHES,
         )
         self.app.revision = factory.deployment.revision
-        self.context = context = WorkerContext(self.app, kafka, clients, factory, services.guard)
+        self.context = context = WorkerContext(self.app, kafka, factory, services.guard)
         self.publishers = Publishers(context)
-        store = _open_store(context, services.grace_seconds)
+        store = _open_store(context, services)
         self.checkpoints = CheckpointWriter(context, store, self.publishers.ensure_side)
         self.checkpoints.start_timers()
         self._early_checkpoints = EarlyCheckpoints(context, self.checkpoints)
@@ -251,7 +252,7 @@ class Worker:
         await self._hand_over.revoke([self.context.states[tp] for tp in tps if tp in self.context.states])
 
 
-def _open_store(context: WorkerContext, grace_seconds: float) -> CheckpointStore:
+def _open_store(context: WorkerContext, services: WorkerServices) -> CheckpointStore:
     clients = context.clients
     topic = context.kafka.topic(checkpoint_topic(context.factory.settings.group))
     store = CheckpointStore(
@@ -262,10 +263,10 @@ def _open_store(context: WorkerContext, grace_seconds: float) -> CheckpointStore
         clients.rng,
         clients.cpu_clock,
         read_segments=clients.read_segments,
-        storage=clients.storage,
+        storage=services.storage,
         clock=clients.clock,
     )
-    store.remover.grace_seconds = grace_seconds
+    store.remover.grace_seconds = services.grace_seconds
     return store
 
 

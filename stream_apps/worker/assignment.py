@@ -10,7 +10,7 @@ from typing import Any
 from faust.types import TP
 
 from fluvial.base.transport.admin import TopicShape
-from fluvial.base.transport.reading import LogReader
+from fluvial.base.transport.reading import open_log_reader
 from fluvial.errors import CheckpointError, StorageUnavailableError
 from fluvial.pipelines.operators.windows.in_stage import awaits_identity, identify_from
 from fluvial.stream_apps.checkpoints.keys import StateId
@@ -255,7 +255,7 @@ class Assignment:
         waiting = {tp: state for tp, state in self.context.states.items() if awaits_identity(state.stage)}
         if not waiting:
             return
-        async with LogReader(self.context.kafka, {tp.topic for tp in waiting}) as reader:
+        async with open_log_reader(self.context.kafka, {tp.topic for tp in waiting}) as reader:
             bounds = await reader.bounds(waiting)
         for tp, state in waiting.items():
             identify_from(state.stage, bounds[tp][1])

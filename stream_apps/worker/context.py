@@ -8,7 +8,6 @@ from faust.types import TP
 
 from fluvial.base.transport.app import BatchApp
 from fluvial.base.transport.background import BackgroundTasks
-from fluvial.base.transport.clients import Clients
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimits
 from fluvial.base.transport.pauses import Pauses
 from fluvial.settings import KafkaSettings
@@ -24,18 +23,16 @@ from fluvial.stream_apps.worker.tasks.topic_guard import TopicGuard
 class WorkerContext:
     """The clients of a worker, the revision that it runs, and its assigned partitions."""
 
-    def __init__(
-        self, app: BatchApp, kafka: KafkaSettings, clients: Clients, factory: StageFactory, guard: TopicGuard | None
-    ) -> None:
+    def __init__(self, app: BatchApp, kafka: KafkaSettings, factory: StageFactory, guard: TopicGuard | None) -> None:
         self.app = app
         self.kafka = kafka
-        self.clients = clients
+        self.clients = clients = kafka.clients
         self.factory = factory
         self.guard = guard
         #: These two also have the topics of earlier revisions, whose stages go on during a reload.
         self.plans = dict(factory.plans)
         self.partitions = dict(factory.partitions)
-        self.tasks = BackgroundTasks(app, clients.clock)
+        self.tasks = BackgroundTasks(app, clients.clock, clients.omitted_tasks)
         settings = factory.settings
         limits = DeadLetterLimits(ratio=settings.dead_letter_ratio, run=settings.dead_letter_run, passed=factory.passed)
         self.pauses = Pauses(app, self.tasks, limits, clients.clock)

@@ -11,6 +11,7 @@ from fluvial.base.transport.publisher import (
     MAX_IN_FLIGHT_RECORDS,
     Delivery,
     Publisher,
+    open_publisher,
 )
 from fluvial.stream_apps.worker.context import WorkerContext
 from fluvial.stream_apps.worker.extensions import PublisherLimits
@@ -39,7 +40,7 @@ class Publishers:
             for extension in context.extensions:
                 limits = extension.adjust_publisher(limits)
             # Gapless: a tick must not overtake records that failed before it.
-            self._main = await self._open(context.clients.publisher(context.kafka, gapless=True, **limits._asdict()))
+            self._main = await self._open(open_publisher(context.kafka, gapless=True, **limits._asdict()))
         return self._main
 
     async def ensure_side(self) -> Publisher:
@@ -48,7 +49,7 @@ class Publishers:
             context = self._context
             # The end of a bounded run waits for several round trips of each checkpoint.
             linger_ms = LINGER_MS if context.is_live else 1
-            self._side = await self._open(context.clients.publisher(context.kafka, linger_ms=linger_ms))
+            self._side = await self._open(open_publisher(context.kafka, linger_ms=linger_ms))
         return self._side
 
     async def _open(self, publisher: Publisher) -> Publisher:

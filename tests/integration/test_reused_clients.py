@@ -19,7 +19,7 @@ def test_two_clients_follow_a_topic_that_is_created_extended_and_replaced(kafka,
     other_admin = KafkaAdmin.connect(kafka)
     monkeypatch.setattr(CLIENT_POOL, "_reuse_seconds", 600)
     monkeypatch.setattr(admin, "admin_client", mock.Mock(wraps=admin_client))
-    monkeypatch.setattr(ranges, "Consumer", mock.Mock(wraps=ranges.Consumer))
+    monkeypatch.setattr(ranges, "open_consumer", mock.Mock(wraps=ranges.open_consumer))
 
     def wait_for_partitions(count):
         until(lambda: other_admin.find_partition_counts([topic]).get(topic, 0) == count, 60)
@@ -44,4 +44,4 @@ def test_two_clients_follow_a_topic_that_is_created_extended_and_replaced(kafka,
             other_admin.client.delete_topics([topic])[topic].result(60)
             wait_for_partitions(0)
     assert admin.admin_client.call_count == 1
-    assert ranges.Consumer.call_count == 1
+    assert ranges.open_consumer.call_count == 1

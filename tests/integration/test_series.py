@@ -30,6 +30,8 @@ from support.transport import fresh_topic
 
 pytestmark = pytest.mark.integration
 
+PATIENT = {"request_timeout_seconds": 60}
+
 HOUR, DAY = 3_600_000, 86_400_000
 TODAY = int(time.time() * 1000) // DAY * DAY
 MINUTES = SENSOR_MINUTE.result_topic
@@ -117,7 +119,7 @@ async def test_series_of_earlier_versions_are_listed_and_new_ones_can_be_deleted
                     f"INSERT INTO series (table_name, shard, series, {column}) VALUES (%s, %s, %s, %s) USING TIMESTAMP %s",
                     ("hashtag_minute", shard, text, day + timedelta(hours=2), written),
                 )
-        new = open_catalogue(session, tables.keyspace, None, max_in_flight=4, timeout_seconds=60)
+        new = open_catalogue(session, tables.model_copy(update=PATIENT), None, max_in_flight=4)
         assert new is not None
         assert (
             await new.write_all("hashtag_minute", [("both", "m"), ("new", "m")], *(np.repeat(h, 2) for h in hours)) == 0
@@ -143,7 +145,7 @@ async def test_tables_with_expired_rows_only_count_as_empty(tables: CassandraSet
             (now.date().replace(day=1), now),
         )
         assert non_empty_tables(session, shapes) == shapes[:1]
-        catalogue = open_catalogue(session, tables.keyspace, None, max_in_flight=4, timeout_seconds=60)
+        catalogue = open_catalogue(session, tables.model_copy(update=PATIENT), None, max_in_flight=4)
         assert catalogue is not None
         times = np.array([int(now.timestamp() * 1000)])
         for shape in shapes:
@@ -200,7 +202,7 @@ async def test_streamed_series_merge_with_written_ones(cassandra: CassandraSetti
     keys = [f"ü{number}" for number in range(SMALL_STREAM_ROWS)] + ["", "x" * 40_000]
     with shipped_tables(cassandra) as tables, connected(tables, "write", keyspace=tables.keyspace) as session:
         insert = InsertPlan(tables.keyspace, "streamed", b"", (("key", "text"),), ("key",), (), None, expires=False)
-        catalogue = open_catalogue(session, tables.keyspace, None, max_in_flight=4, timeout_seconds=60)
+        catalogue = open_catalogue(session, tables.model_copy(update=PATIENT), None, max_in_flight=4)
         catalogue.enable_bulk_loads(lambda plan: BulkLoader(session, plan, 30, time.monotonic))
         await catalogue.write_all("streamed", [keys[:1]], np.array([TODAY - DAY]), np.array([TODAY - DAY]))
         columns = {"key": spans_from_strings(keys), "time": longs([TODAY] * len(keys))}

@@ -179,7 +179,8 @@ def test_workers_keep_a_week_of_snapshots_and_report_the_backup(views, monkeypat
     monkeypatch.setattr(capture, "time", clock)
     plans = views.catalog.plans()
     context = SimpleNamespace(
-        clients=SimpleNamespace(is_simulated=True, wall_clock=clock.time),
+        clients=SimpleNamespace(wall_clock=clock.time),
+        tasks=SimpleNamespace(repeat=lambda *_: None),
         factory=SimpleNamespace(plans=plans),
         stages={topic: SimpleNamespace(plan=plan, partition=0) for topic, plan in plans.items()},
         list_unpaused_states=list,

@@ -119,7 +119,7 @@ class RestoredShop(ExpiringShop):
         await self._run_apply(PlanOptions(incomplete=True, rebuild=("balances",)))
         self._install(declare(SQL))
         await self._order(0)
-        folder = SnapshotFolder(open_backup(BACKUP))
+        folder = SnapshotFolder(open_backup(self.settings.clients, BACKUP))
         self._snapshot = folder.read(folder.list_ids()[-1])
 
     async def _advance_lists(self):
@@ -147,10 +147,10 @@ class RestoredShop(ExpiringShop):
     # --- commands
 
     def _back_up(self):
-        list(Backup(self.settings, open_backup(BACKUP)).run())
+        list(Backup(self.settings, open_backup(self.settings.clients, BACKUP)).run())
 
     def _restore(self):
-        restore = Restore(self.settings, self.catalog, open_backup(BACKUP), self._snapshot)
+        restore = Restore(self.settings, self.catalog, open_backup(self.settings.clients, BACKUP), self._snapshot)
         restore.prepare()
         plan = plan_changes(self.settings, self.catalog, restore.extend_options(PlanOptions()))
         self.trace.note("\n".join(map(str, plan.changes)))

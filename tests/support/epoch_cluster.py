@@ -84,4 +84,4 @@ class Cluster(MemoryWorker):
 
     def ask_pacer(self, now, partitions=range(PARTITIONS)):
         stages = [stage for stage in self._stages.values() if stage.partition in partitions]
-        return self.pacer.list_barriers(stages, Flush(FlushReason.TIMER, now, is_simulated=True))
+        return self.pacer.list_barriers(stages, Flush(FlushReason.TIMER, now, measures_costs=False))

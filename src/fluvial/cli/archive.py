@@ -160,10 +160,10 @@ def _row_formats(
         return {}
     from fluvial.base.archive.events import event_row_format, result_row_format
     from fluvial.base.transport.erased import read_erased_rows
-    from fluvial.base.transport.registry import Registry
+    from fluvial.base.transport.registry import open_registry
     from fluvial.stream_apps.plan.loading import load_catalog
 
-    registry = held.enter_context(Registry(settings.registry))
+    registry = held.enter_context(open_registry(settings.registry))
     catalog = load_catalog(settings)
     aggregates = {p.result_topic: p.short_form_columns for p in catalog.pipelines}
     aggregates |= {view.result_topic: () for view in catalog.views}

@@ -287,11 +287,11 @@ def _pass_bad_ranges(topics: list[str], reason: str, *, is_dry_run: bool) -> Non
 
 
 def _open_log() -> "tuple[Settings, Registry, DeadLetterLog]":
-    from fluvial.base.transport.registry import Registry
+    from fluvial.base.transport.registry import open_registry
     from fluvial.deployment.dead_letters.letters import DeadLetterLog
 
     settings = settings_for({})
-    registry = Registry(settings.registry)
+    registry = open_registry(settings.registry)
     return settings, registry, DeadLetterLog(settings.kafka, registry)
 
 

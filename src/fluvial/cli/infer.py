@@ -106,7 +106,7 @@ def infer(
         raise typer.BadParameter(f"it is for files, and {topic} is taken for a topic", param_hint=file_option)
     import asyncio
 
-    from fluvial.base.transport.registry import Registry
+    from fluvial.base.transport.registry import open_registry
     from fluvial.producers.external.change_inference import suggest_change_table
     from fluvial.producers.external.conversion import record_format
     from fluvial.producers.external.inference import CHANGES_NOTE, suggest
@@ -115,7 +115,7 @@ def infer(
     settings = settings_for({})
     batches = asyncio.run(read_sample(settings.kafka, topic, sample))
     cleanup_policy = read_cleanup_policy(settings.kafka, topic)
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         name = detect_format(topic, batches, registry.schema_type)
         if change_table := suggest_change_table(topic, record_format("debezium", registry), batches, timezone, name):
             text = _format_statements(change_table.table, change_table.table.name, change_table.view)

@@ -54,16 +54,16 @@ def verify(source: SourceArgument = None) -> None:
     settings = settings_for({})
     checker = FileChecker()
     if source:
-        _verify_backup(source, checker)
+        _verify_backup(settings, source, checker)
     else:
         _verify_storage(settings, checker)
     typer.echo(f"All files are intact: {sum(not problem for problem in checker.problems.values()):,}")
 
 
-def _verify_backup(location: str, checker: "FileChecker") -> None:
+def _verify_backup(settings: "Settings", location: str, checker: "FileChecker") -> None:
     from fluvial.operations.backups.backup import open_backup
 
-    folder = open_backup(location)
+    folder = open_backup(settings.clients, location)
     if not folder.has_marker():
         raise StorageError(f"{folder} is no backup", hint="name a folder of `fluvial storage backup`")
     lost_files = [*checker.find_lost_tables(folder), *checker.find_damaged_snapshots(folder)]
@@ -105,7 +105,8 @@ def backup(
     """
     from fluvial.operations.backups.backup import Backup, open_backup
 
-    run = Backup(settings_for({}), open_backup(target))
+    settings = settings_for({})
+    run = Backup(settings, open_backup(settings.clients, target))
     has_unprocessed_records = False
     for copied in run.run():
         for line in _describe_copy(copied):
@@ -160,7 +161,7 @@ def snapshots(source: SourceArgument = None) -> None:
     from fluvial.operations.backups.restore import open_own_storage
 
     settings = settings_for({})
-    storage = open_backup(source) if source else open_own_storage(settings)
+    storage = open_backup(settings.clients, source) if source else open_own_storage(settings)
     rows = [
         (
             summary.id,
@@ -247,7 +248,7 @@ def restore(
             raise typer.Exit
 
     settings = settings_for({})
-    folder = open_backup(source) if source else None
+    folder = open_backup(settings.clients, source) if source else None
     with hold_command_lease(settings, "fluvial storage restore"), lease_files(settings):
         _restore_registry(settings, None if yes else _confirm)
         saved = None if snapshot is None else SnapshotFolder(folder or open_own_storage(settings)).read(snapshot)

@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
 from fluvial.base.transport.admin import partition_counts
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import Publisher, open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.errors import PipelineError
 from fluvial.library.events import EventData, EventRecords, encode_events
 from fluvial.pipelines.lookups import find_lookup
@@ -84,7 +84,7 @@ class EventPublisher:
             self._publisher = None
             await self._connections.aclose()
         if self._publisher is None:
-            self._publisher = await self._connections.enter_async_context(Publisher(self._settings.kafka))
+            self._publisher = await self._connections.enter_async_context(open_publisher(self._settings.kafka))
         return self._publisher
 
     def _event_topic(self, name: str) -> str:
@@ -104,7 +104,7 @@ class EventPublisher:
         settings, catalog = self._settings, self._catalog
         check_private_fields(settings.gateway, catalog)
         partitions = partition_counts(settings.kafka, {topic})
-        with Registry(settings.registry) as registry:
+        with open_registry(settings.registry) as registry:
             if topic in catalog.event_topics:
                 validator = event_validator(
                     settings, event_topic(catalog, topic), registry, settings.gateway.pseudonyms

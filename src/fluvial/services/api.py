@@ -21,7 +21,7 @@ from fluvial.base.diagnostics import metrics
 from fluvial.base.diagnostics.metrics import MetricFamily, ServiceCollector
 from fluvial.base.output.json_values import json_rows
 from fluvial.base.query.cells import load
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.base.web.access_log import access_log, observed_logins
 from fluvial.base.web.http_server import HttpServer
 from fluvial.base.web.keys import ANONYMOUS_READER, KeyFile
@@ -81,7 +81,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
     database = Database(session, settings, catalog)
     statements = StatementRunner(database)
     try:
-        with Registry(settings.registry) as registry:
+        with open_registry(settings.registry) as registry:
             live = LiveHub(
                 ResultTopics(settings.kafka, catalog, registry), max_subscribers=api_settings.max_live,
                 queue_rows=api_settings.live_queue_rows, heartbeat_seconds=api_settings.heartbeat_seconds,

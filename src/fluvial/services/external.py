@@ -11,7 +11,7 @@ from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.avro.schema import DatumWriter, load_schema
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.gaps import AcceptedGaps
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.monitoring.health import monitored
 from fluvial.errors import FluvialError, PipelineError
 from fluvial.producers.external.positions import read_position
@@ -99,7 +99,7 @@ async def open_copiers(
     from fluvial.producers.external.conversion import new_converter
     from fluvial.producers.external.copier import Copier
 
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         parts = []
         for topic in topics:
             converter = new_converter(settings, catalog, registry, topic)

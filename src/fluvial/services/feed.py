@@ -12,8 +12,8 @@ from fluvial.base.diagnostics import metrics
 from fluvial.base.diagnostics.metrics import MetricFamily
 from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.transport.admin import admin_client, partition_counts
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import Publisher, open_publisher
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.monitoring.health import monitored
 from fluvial.deployment.provision.topics import ensure_topics, retention_ms, topic_spec
 from fluvial.errors import PublishError, SettingsError
@@ -99,7 +99,7 @@ async def run_feed(
         FluvialError: Kafka or the registry does not answer, or Kafka did not acknowledge records.
     """
     check_private_fields(settings.gateway, catalog)
-    with stop_on_signal() as stop, Registry(settings.registry) as registry:
+    with stop_on_signal() as stop, open_registry(settings.registry) as registry:
         table = await asyncio.to_thread(table_validators, settings, catalog, registry, table_name) if table_name else []
         await asyncio.to_thread(_create_topics, settings.kafka)
         if table and settings.kafka.topic(POSTS_TOPIC) not in catalog.event_topics:  # a deployment with only views
@@ -111,7 +111,7 @@ async def run_feed(
         clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)
         # Posts after a lost one would advance the watermark. The lost one would then be late when the feed reads it
         # again.
-        async with Publisher(settings.kafka, gapless=True) as publisher:
+        async with open_publisher(settings.kafka, gapless=True) as publisher:
             cursors = FeedCursors(settings.kafka, publisher)
             feeder = FeedConnector(source, posts, deletions, publisher, cursors, table=table, clock_ms=clock_ms)
             async with monitored(

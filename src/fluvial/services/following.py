@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.base.transport.groups import GroupProgress
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.errors import FluvialError
 from fluvial.services.lifecycle import digest_files
 from fluvial.settings import Settings
@@ -86,7 +86,7 @@ class _Follower:
 
 def require_registered(settings: Settings, catalog: Catalog) -> None:
     """Raise `NotAppliedError` unless the registry has the schemas of all tables. Blocking."""
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         for table in catalog.tables.values():
             if registry.registered_id(f"{table.topic}-value", catalog.schema_of(table.topic)) is None:
                 raise NotAppliedError(f"the schema of table {table.name} is not registered", hint=APPLY_HINT)

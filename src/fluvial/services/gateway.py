@@ -14,7 +14,7 @@ import grpc
 from fluvial.base.diagnostics.traces import traced
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.bulk import BulkPublisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.base.web.access_log import access_log, begin_request, observed_logins
 from fluvial.base.web.http_server import HttpServer
 from fluvial.base.web.loopback import is_loopback, loopback_only
@@ -68,7 +68,7 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
     raise_open_file_limit(2 * gateway.max_connections + SPARE_FILES)
     authenticate = authenticator(gateway)
     mappings = load_mappings(gateway.mqtt_mappings, gateway.mqtt_time_zone)
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         topics = await asyncio.to_thread(event_validators, settings, catalog, registry)
         lookups = await asyncio.to_thread(version_validators, settings, catalog, registry)
         full_names = {validator.topic for validator in topics.values()}

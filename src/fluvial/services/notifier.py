@@ -2,8 +2,8 @@
 
 from fluvial.base.formats.avro.schema import DatumWriter, load_schema
 from fluvial.base.transport.alert_consumer import AlertConsumer, AlertRecord
-from fluvial.base.transport.publisher import ProducerRecord, Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import ProducerRecord, open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.monitoring.health import monitored
 from fluvial.errors import SchemaError, SettingsError
 from fluvial.services.lifecycle import stop_on_signal
@@ -23,14 +23,14 @@ async def run_notifier(settings: Settings) -> None:
     if settings.alerts.secret("webhook_url") is None:
         raise SettingsError("alerts.webhook_url is not set", hint="set FLUVIAL_ALERTS__WEBHOOK_URL=https://…")
     dead, topic = load_schema(DEAD_LETTER), settings.kafka.topic(DEAD_LETTERS)
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         try:
             writer = DatumWriter(dead, registry.schema_id(f"{topic}-value", dead))
         except SchemaError as e:
             hint = "declare a view WITH (alert = true) or an alert rule, then run `fluvial apply`"
             raise SchemaError(e.message, hint=hint) from None
     webhook = Webhook(settings.alerts)
-    async with Publisher(settings.kafka) as publisher:
+    async with open_publisher(settings.kafka) as publisher:
 
         async def write_dead_letter(r: AlertRecord, stage: str, reason: str) -> None:
             letter = ProducerRecord(r.key, writer.write(alert_dead_letter(r, stage, reason)))

@@ -5,8 +5,8 @@ from collections.abc import Callable
 
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.transport.admin import partition_counts
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.errors import SchemaError
 from fluvial.producers.event_topics import event_topic
 from fluvial.producers.simulation import ArrivalPublisher, SimulationPlan, SimulationProgress
@@ -42,9 +42,9 @@ async def simulate(
         )
     into = event_topic(catalog, topic, EVENTS[kind])
     partition_counts(settings.kafka, {into.topic})
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         encoder = Encoder(into.schema, into.schema_id(registry))
     with stop_on_signal() as stop:
-        async with Publisher(settings.kafka) as publisher:
+        async with open_publisher(settings.kafka) as publisher:
             simulation = ArrivalPublisher(publisher, into.topic, into.key, encoder, time.monotonic)
             return await simulation.run(plan.arrivals(), speed=plan.speed, stop=stop, report=report)

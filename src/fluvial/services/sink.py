@@ -22,7 +22,7 @@ from fluvial.base.transport.erased import read_erased_rows, read_outdated
 from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.base.transport.passed_ranges import PassedRanges
 from fluvial.base.transport.publisher import ProducerRecord
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.base.transport.sink_gaps import record_sink_gap
 from fluvial.deployment.changes.former_rows import select_versions, skipping_former_rows
 from fluvial.deployment.changes.services import require_deployed
@@ -60,7 +60,7 @@ async def run_sink(
         FluvialError: the sink could not start, or failed.
     """
     async with traced(settings.traces, "sink") as tracing:
-        with Registry(settings.registry) as registry:
+        with open_registry(settings.registry) as registry:
             sink = build_sink(settings, catalog, registry, from_available, traces=tracing)
             try:
                 collectors = (*service_metrics(sink), sink.stores.collect)

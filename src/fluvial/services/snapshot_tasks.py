@@ -48,7 +48,7 @@ class SnapshotTasks(WorkerExtension):
         self._snapshot_due_at = 0.0
         self._backlog_since = math.inf
         self._last_backup: LastBackup | None = None
-        if settings.storage.url and not self._context.clients.is_simulated:
+        if settings.storage.url:
             consequence = "snapshots are neither taken nor removed for now"
             self._context.tasks.repeat("snapshots", POLL_SECONDS, self._poll, consequence)
 

@@ -3,7 +3,7 @@
 import time
 
 from fluvial.base.transport.admin import partition_counts
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.deployment.monitoring.health import monitored
 from fluvial.producers.ticks import Ticker
 from fluvial.services.lifecycle import stop_on_signal
@@ -40,7 +40,7 @@ async def run_ticker(settings: Settings, catalog: Catalog, topics: set[str] | No
         MonitoringError: watch.port is in use.
     """
     with stop_on_signal() as stop:
-        async with Publisher(settings.kafka) as publisher:
+        async with open_publisher(settings.kafka) as publisher:
             ticker = new_ticker(settings, topics or live_topics(settings, catalog), publisher)
             async with monitored(settings.watch, "ticker", ticker.not_ready_reason, ticker.collect):
                 await ticker.run(stop)

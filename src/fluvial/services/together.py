@@ -16,8 +16,8 @@ from fluvial.base.process_share import read_process_share
 from fluvial.base.transport.bad_ranges import BadRangeError
 from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.base.transport.groups import GroupPosition, GroupProgress
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.services import settings_with_only
 from fluvial.deployment.monitoring.health import ReadinessCheck, monitored
 from fluvial.pipelines.operators.alerts.corrections.service import pending_corrections
@@ -84,7 +84,7 @@ async def _run_together(
     async with (
         open_copiers(settings, catalog, from_available) as copiers,
         _worker_and_sink(settings, catalog, from_available, follow) as (worker, sink),
-        Publisher(settings.kafka) as publisher,
+        open_publisher(settings.kafka) as publisher,
     ):
         ticked_topics = live_topics(settings, catalog) if read_process_share().number == 0 else set()
         ticker = new_ticker(settings, ticked_topics, publisher)
@@ -177,7 +177,7 @@ async def _worker_and_sink(
     written_views: Sequence[str] = (),
 ) -> AsyncIterator[tuple[Worker, WatchedSink]]:
     async with traced(settings.traces, "run") as tracing:
-        with Registry(settings.registry) as registry, ExitStack() as clients:
+        with open_registry(settings.registry) as registry, ExitStack() as clients:
             with building_worker(settings, catalog, registry, from_available, tracing) as worker:
                 sink = build_sink(
                     settings_with_only(settings, written_views) if written_views else settings,

@@ -13,12 +13,11 @@ from fluvial.base.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.transport.admin import KafkaAdmin, partition_counts
 from fluvial.base.transport.app import BatchApp
-from fluvial.base.transport.clients import Clients
 from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.base.transport.erased import NOTHING_ERASED, read_erased, read_skipped_by_views
 from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.base.transport.passed_ranges import PassedRanges
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes.services import require_deployed
 from fluvial.deployment.changes.views.edits.required_columns import add_required_columns
 from fluvial.deployment.changes.views.edits.unapplied import UnappliedEdits
@@ -86,7 +85,7 @@ async def _run_worker(
     settings: Settings, catalog: Catalog, from_available: AcceptedGaps, follow: FollowRevisions
 ) -> None:
     async with traced(settings.traces, "worker") as tracing:
-        with Registry(settings.registry) as registry:
+        with open_registry(settings.registry) as registry:
             worker = build_worker(settings, catalog, registry, from_available, traces=tracing)
             async with (
                 monitored(settings.watch, "worker", worker.not_ready_reason, *service_metrics(worker)),
@@ -181,10 +180,10 @@ def building_worker(
             guard=guard,
             check_stores=partial(_check_stores, settings, catalog, deployment),
             erased=erased,
+            storage=checkpoints.storage,
             grace_seconds=choose_grace_seconds(settings),
         )
-        clients = Clients(storage=checkpoints.storage)
-        yield Worker(settings.kafka, factory, writers, services, from_available, traces=traces, clients=clients)
+        yield Worker(settings.kafka, factory, writers, services, from_available, traces=traces)
         warming_up.result()
 
 
@@ -297,4 +296,4 @@ def worker_app() -> BatchApp:
     settings = load_settings()
     set_up_logging(settings.log_level, settings.log_format, secrets_of(settings))
     require(settings, ("kafka", "registry"))
-    return build_worker(settings, load_catalog(settings), Registry(settings.registry)).app
+    return build_worker(settings, load_catalog(settings), open_registry(settings.registry)).app

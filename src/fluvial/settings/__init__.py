@@ -1,9 +1,10 @@
 """Settings: command-line flag > environment (FLUVIAL_KAFKA__BROKERS) > fluvial.toml > the local cluster's file > default.
 
 Unknown names are rejected in every source. Only the composition root (``fluvial.services`` and the command line) calls
-`load_settings`; everything else receives the section that it needs.
+`load_settings`; everything else receives the section that it needs. The sections of servers also carry the `Clients`.
 """
 
+from fluvial.settings.clients import DEFAULT_CLIENTS, Clients
 from fluvial.settings.loading import (
     CLUSTER_FILE,
     DECLARATIONS_FILE,
@@ -32,11 +33,13 @@ from fluvial.settings.services import (
 __all__ = [
     "CLUSTER_FILE",
     "DECLARATIONS_FILE",
+    "DEFAULT_CLIENTS",
     "ENV_PREFIX",
     "NOT_SETTINGS",
     "AlertSettings",
     "ApiSettings",
     "CassandraSettings",
+    "Clients",
     "Consistency",
     "GatewaySettings",
     "KafkaSettings",

@@ -150,7 +150,9 @@ def settings_from(*given: Settings | Mapping[str, Any]) -> Settings:
         items = values.model_dump(exclude_unset=True) if isinstance(values, Settings) else values
         for name, value in items.items():
             _merge(merged, _nest({name: value}))
-    return _validate([("the given settings", merged)])
+    settings = _validate([("the given settings", merged)])
+    complete = [values for values in given if isinstance(values, Settings)]
+    return settings.with_clients(complete[-1].clients) if complete else settings
 
 
 def _validate(sources: Iterable[tuple[str, Mapping[str, Any]]]) -> Settings:

@@ -4,10 +4,11 @@ import re
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Self
 
 from pydantic import Field, SecretStr, field_validator
 
+from fluvial.settings.clients import DEFAULT_CLIENTS, Clients
 from fluvial.settings.section import Section
 
 Consistency = Literal["ONE", "LOCAL_ONE", "TWO", "QUORUM", "LOCAL_QUORUM", "EACH_QUORUM", "ALL"]
@@ -24,7 +25,24 @@ def _partition_overrides(text: str) -> list[tuple[str, int]]:
     return overrides
 
 
-class KafkaSettings(Section):
+class ServerSection(Section):
+    """The settings of a server, and the clients that reach it. Those are no setting, but copies keep them."""
+
+    _clients: Clients | None = None
+
+    @property
+    def clients(self) -> Clients:
+        """The real clients, unless `with_clients` has given it others."""
+        return self._clients or DEFAULT_CLIENTS
+
+    def with_clients(self, clients: Clients) -> Self:
+        """Return a copy that has other clients."""
+        copy = self.model_copy()
+        copy._clients = None if clients is DEFAULT_CLIENTS else clients
+        return copy
+
+
+class KafkaSettings(ServerSection):
     """Connection to Kafka, and the configuration of its topics."""
 
     brokers: str = Field("127.0.0.1:9092", description="bootstrap servers, host:port, comma separated")
@@ -146,7 +164,7 @@ class KafkaSettings(Section):
         return name if name.startswith(self.topic_prefix) else self.topic_prefix + name
 
 
-class RegistrySettings(Section):
+class RegistrySettings(ServerSection):
     """The schema registry, with Confluent's API: Confluent, Karapace, Apicurio (ccompat)."""
 
     url: str = "http://127.0.0.1:8081"
@@ -175,7 +193,7 @@ class RegistrySettings(Section):
     identity_pool: str | None = Field(None, description="id of the identity pool in Confluent Cloud, for tokens")
 
 
-class CassandraSettings(Section):
+class CassandraSettings(ServerSection):
     """Connection to Cassandra, and consistency levels."""
 
     contact_points: str = Field("127.0.0.1", description="hosts, comma separated")

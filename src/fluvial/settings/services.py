@@ -1,12 +1,13 @@
 """The settings of fluvial's own services, and `Settings`, which has all sections."""
 
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Self
 
 from pydantic import Field, SecretStr, field_validator
 
 from fluvial.errors import SettingsError
 from fluvial.paths import local_path, object_url
+from fluvial.settings.clients import Clients
 from fluvial.settings.section import Section
 from fluvial.settings.servers import CassandraSettings, KafkaSettings, RegistrySettings
 
@@ -397,3 +398,13 @@ class Settings(Section):
     traces: TraceSettings = TraceSettings()
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     log_format: Literal["auto", "text", "json"] = Field("auto", description="auto: text on a terminal, otherwise JSON")
+
+    @property
+    def clients(self) -> Clients:
+        """The clients and clocks, which the sections of all servers share."""
+        return self.kafka.clients
+
+    def with_clients(self, clients: Clients) -> Self:
+        """Return a copy in which all servers have other clients."""
+        servers = {"kafka": self.kafka, "registry": self.registry, "cassandra": self.cassandra}
+        return self.model_copy(update={name: server.with_clients(clients) for name, server in servers.items()})

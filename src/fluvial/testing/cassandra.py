@@ -294,7 +294,8 @@ class SimulatedSession:
 
     def get_execution_profile(self, name: Any) -> Any:
         """Return a profile in which all nodes are local."""
-        return SimpleNamespace(load_balancing_policy=SimpleNamespace(distance=lambda _: HostDistance.LOCAL))
+        policy = SimpleNamespace(distance=lambda _: HostDistance.LOCAL)
+        return SimpleNamespace(load_balancing_policy=policy, request_timeout=None)
 
     def prepare(self, query: str) -> Any:
         return SimpleNamespace(query_id=self._cassandra.prepare(query))

@@ -18,7 +18,6 @@ from faust.types import TP
 
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.formats.record_batches import TICK_HEADER
-from fluvial.base.transport.clients import Clients
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.fetch import FetchedBatch, batch_of
 from fluvial.base.transport.messages import PlainRecord, columns_of
@@ -30,7 +29,7 @@ from fluvial.pipelines.tasks.extension import PipelineTasks
 from fluvial.pipelines.testing.alert_history import MemoryHistory
 from fluvial.pipelines.testing.repair_log import SimulatedRepairLog
 from fluvial.services.sink import ALERTS_TABLE
-from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
+from fluvial.settings import CassandraSettings, Clients, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import declared_target, result_target
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
@@ -57,6 +56,8 @@ from fluvial.testing.loop import NO_PROCESS, Process, ProcessKilled, StuckError,
 from fluvial.testing.memory import Deployment
 
 KAFKA = KafkaSettings()
+# The simulation has neither copiers nor transactions, and its scenarios decide when snapshots are taken and records deleted.
+OMITTED_TASKS = frozenset({"copiers", "transactions", "snapshots", "trimming", "task-lag"})
 KEYSPACE = "simulated"
 WORKERS_GROUP, SINKS_GROUP = "workers", "sinks"
 CHECKPOINTS = checkpoint_topic(WORKERS_GROUP)
@@ -502,13 +503,11 @@ class Simulation:
         return process
 
     def _clients(self, process: Process) -> Clients:
-        def new_publisher(
-            _: KafkaSettings, *, gapless: bool = False, linger_ms: int = 0, max_in_flight: int = 0
-        ) -> Any:
+        def new_publisher(_: KafkaSettings, *, gapless: bool, **_limits: float) -> SimulatedPublisher:
             return SimulatedPublisher(self.kafka, process, gapless=gapless)
 
         return Clients(
-            app=partial(SimulatedApp, process, self.kafka, self.group, self.fetching),  # type: ignore[arg-type]
+            app=partial(SimulatedApp, process, self.kafka, self.group, self.fetching),
             publisher=new_publisher,
             read_checkpoints=partial(self.kafka.read, CHECKPOINTS),
             read_segments=partial(self.kafka.read, SEGMENTS),
@@ -518,7 +517,9 @@ class Simulation:
             create_thread_clock=lambda: lambda: 0.0,
             view_clock=self._read_view_clock,
             read_batch=self._read_batch,
-            is_simulated=True,
+            omitted_tasks=OMITTED_TASKS,
+            measures_costs=False,
+            has_parallel_threads=False,
             wall_clock=lambda: min(self.kafka.now_ms, self._clock_limit_ms) / 1000,
             rng=random.Random(self.rng.random()),  # noqa: S311 -- repeatable
         )
@@ -559,7 +560,7 @@ class Simulation:
             alert_history=MemoryHistory(self.cassandra.read_rows, self._wait_until_written),
         )
         services = WorkerServices(extensions=(ViewTasks, pipeline_tasks))
-        worker = Worker(KAFKA, factory, d.writers, services, clients=self._clients(process))
+        worker = Worker(KAFKA.with_clients(self._clients(process)), factory, d.writers, services)
         service.app = worker.app
         self._workers.append((process, service.generation, worker))
         await worker.app.run()
@@ -575,7 +576,14 @@ class Simulation:
         ]
         session = SimulatedSession(self.cassandra, process, KEYSPACE)
         clients = self._clients(process)
-        sink = Sink(KAFKA, settings, cassandra, session, topics, wall_ms=lambda: self.kafka.now_ms, clients=clients)
+        sink = Sink(
+            KAFKA.with_clients(clients),
+            settings,
+            cassandra.with_clients(clients),
+            session,
+            topics,
+            wall_ms=lambda: self.kafka.now_ms,
+        )
         service.app = sink.app
         await sink.app.run()
 

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from fluvial.base.transport.admin import KafkaAdmin, partition_counts, partitions_of
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.base.transport.reading import LogReader, read_batches
+from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
@@ -50,7 +50,7 @@ def read_current_horizons(settings: Settings, table: SqlTable) -> list[int]:
 async def _apply_marks(
     kafka: KafkaSettings, topic: str, ranges: Mapping[int, tuple[int, int]], horizons: list[int]
 ) -> None:
-    async with LogReader(kafka, {topic}, wait_ms=FETCH_WAIT_MS) as log:
+    async with open_log_reader(kafka, {topic}, wait_ms=FETCH_WAIT_MS) as log:
         async for batch in read_batches(log, topic, ranges):
             marked_horizons = read_horizons(batch.columns()).values()
             horizons[batch.partition] = max([horizons[batch.partition], *marked_horizons])

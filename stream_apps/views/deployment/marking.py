@@ -13,8 +13,8 @@ from fluvial.base.transport.admin import KafkaAdmin, partition_counts, partition
 from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.base.transport.gaps import GapPolicy
 from fluvial.base.transport.groups import GroupProgress
-from fluvial.base.transport.publisher import ProducerRecord, Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import ProducerRecord, open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
@@ -69,7 +69,7 @@ def _route_without_workers(settings: Settings, catalog: Catalog, table: SqlTable
     with StoredTableReader(settings, catalog, table.name) as reader:
         history = reader.read_tasks()[0].table.history
     schema = catalog.schema_of(table.topic)
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         # This fails for an edit that is not applied, whose record key might select other tasks.
         registry.schema_id(f"{table.topic}-value", schema)
         route = Route(settings, registry, table, schema, history, GapPolicy(hint=lambda _: APPLY_HINT))
@@ -89,7 +89,7 @@ async def _run_router(route: "Route", ends: Mapping[int, int]) -> list[int]:
         return any(offsets.get(partition, 0) < end for partition, end in ends.items())
 
     router = Router(route, publish)
-    async with Publisher(route.settings.kafka, gapless=True) as publisher:
+    async with open_publisher(route.settings.kafka, gapless=True) as publisher:
         routing = asyncio.create_task(router.run())
         try:
             while is_behind():

@@ -33,8 +33,8 @@ from fluvial.base.transport.erased import (
     without_erased,
 )
 from fluvial.base.transport.messages import PlainRecord, columns_of
-from fluvial.base.transport.reading import LogReader, read_batches
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.reading import open_log_reader, read_batches
+from fluvial.base.transport.registry import open_registry
 from fluvial.errors import CheckpointError, ProvisioningError, TransportError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.components import ComponentFollower, StoredComponent
@@ -118,7 +118,7 @@ class StoredTableReader:
         self._workspace = open_workspace(cache_dir, worker.view_memory_mb, worker.view_disk_mb)
         self._admin = KafkaAdmin.connect(settings.kafka)
         self._resources = ExitStack()
-        self._registry = self._resources.enter_context(Registry(settings.registry))
+        self._registry = self._resources.enter_context(open_registry(settings.registry))
         self._avro_schema = catalog.schema_of(self._topic)
         self._decoder = Decoder(self._avro_schema, self._registry)
         self._deployment = DeploymentRecord(worker.generation)
@@ -390,7 +390,7 @@ class StoredTableReader:
                     self._ahead[pack.partition] = self._apply(partition, records, lambda _: self.check())
 
     async def _read_log(self, ranges: Mapping[int, tuple[int, int]], observe: Callable[[TableUpdate], None]) -> None:
-        async with LogReader(self._settings.kafka, {self._topic}, wait_ms=FETCH_WAIT_MS) as log:
+        async with open_log_reader(self._settings.kafka, {self._topic}, wait_ms=FETCH_WAIT_MS) as log:
             async for batch in read_batches(log, self._topic, ranges):
                 self.check()
                 _, end = ranges[batch.partition]

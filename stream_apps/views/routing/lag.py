@@ -33,8 +33,7 @@ class TaskLag(WorkerExtension):
         self._context = worker.context
         self._settings = settings
         self._lags: Mapping[str, float] = {}
-        if not self._context.clients.is_simulated:
-            self._context.tasks.repeat("task-lag", POLL_SECONDS, self._measure, "fluvial_task_lag is outdated")
+        self._context.tasks.repeat("task-lag", POLL_SECONDS, self._measure, "fluvial_task_lag is outdated")
 
     def collect_metrics(self) -> Iterable[MetricFamily]:
         lags = self._lags

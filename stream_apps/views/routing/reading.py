@@ -8,7 +8,13 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from fluvial.base.formats.columnar.records import I64, RecordColumns, before_offset
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.reading import POLL_SECONDS, SILENCE_SECONDS, LogReader, UncommittedReader, read_batches
+from fluvial.base.transport.reading import (
+    POLL_SECONDS,
+    SILENCE_SECONDS,
+    UncommittedReader,
+    open_log_reader,
+    read_batches,
+)
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.routing.merging import Merged, RecordMerge
@@ -43,7 +49,7 @@ class MergeReader:
         self.parse: Callable[[FetchedBatch], tuple[RecordColumns, I64 | None]] = _parse_records
         self.merge = RecordMerge(topic, first_offsets)
         partition_bytes = max(FETCH_BYTES // max(len(first_offsets), 2), MIN_PARTITION_BYTES)
-        self.log = LogReader(kafka, {topic}, partition_bytes=partition_bytes, wait_ms=FETCH_WAIT_MS)
+        self.log = open_log_reader(kafka, {topic}, partition_bytes=partition_bytes, wait_ms=FETCH_WAIT_MS)
 
     @property
     def open_transactions(self) -> dict[PartitionId, int]:

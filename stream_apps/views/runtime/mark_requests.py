@@ -85,7 +85,7 @@ class MarkRequests:
         """Return whether the timer has fired since its last mark, and late enough for the cost of its last refresh."""
         if not self._timer.starts_epochs and runner.input.is_local and not can_continue(runner):
             return False
-        return self._timer.now > runner.marked_at + (0.0 if self._timer.is_simulated else _choose_rest(runner))
+        return self._timer.now > runner.marked_at + (_choose_rest(runner) if self._timer.measures_costs else 0.0)
 
     def _needs_memory_mark(self, runner: ViewRunner) -> bool:
         """Return whether this worker's memory limit cannot wait for the next mark. Barriers may be those of other workers."""

@@ -22,7 +22,7 @@ from fluvial.base.transport.deployment import APPLY_HINT, Rebuild, read_deployme
 from fluvial.base.transport.erased import read_outdated, select_records
 from fluvial.base.transport.messages import columns_of
 from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.errors import StorageError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.storage import FileStorage
@@ -99,7 +99,7 @@ class RowHistory:
     def read_topic(self, add: AddEntries) -> None:
         """Pass on the entries in the `unsaved_ranges`."""
         if any(begin < end for begin, end in self.unsaved_ranges.values()):
-            with Registry(self.settings.registry) as registry:
+            with open_registry(self.settings.registry) as registry:
                 asyncio.run(self._read_topic(registry, add))
 
     @contextmanager
@@ -221,7 +221,7 @@ def _read_newest_layout(settings: Settings, view: str, log: Log, generation: int
         records = columns_of(topic, 0, (record for _, record in reader.read_first(last_offsets)), 0)
     if not len(records):
         return None
-    with Registry(settings.registry) as registry, suppress(UnknownSchemaError):
+    with open_registry(settings.registry) as registry, suppress(UnknownSchemaError):
         version_reader = _VersionReader(view, registry)
         versions, schema_ids = version_reader.read(records)
         # A rebuild deletes the former rows with its own schema.

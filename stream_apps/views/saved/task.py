@@ -30,7 +30,8 @@ class RowSaver(WorkerExtension):
     def __init__(self, worker: Worker, settings: Settings) -> None:
         self._context = worker.context
         self._settings = settings
-        if self._context.clients.storage is not None:
+        self._storage = worker.checkpoints.store.storage
+        if self._storage is not None:
             self._context.tasks.repeat("saved-rows", SAVE_SECONDS, self._save_own_views, _CONSEQUENCE)
 
     async def save_all_views(self) -> None:
@@ -49,7 +50,7 @@ class RowSaver(WorkerExtension):
 
     async def _save(self, views: Collection[PlannedView], many_records: float) -> None:
         """``many_records`` is infinite in a backfill, which optional rows must not delay. The first scan saves them then."""
-        storage = self._context.clients.storage
+        storage = self._storage
         if storage is None or not views:
             return
         stop = threading.Event()

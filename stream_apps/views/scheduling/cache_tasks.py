@@ -87,7 +87,7 @@ class CacheTasks:
 
     def on_batch(self) -> None:
         """Begin to compress files. If many wait for their upload, begin a checkpoint, whatever CPU time that takes."""
-        if self._cache.can_compress_ahead and not self._context.clients.is_simulated:
+        if self._cache.can_compress_ahead and self._context.clients.has_parallel_threads:
             self._compressing.fire()
         if self._exceeds(CHECKPOINT_AT_SHARE):
             self._checkpoint.fire()

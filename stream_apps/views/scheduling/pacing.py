@@ -223,7 +223,7 @@ class EpochPacer:
             return now >= max(pace.involved_at, pace.advanced_at) + FIRST_RETRY_SECONDS
         last_place = own[0].view.nodes[-1].traits.place
         is_leader = any(progress.place == last_place and progress.partition == 0 for progress in own)
-        rest_seconds = 0.0 if request.is_simulated else max(progress.rest_seconds for progress in own)
+        rest_seconds = max(progress.rest_seconds for progress in own) if request.measures_costs else 0.0
         return now >= max(pace.started_at + rest_seconds, pace.finished_at) + (0 if is_leader else FOLLOWER_SECONDS)
 
     def _encode(self, topic: str, generations: Mapping[str, int], epoch: int) -> EncodedRecords:

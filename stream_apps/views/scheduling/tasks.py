@@ -44,6 +44,7 @@ BATCH_DELAY_SECONDS = 0.15
 FLUSH_SECONDS = 0.18
 # How often views are flushed without spare time.
 BUSY_FLUSH_SECONDS = 1.0
+_COPIER_TASK = "copiers"
 _NO_MARKS = "views are not refreshed, or events do not expire"
 _LATE_COMMITS = "the events of a transaction may appear one commit late"
 _UNKNOWN_COPIER = "views with now() wait until the progress of the copier is known"
@@ -74,9 +75,8 @@ class ViewTasks(WorkerExtension):
             from fluvial.stream_apps.views.scheduling.cache_tasks import CacheTasks  # loads DuckDB and Arrow
 
             context.tasks.repeat("marks", BUSY_FLUSH_SECONDS, self._write_marks, _NO_MARKS)
-            if not context.clients.is_simulated:  # the simulation has neither copiers nor transactions
-                context.tasks.repeat("transactions", BUSY_FLUSH_SECONDS, self._mark_in_advance, _LATE_COMMITS)
-                context.tasks.repeat("copiers", POLL_SECONDS, self._poll_copiers, _UNKNOWN_COPIER)
+            context.tasks.repeat("transactions", BUSY_FLUSH_SECONDS, self._mark_in_advance, _LATE_COMMITS)
+            context.tasks.repeat(_COPIER_TASK, POLL_SECONDS, self._poll_copiers, _UNKNOWN_COPIER)
             self._cache_tasks = CacheTasks(worker)
             worker.app.standby_hint = "raise worker.parallelism and run `fluvial apply`"
             worker.app.early_commit.burst = VIEW_COMMIT_BURST
@@ -227,12 +227,12 @@ class ViewTasks(WorkerExtension):
 
     def _list_barriers(self, reason: FlushReason) -> list[EncodedRecords]:
         clients = self._context.clients
-        request = Flush(reason, clients.clock(), clients.is_simulated)
+        request = Flush(reason, clients.clock(), clients.measures_costs)
         earliest_ms = self._broker_clock.read_ms()
         waiting_views: set[str] = set()
         if reason is not FlushReason.TIMER:  # a bounded run has not copied what came later, and must end
             earliest_ms = min(earliest_ms, self._started_ms)
-        elif not clients.is_simulated:
+        elif _COPIER_TASK not in clients.omitted_tasks:
             waiting_views = self._copiers.list_waiting_views(self._list_clock_views())
         stages = self._context.stages.values()
         expiry_marks = self._expiry_pacer.list_marks(stages, self._context.partitions, earliest_ms)

@@ -34,8 +34,7 @@ class TopicTrimmer(WorkerExtension):
     def __init__(self, worker: Worker, settings: Settings) -> None:
         self._context = worker.context
         self._settings = settings
-        if not self._context.clients.is_simulated:
-            self._context.tasks.repeat("trimming", TRIM_SECONDS, self._trim, _CONSEQUENCE)
+        self._context.tasks.repeat("trimming", TRIM_SECONDS, self._trim, _CONSEQUENCE)
 
     async def _trim(self) -> None:
         plans = [stage.plan for stage in self._context.stages.values() if stage.partition == 0]

@@ -104,7 +104,7 @@ class BatchPath:
         takes_turns = stage.plan.views and are_small_and_live(self._context, [batch])
         while True:
             try:
-                if takes_turns and not self._context.clients.is_simulated:
+                if takes_turns and self._context.clients.has_parallel_threads:
                     return await self.threads.run_alone(run_stage)
                 return await self.threads.run(run_stage)
             except SuspectBatchError as suspicion:
@@ -130,7 +130,7 @@ class BatchPath:
             self._choose_fetch_size(batch, records)
         span = self._start_span(batch, records) if self._traces.on else None
         try:
-            is_alone = self._context.clients.is_simulated or are_small_and_live(self._context, [batch])
+            is_alone = not self._context.clients.has_parallel_threads or are_small_and_live(self._context, [batch])
             with self.watching(stage), nullcontext() if is_alone else offer_threads(self.threads.pool):
                 out = method(stage, records, batch.log_end)
             output = self.encode(stage, out)

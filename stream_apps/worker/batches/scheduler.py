@@ -183,7 +183,7 @@ class BatchScheduler:
 
     def _is_worth_decoding_ahead(self, stage: PartitionStage, batches: Sequence[FetchedBatch]) -> bool:
         """In the backlog of a table with one partition, the second thread is idle while the rows are stored."""
-        if not stage.plan.tables or len(batches) > 1 or self._context.clients.is_simulated:
+        if not stage.plan.tables or len(batches) > 1 or not self._context.clients.has_parallel_threads:
             return False
         [batch] = batches
         return self._context.partitions[batch.topic] == 1 and stage.live_offset < batch.next_offset < batch.log_end

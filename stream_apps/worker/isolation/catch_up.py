@@ -19,7 +19,7 @@ from faust.types import TP
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.gaps import Gap, GapPolicy, MissingOffsetsError
 from fluvial.base.transport.joined_batches import join_batches
-from fluvial.base.transport.reading import SINGLE_BATCH_BYTES, LogReader, read_batch
+from fluvial.base.transport.reading import SINGLE_BATCH_BYTES, LogReader, open_log_reader, read_batch
 from fluvial.errors import TransportError
 from fluvial.stream_apps.worker.context import WorkerContext
 from fluvial.stream_apps.worker.stage import PartitionStage
@@ -80,7 +80,7 @@ class CatchUpReader(AbstractAsyncContextManager["CatchUpReader"]):
         while stages and self._app.failure is None:
             topics = {tp.topic for tp in stages}
             try:
-                async with LogReader(self._context.kafka, topics, partition_bytes=FETCH_BYTES) as reader:
+                async with open_log_reader(self._context.kafka, topics, partition_bytes=FETCH_BYTES) as reader:
                     await self._seek(reader, stages)
                     await self._read(reader, stages)
             except MissingOffsetsError as e:

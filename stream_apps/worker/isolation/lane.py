@@ -157,7 +157,7 @@ class Lane:
         """Let its views ask for the refreshes that are due."""
         if self._stage is not None and not self.has_ended and not self._main_stage.is_backlog:
             clients = self._context.clients
-            output = self._stage.flush(Flush(FlushReason.TIMER, clients.clock(), clients.is_simulated))
+            output = self._stage.flush(Flush(FlushReason.TIMER, clients.clock(), clients.measures_costs))
             await self._publish(self._path.encode(self._stage, output))
 
     async def return_views(self) -> None:

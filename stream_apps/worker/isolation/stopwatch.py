@@ -10,12 +10,11 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fluvial.base.diagnostics.function_waits import FunctionWaits, count_waits_in
-
-if TYPE_CHECKING:
-    from fluvial.base.transport.clients import Clients
+from fluvial.base.transport.stall_clock import create_cpu_clock
+from fluvial.settings import Clients
 
 # A lap that takes more time is long.
 LONG_LAP_SECONDS = 0.2
@@ -57,7 +56,7 @@ class Stopwatch:
         interrupted: for each interrupted view, the one whose statement it was.
     """
 
-    def __init__(self, clients: "Clients") -> None:
+    def __init__(self, clients: Clients) -> None:
         _ignore_compilation()
         self._clients = clients
         self.long_laps: list[tuple[str, float]] = []
@@ -108,7 +107,7 @@ class Stopwatch:
     def _adjustable_lap(self) -> _Lap | None:
         # A simulated clock is random. Reading it for an adjustment would make a run depend on what is loaded or cached.
         lap = self._lap
-        return None if lap is None or lap.is_suspended or self._clients.is_simulated else lap
+        return None if lap is None or lap.is_suspended or not self._clients.measures_costs else lap
 
     def restart_lap(self) -> None:
         """Forget the time of the lap so far."""
@@ -135,7 +134,7 @@ class Stopwatch:
 
     def _read_clocks(self, view: str) -> _Lap:
         clients = self._clients
-        watched_clock = clients.create_thread_clock()
+        watched_clock = (clients.create_thread_clock or create_cpu_clock)()
         return _Lap(view, watched_clock, clients.view_clock(), watched_clock(), clients.clock())
 
     def _start_lap(self, view: str) -> _Lap:
@@ -143,7 +142,7 @@ class Stopwatch:
         if (former := self._lap) is not None:  # a function in a statement may load a kernel
             lap.interrupt = former.interrupt
         self._laps[threading.get_ident()] = lap
-        count_waits_in(None if self._clients.is_simulated else lap.waits)
+        count_waits_in(lap.waits if self._clients.measures_costs else None)
         return lap
 
     def interrupt_after(self, limit_seconds: float) -> None:

@@ -147,7 +147,7 @@ class ViewIsolation:
     @property
     def _has_one_view(self) -> bool:
         """Such a view holds back nothing, and is faster in the worker's own threads."""
-        return len(self._list_steps()) == 1 and not self._context.clients.is_simulated
+        return len(self._list_steps()) == 1 and self._context.clients.has_parallel_threads
 
     def _take_laps(self, partition: _Partition, stopwatch: Stopwatch, allowance_seconds: float) -> None:
         if stopwatch.long_laps and self._has_one_view:

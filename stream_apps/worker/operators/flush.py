@@ -23,8 +23,8 @@ class Flush:
 
     reason: FlushReason
     now: float = 0.0
-    #: Then no measured time may decide what is due, or a seed would not repeat its run.
-    is_simulated: bool = False
+    #: If not, no measured time may decide what is due; see `Clients`.
+    measures_costs: bool = True
     #: If not, views only continue the work that they have begun.
     starts_epochs: bool = True
 

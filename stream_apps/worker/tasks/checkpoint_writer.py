@@ -210,7 +210,7 @@ class CheckpointWriter:
                 snapshot[NEWEST_MS] = state.stage.newest_ms
                 if state.stage.plan.erasing_steps:
                     snapshot[SEAL] = state.seal
-                if state.stage.usage.meters and not self.context.clients.is_simulated:  # a seed must decide all bytes
+                if state.stage.usage.meters and self.context.clients.measures_costs:
                     snapshot[USAGE] = state.stage.usage.report()
                 stalled = time.perf_counter() - since
                 covered = set(state.unfinished)

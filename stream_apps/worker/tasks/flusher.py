@@ -42,7 +42,7 @@ class Flusher:
             if stage.has_restored_copies:
                 await self._path.threads.run(self._join_views, stage)
             now = state.flushed_at = self._context.clients.clock()
-            request = Flush(FlushReason.TIMER, now, self._context.clients.is_simulated, starts_epochs)
+            request = Flush(FlushReason.TIMER, now, self._context.clients.measures_costs, starts_epochs)
             if any(step.flushes_rows and isinstance(step, kind or Step) for step in stage.plan.steps):
                 output = await self._path.threads.run(copy_context().run, self._flush, stage, request, kind)
             else:  # waiting for a thread would take far longer

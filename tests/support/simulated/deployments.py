@@ -1,7 +1,7 @@
 """A whole deployment on simulated servers: services that start as in production, and commands that run unchanged.
 
-Only the clients of Kafka, the registry and Cassandra are replaced, and the clock. They are replaced in all modules of fluvial,
-so that the simulation does not depend on which module talks to a server.
+The settings carry simulated clients of Kafka, the registry and Cassandra. `_list_replacements` has the clock, and the
+functions that need a real process.
 """
 
 import asyncio
@@ -19,23 +19,12 @@ from typing import Any
 
 import pytest
 from cassandra import ConsistencyLevel
-from cassandra.concurrent import execute_concurrent_with_args
-from confluent_kafka import Consumer, Producer
-from confluent_kafka.admin import AdminClient
 from faust.types import TP
 
 import fluvial
-from fluvial.base.cassandra import connect
 from fluvial.base.formats.division import Division
-from fluvial.base.query.cells import execute_raw
-from fluvial.base.transport.clients import Clients
 from fluvial.base.transport.deployment import decode_deployment, deployment_topic
 from fluvial.base.transport.gaps import MissingOffsetsError
-from fluvial.base.transport.group_kinds import request_protocols
-from fluvial.base.transport.group_members import request_description
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.reading import LogReader
-from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import settle_division
@@ -47,16 +36,13 @@ from fluvial.services.reloading import FollowRevisions, Reload, Reloader, Revisi
 from fluvial.services.sink import build_sink
 from fluvial.services.warm_up import warm_up
 from fluvial.services.worker import build_worker, reload_worker
-from fluvial.settings import Settings
-from fluvial.sinks.app import Sink
-from fluvial.sinks.writer import CassandraWriter
+from fluvial.settings import Clients, Settings
 from fluvial.stream_apps.checkpoints.format import decode_manifest
 from fluvial.stream_apps.checkpoints.leases import hold_lease
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import reload_sql_files
 from fluvial.stream_apps.views.deployment.table_reader import _run_to_end
 from fluvial.stream_apps.views.routing.positions import router_group
-from fluvial.stream_apps.worker.app import Worker
 from fluvial.testing.app import SimulatedApp
 from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.kafka import NetworkConditions, SimulatedPublisher
@@ -289,25 +275,26 @@ class SimulatedDeployment(Simulation):
         app.topic_ids = dict(self.brokers.topic_ids)
         return app
 
-    def _new_publisher(
-        self, settings: Any, *, gapless: bool = False, linger_ms: int = 0, max_in_flight: int = 0
-    ) -> SimulatedPublisher:
+    def _new_publisher(self, settings: Any, *, gapless: bool, **limits: float) -> SimulatedPublisher:
         return SimulatedPublisher(self.kafka, current_process(), gapless=gapless)
+
+    def _create_clients(self) -> Clients:
+        return replace(
+            self._clients(None),
+            app=self._new_app,
+            publisher=self._new_publisher,
+            kafka_admin=partial(kafka_clients.SimulatedAdmin, self.brokers),
+            kafka_consumer=partial(kafka_clients.SimulatedConsumer, self.brokers),
+            kafka_producer=partial(kafka_clients.SimulatedProducer, self.brokers),
+            log_reader=partial(kafka_clients.SimulatedLogReader, self.brokers, self.fetching),
+            describe_group=partial(kafka_clients.describe_group, self.brokers),
+            list_group_protocols=partial(kafka_clients.list_group_protocols, self.brokers),
+            registry=lambda settings, **options: self.registry,
+            cassandra=partial(cql_session.CqlSession, self.cassandra),
+        )
 
     def _list_replacements(self) -> dict[Any, Any]:
         return {
-            AdminClient: partial(kafka_clients.SimulatedAdmin, self.brokers),
-            Consumer: partial(kafka_clients.SimulatedConsumer, self.brokers),
-            Producer: partial(kafka_clients.SimulatedProducer, self.brokers),
-            LogReader: partial(kafka_clients.SimulatedLogReader, self.brokers, self.fetching),
-            request_description: partial(kafka_clients.describe_group, self.brokers),
-            request_protocols: partial(kafka_clients.list_group_protocols, self.brokers),
-            Publisher: self._new_publisher,
-            Registry: lambda settings: self.registry,
-            connect: partial(cql_session.CqlSession, self.cassandra),
-            execute_raw: cql_session.execute_raw,
-            execute_concurrent_with_args: cql_session.execute_concurrent_with_args,
-            CassandraWriter: partial(CassandraWriter, clock=self.loop.time, rng=self.rng),
             time: blocking.VirtualTime(self.kafka),
             _run_to_end: blocking.wait_for,
             reload_sql_files: lambda settings, catalog: self.catalog,
@@ -321,14 +308,11 @@ class SimulatedDeployment(Simulation):
 
     @contextmanager
     def _simulated_clients(self) -> Iterator[None]:
-        clients = replace(self._clients(None), app=self._new_app, publisher=self._new_publisher)
-        replacements = self._list_replacements() | {Clients: partial(replace, clients)}
+        self.settings = self.settings.with_clients(self._create_clients())
         with pytest.MonkeyPatch.context() as patch:
-            for original, replacement in replacements.items():
+            for original, replacement in self._list_replacements().items():
                 for module, name in _find_references(original):
                     patch.setattr(module, name, replacement)
-            for service in (Worker, Sink):
-                patch.setitem(service.__init__.__kwdefaults__, "clients", clients)
             # Each request draws a delay. With one for any number of topics, the course of a seed does not depend on this limit.
             patch.setattr("fluvial.base.transport.admin.MANY_TOPICS", 0)
             patch.setattr(asyncio, "run", blocking.wait_for)
@@ -347,6 +331,6 @@ def _find_references(original: Any) -> list[tuple[ModuleType, str]]:
 
 @functools.cache
 def _import_all() -> list[ModuleType]:
-    """A module that is first imported during a run would get real clients, or keep the simulated ones."""
+    """A module that is first imported during a run would get the originals, or keep the replacements."""
     names = [module.name for module in pkgutil.walk_packages(fluvial.__path__, "fluvial.")]
     return [importlib.import_module(name) for name in names if name != "fluvial.__main__"]

@@ -3,6 +3,7 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,11 +12,11 @@ from unittest import mock
 
 from faust.types import TP
 
-from fluvial.base.archive.locations import file_client_at
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.apply.run import Application
+from fluvial.settings import Clients
 from fluvial.sinks.tables import declared_target
 from fluvial.stream_apps.checkpoints import removal
 from fluvial.stream_apps.checkpoints.index import StoredRecord
@@ -70,9 +71,11 @@ class SqlDeployment(SimulatedDeployment):
         with TemporaryDirectory() as self._cache_dir, mock.patch.object(removal, "SURVEY_SECONDS", SURVEY_SECONDS):
             super().run()
 
+    def _create_clients(self) -> Clients:
+        return replace(super()._create_clients(), file_client=lambda *location: self.store)
+
     def _list_replacements(self) -> dict[Any, Any]:
         return super()._list_replacements() | {
-            file_client_at: lambda *location: self.store,
             choose_grace_seconds: lambda settings: GRACE_SECONDS,
             open_workspace: self._open_workspace,
         }

@@ -26,7 +26,7 @@ from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.gaps import AcceptedGaps, Gap
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.reading import LogReader, OffsetGoneError
+from fluvial.base.transport.reading import LogReader, OffsetGoneError, open_log_reader
 from fluvial.settings import KafkaSettings
 
 
@@ -172,7 +172,7 @@ class Archiver:
             for topic, rows in self._rows.items():
                 if rows.content != RECORDS:
                     await self._in_thread(show_new_columns, self._storage, topic, rows.schema, self._partitions)
-            async with LogReader(self._kafka, self.archived) as reader:
+            async with open_log_reader(self._kafka, self.archived) as reader:
                 try:
                     await self._begin(reader)
                     await self._copy(reader, stop, follow)

@@ -17,7 +17,7 @@ from fluvial.base.formats.columnar.records import EVERY_PARTITION, I64, RecordCo
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.erased import read_erased, read_outdated, select_records, without_erased
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.reading import LogReader, read_batches
+from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.settings import KafkaSettings
 
 _SCHEMA = RECORD.remove(RECORD.get_field_index("timestamp_type"))
@@ -86,7 +86,7 @@ async def compare_with_log(
     erased = await asyncio.to_thread(read_erased, kafka, list(found))
     outdated = await asyncio.to_thread(read_outdated, kafka, list(found))
     places = selected_partitions(counts, partitions)
-    async with LogReader(kafka, found) as reader:
+    async with open_log_reader(kafka, found) as reader:
         bounds = await reader.bounds(places)
         ranges: dict[str, dict[int, tuple[int, int]]] = {topic: {} for topic in topics}
         for place in places:

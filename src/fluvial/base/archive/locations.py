@@ -8,6 +8,7 @@ from fluvial.base.archive.objects import FileClient, ObjectClient, ObjectStorage
 from fluvial.base.archive.profiles import choose_profile
 from fluvial.base.archive.storage import ArchiveStorage
 from fluvial.paths import local_path, object_url
+from fluvial.settings import Clients
 
 
 def storage_at(location: str | Path | ArchiveStorage) -> ArchiveStorage:
@@ -27,6 +28,11 @@ def file_client_at(location: str, folder: str = "") -> FileClient:
     """Return the client of a directory or URL; otherwise like `storage_at`. With ``folder``, it has the profile of that."""
     url = object_url(location)
     return _open_client(url, f"{url}/{folder}") if url else DirectoryClient(local_path(location).absolute())
+
+
+def open_file_client(clients: Clients, location: str, folder: str = "") -> FileClient:
+    """Return what `file_client_at` does, or its substitute."""
+    return (clients.file_client or file_client_at)(location, folder)
 
 
 def _open_client(url: str, used_url: str) -> ObjectClient:

@@ -122,6 +122,10 @@ def connect(settings: CassandraSettings, purpose: Purpose, *, keyspace: str | No
     Raises:
         CassandraError: no contact point responds, credentials or data centre are wrong, or the keyspace is missing.
     """
+    return (settings.clients.cassandra or _connect_driver)(settings, purpose, keyspace=keyspace)
+
+
+def _connect_driver(settings: CassandraSettings, purpose: Purpose, *, keyspace: str | None) -> Any:
     where = f"{settings.contact_points} port {settings.port}"
     if settings.secure_connect_bundle is not None:
         where = f"the address in {settings.secure_connect_bundle}"

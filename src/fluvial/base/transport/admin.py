@@ -78,7 +78,8 @@ _ADMIN_OPTIONS = {
 
 def admin_client(kafka: KafkaSettings, options: Mapping[str, Any] | None = None) -> AdminClient:
     """Return an admin client with additional librdkafka options. Keep a reference until its responses have arrived."""
-    return AdminClient({**librdkafka_config(kafka), **_ADMIN_OPTIONS, **(options or {})})
+    create = kafka.clients.kafka_admin or AdminClient
+    return create({**librdkafka_config(kafka), **_ADMIN_OPTIONS, **(options or {})})
 
 
 class KafkaRequestError(TransportError):
@@ -271,7 +272,8 @@ class KafkaAdmin:
         leaderless_partitions = self._list_leaderless(_OFFSETS_TOPIC)
         brokers = [(broker.host, broker.port) for broker in self.metadata().brokers.values()]
         with kafka_errors("list all groups"):
-            protocols = request_protocols(self.kafka, brokers, self.timeout_seconds)
+            request = self.kafka.clients.list_group_protocols or request_protocols
+            protocols = request(self.kafka, brokers, self.timeout_seconds)
         # A broker that is known to be down is not asked.
         if leaderless_partitions := leaderless_partitions | self._list_leaderless(_OFFSETS_TOPIC):
             raise TransportError(
@@ -306,7 +308,8 @@ class KafkaAdmin:
         while True:
             try:
                 with kafka_errors(f"read the members of group {group}"):
-                    return request_description(self.kafka, group, min(attempt_seconds, self.timeout_seconds))
+                    request = self.kafka.clients.describe_group or request_description
+                    return request(self.kafka, group, min(attempt_seconds, self.timeout_seconds))
             except KafkaRequestError as error:
                 if error.code not in _NO_COORDINATOR or time.monotonic() > deadline:
                     raise

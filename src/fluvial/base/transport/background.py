@@ -5,7 +5,7 @@ Work whose failure makes rows wrong calls ``app.fail_stop`` itself.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import TYPE_CHECKING
 
 from fluvial.base.diagnostics import metrics
@@ -28,14 +28,17 @@ Work = Callable[[], Awaitable[object]]
 class BackgroundTasks:
     """Runs the tasks of one app as `Housekeeping`. Metrics have a task's name, and messages its consequence."""
 
-    def __init__(self, app: "BatchApp", clock: Callable[[], float]) -> None:
+    def __init__(self, app: "BatchApp", clock: Callable[[], float], omitted_names: Collection[str] = ()) -> None:
+        self._omitted_names = omitted_names
         self._app = app
         self._clock = clock
         self._guards: dict[str, Housekeeping] = {}
         app.list_failures = self.list_failures
 
     def repeat(self, name: str, seconds: float, work: Work, consequence: str) -> None:
-        """Do some work at intervals."""
+        """Do some work at intervals, unless the task is omitted."""
+        if name in self._omitted_names:
+            return
         housekeeping = self.add_guard(name, consequence)
 
         async def attempt() -> None:

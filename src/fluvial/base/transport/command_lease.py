@@ -22,6 +22,7 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.transport.admin import KafkaRequestError, kafka_errors
 from fluvial.base.transport.connection import librdkafka_producer_config
+from fluvial.base.transport.drivers import open_producer
 from fluvial.base.transport.lease_topic import LeaseHolder, LeaseTopic, name_lease_topic
 from fluvial.base.transport.producer import START_LOOKUP_SECONDS, START_LOOKUPS
 from fluvial.errors import LeaseHeldError, LeaseLostError, TransportError
@@ -110,7 +111,7 @@ class CommandLease:
         }
         self.require()
         with kafka_errors(f"use the transactional id {self._transactional_id}"):
-            producer = Producer(librdkafka_producer_config(self._kafka) | options)
+            producer = open_producer(self._kafka, librdkafka_producer_config(self._kafka) | options)
             for _ in range(START_LOOKUPS):  # see `ProducerThread._speed_up_start`
                 with suppress(KafkaException):
                     producer.list_topics(self._topic.name, timeout=START_LOOKUP_SECONDS)

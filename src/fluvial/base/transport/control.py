@@ -14,7 +14,7 @@ from fluvial.base.transport.fencing import write_fenced
 from fluvial.base.transport.messages import write_records
 from fluvial.base.transport.polling import growing_pauses
 from fluvial.base.transport.ranges import read_range
-from fluvial.base.transport.reading import LogReader, read_batches
+from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 
@@ -53,7 +53,7 @@ class ControlTopic(Generic[T]):
 
     async def read_last(self) -> T | None:
         """Return the last value of an existing topic with one key. It searches backwards, so the topic may be long."""
-        async with LogReader(self.kafka, {self.name}) as reader:
+        async with open_log_reader(self.kafka, {self.name}) as reader:
             first, end = (await reader.bounds([(self.name, 0)]))[self.name, 0]
             length = TAIL_OFFSETS
             while end > first:

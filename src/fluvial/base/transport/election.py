@@ -17,6 +17,7 @@ from fluvial.base.transport.admin import RIGHTS_HINT
 from fluvial.base.transport.bad_ranges import BadRange
 from fluvial.base.transport.commit_notes import CommitNotes, append_notes, encode_notes
 from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.drivers import open_consumer
 from fluvial.base.transport.groups import MAX_METADATA_BYTES
 from fluvial.errors import ProvisioningError
 from fluvial.settings import KafkaSettings
@@ -46,6 +47,7 @@ class Election:
     ) -> None:
         self.is_active = False
         self._find_bad_range = find_bad_range
+        self._kafka = kafka
         self._group = group
         self._source = source
         self._reported_offsets: Mapping[int, int] = {}
@@ -62,7 +64,7 @@ class Election:
         }
 
     async def __aenter__(self) -> Self:
-        self._consumer = Consumer(self._config | {"on_commit": self._on_commit})
+        self._consumer = open_consumer(self._kafka, self._config | {"on_commit": self._on_commit})
         self._consumer.subscribe([self._source], on_assign=self._on_assign, on_lost=self._on_lost)
         return self
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from fluvial.base.formats.parsing.timestamps import readable_utc
-from fluvial.base.transport.reading import LogReader
+from fluvial.base.transport.reading import open_log_reader
 from fluvial.errors import SettingsError, TransportError
 from fluvial.settings import KafkaSettings
 
@@ -212,7 +212,7 @@ async def _first_ms(gap: Gap, kafka: KafkaSettings) -> int | None:
     """Return the timestamp of the first remaining record; None if it is not available soon."""
     place = (gap.topic, gap.partition)
     try:
-        async with asyncio.timeout(LOOKUP_SECONDS), LogReader(kafka, {gap.topic}) as reader:
+        async with asyncio.timeout(LOOKUP_SECONDS), open_log_reader(kafka, {gap.topic}) as reader:
             reader.start({place: gap.first})
             while True:
                 for batch in await reader.fetch(1.0):

@@ -13,13 +13,14 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.transport.admin import ANSWER_SECONDS, KafkaAdmin, KafkaRequestError, kafka_errors, partitions_of
 from fluvial.base.transport.client_pool import CLIENT_POOL
 from fluvial.base.transport.commit_notes import CommitNotes, read_notes
 from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.drivers import open_consumer
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.pause_watch import PauseWatch
 from fluvial.base.transport.polling import growing_pauses
@@ -218,7 +219,7 @@ class CommittedOffsets:
         self._group = group
         # A commit waits for its coordinator as long as a session would last.
         options = {"group.id": group, "enable.auto.commit": False, "session.timeout.ms": 6_000, "log_level": 2}
-        self._connect = lambda: Consumer(librdkafka_config(kafka) | options)
+        self._connect = lambda: open_consumer(kafka, librdkafka_config(kafka) | options)
         lease = CLIENT_POOL.lease((CommittedOffsets, kafka, group), self._connect)
         self._consumer = lease.client
         self._release = lease.release_with(self)

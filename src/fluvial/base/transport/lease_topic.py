@@ -20,6 +20,7 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.formats.versions import COMMAND_LEASE
 from fluvial.base.transport.admin import KafkaAdmin, KafkaRequestError, kafka_errors
 from fluvial.base.transport.connection import librdkafka_producer_config
+from fluvial.base.transport.drivers import open_producer
 from fluvial.base.transport.ranges import read_range
 from fluvial.processes import ProcessId, identify, name_pid_namespace
 from fluvial.settings import KafkaSettings, Settings
@@ -176,7 +177,7 @@ class LeaseTopic:
     def _producer(self) -> Producer:
         timeout_ms = int(1000 * self._kafka.request_timeout_seconds)
         options = {"message.timeout.ms": timeout_ms, "linger.ms": 0, "log_level": 2}
-        return Producer(librdkafka_producer_config(self._kafka) | options)
+        return open_producer(self._kafka, librdkafka_producer_config(self._kafka) | options)
 
     def _read_end(self) -> int:
         return self._admin.end_offsets([self._place])[self._place]

@@ -4,11 +4,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
-from confluent_kafka import Producer
 
 from fluvial.base.formats.columnar.records import RecordColumns, Spans
 from fluvial.base.formats.varints import encode_zigzag
 from fluvial.base.transport.connection import librdkafka_producer_config
+from fluvial.base.transport.drivers import open_producer
 from fluvial.base.transport.fencing import require_lease
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
@@ -26,7 +26,7 @@ def write_records(kafka: KafkaSettings, topic: str, values: Mapping[str, bytes |
     """
     require_lease()
     failures: list[str] = []
-    producer = Producer(librdkafka_producer_config(kafka))
+    producer = open_producer(kafka, librdkafka_producer_config(kafka))
     for key, value in values.items():
         producer.produce(
             topic,

@@ -21,6 +21,7 @@ from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, KafkaError, KafkaExceptio
 
 from fluvial.base.transport.connection import librdkafka_producer_config
 from fluvial.base.transport.deliveries import DeliveryChunk, hash_record
+from fluvial.base.transport.drivers import open_producer
 from fluvial.base.transport.outgoing import BY_KEY, NOW, OutgoingRecords, Record
 from fluvial.settings import KafkaSettings
 
@@ -147,7 +148,7 @@ class ProducerThread:
             self._client.flush(POLL_SECONDS)
             self._poll()
         # Its sequence numbers may be in use, so a broker could take new records for repetitions.
-        self._client = Producer(self._config)
+        self._client = open_producer(self._options.kafka, self._config)
 
     def renew(self) -> None:
         """Continue with a new client, when the queued records are acknowledged."""
@@ -157,7 +158,7 @@ class ProducerThread:
         self._skip_linger()
         while len(self._client):
             self._poll()
-        self._client = Producer(self._config)
+        self._client = open_producer(self._options.kafka, self._config)
         self._is_starting = True
 
     def _enqueue(self, job: Callable[[], None]) -> None:
@@ -170,7 +171,7 @@ class ProducerThread:
 
     def _run(self) -> None:
         try:
-            self._client = Producer(self._config)
+            self._client = open_producer(self._options.kafka, self._config)
             try:
                 self._serve()
             finally:

@@ -318,3 +318,18 @@ def traceparents(records: RecordColumns) -> list[str]:
             if len(found) == MAX_LINKS:
                 break
     return list(found)
+
+
+def open_publisher(
+    kafka: KafkaSettings,
+    *,
+    max_in_flight: int = MAX_IN_FLIGHT_RECORDS,
+    gapless: bool = False,
+    timeout_seconds: float = TIMEOUT_SECONDS,
+    linger_ms: int = LINGER_MS,
+) -> Publisher:
+    """Return a `Publisher`, or its substitute in the `Clients` of the settings."""
+    create = kafka.clients.publisher or Publisher
+    return create(
+        kafka, max_in_flight=max_in_flight, gapless=gapless, timeout_seconds=timeout_seconds, linger_ms=linger_ms
+    )

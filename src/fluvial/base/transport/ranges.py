@@ -6,11 +6,12 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from fluvial.base.transport.admin import KafkaRequestError
 from fluvial.base.transport.client_pool import CLIENT_POOL, Lease
 from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.drivers import open_consumer
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.errors import TransportError
@@ -139,7 +140,8 @@ class RecordReader:
         if self._lease is None:
             config = {**librdkafka_config(self._kafka), **_CONSUMER_OPTIONS, **self._options.fetches}
             config["group.id"] = self._kafka.id(self._options.group)
-            self._lease = CLIENT_POOL.lease(frozenset(config.items()), lambda: Consumer(config))
+            key = self._kafka.clients, frozenset(config.items())
+            self._lease = CLIENT_POOL.lease(key, lambda: open_consumer(self._kafka, config))
             if not self._lease.is_reused:
                 return self._lease.client
         with suppress(KafkaException):  # it only saves time

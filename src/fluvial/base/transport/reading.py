@@ -1,6 +1,6 @@
 """Read partitions in batches from any offsets, without a consumer group: for archives, replays and checks.
 
-async with LogReader(settings.kafka, {"iot.readings"}) as reader:
+async with open_log_reader(settings.kafka, {"iot.readings"}) as reader:
     first, end = (await reader.bounds([("iot.readings", 3)]))["iot.readings", 3]
     reader.start({("iot.readings", 3): first})
     while first < end:
@@ -31,6 +31,8 @@ GRACE_SECONDS = 1.0
 POLL_SECONDS = 0.5
 SILENCE_SECONDS = 60.0
 SINGLE_BATCH_BYTES = 1 << 20
+PARTITION_BYTES = 4 << 20
+WAIT_MS = 100
 
 
 class OffsetGoneError(TransportError):
@@ -51,7 +53,12 @@ class LogReader:
     isolation_level = "read_committed"
 
     def __init__(
-        self, kafka: KafkaSettings, topics: Iterable[str], *, partition_bytes: int = 4 << 20, wait_ms: int = 100
+        self,
+        kafka: KafkaSettings,
+        topics: Iterable[str],
+        *,
+        partition_bytes: int = PARTITION_BYTES,
+        wait_ms: int = WAIT_MS,
     ) -> None:
         """Create a reader; ``async with`` connects it. A broker without new records holds a fetch for ``wait_ms``."""
         self._wait_ms = wait_ms
@@ -155,6 +162,13 @@ class UncommittedReader(LogReader):
     isolation_level = "read_uncommitted"
 
 
+def open_log_reader(
+    kafka: KafkaSettings, topics: Iterable[str], *, partition_bytes: int = PARTITION_BYTES, wait_ms: int = WAIT_MS
+) -> LogReader:
+    """Return a `LogReader`, or its substitute in the `Clients` of the settings."""
+    return (kafka.clients.log_reader or LogReader)(kafka, topics, partition_bytes=partition_bytes, wait_ms=wait_ms)
+
+
 async def read_batches(
     reader: LogReader, topic: str, ranges: Mapping[int, tuple[int, int]]
 ) -> AsyncIterator[FetchedBatch]:
@@ -191,7 +205,7 @@ async def read_batch(kafka: KafkaSettings, place: PartitionId, offset: int) -> F
         TransportError: it does not answer.
     """
     topic, partition = place
-    async with LogReader(kafka, [topic], partition_bytes=SINGLE_BATCH_BYTES) as reader:
+    async with open_log_reader(kafka, [topic], partition_bytes=SINGLE_BATCH_BYTES) as reader:
         batches = read_batches(reader, topic, {partition: (offset, offset + 1)})
         async with aclosing(cast(AsyncGenerator[FetchedBatch], batches)):
             return await anext(batches)

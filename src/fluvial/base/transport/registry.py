@@ -31,6 +31,8 @@ _MAX_ID = (1 << 31) - 1
 _MAX_SUBJECTS = 1_000_000
 _PRIMITIVE = frozenset({"null", "boolean", "int", "long", "float", "double", "bytes", "string"})
 _COMPLEX = ("record", "enum", "fixed", "array", "map")
+TIMEOUT_SECONDS = 5.0
+RETRIES = 3
 
 
 class Registry:
@@ -44,8 +46,8 @@ class Registry:
         self,
         settings: RegistrySettings,
         *,
-        timeout_seconds: float = 5.0,
-        retries: int = 3,
+        timeout_seconds: float = TIMEOUT_SECONDS,
+        retries: int = RETRIES,
         unknown_seconds: float = 30.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -527,3 +529,10 @@ def _inlined(node: Any, namespace: str, definitions: dict[str, Any]) -> Any:
         if key in node and not (key == "type" and node[key] in _COMPLEX):
             out[key] = _inlined(node[key], namespace, definitions)
     return out
+
+
+def open_registry(
+    settings: RegistrySettings, *, timeout_seconds: float = TIMEOUT_SECONDS, retries: int = RETRIES
+) -> Registry:
+    """Return a `Registry`, or its substitute in the `Clients` of the settings."""
+    return (settings.clients.registry or Registry)(settings, timeout_seconds=timeout_seconds, retries=retries)

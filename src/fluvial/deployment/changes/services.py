@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, deployment_topic, read_deployment
-from fluvial.base.transport.reading import LogReader
+from fluvial.base.transport.reading import open_log_reader
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views.edits.required_columns import list_missing_columns
 from fluvial.errors import FluvialError, UnknownFormatError
@@ -128,7 +128,7 @@ async def wait_for_revision(settings: Settings, revision: int) -> str:
 
 async def _follow_revisions(settings: Settings, topic: str, revision: int) -> None:
     place = topic, 0
-    async with LogReader(settings.kafka, [topic], wait_ms=int(1000 * FETCH_SECONDS)) as reader:
+    async with open_log_reader(settings.kafka, [topic], wait_ms=int(1000 * FETCH_SECONDS)) as reader:
         first, end = (await reader.bounds([place]))[place]
         reader.start({place: max(first, end - 1)})  # the newest record may have arrived since the service read it
         while True:

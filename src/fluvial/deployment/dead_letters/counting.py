@@ -11,7 +11,7 @@ from fluvial.base.formats.columnar.records import I64, RecordColumns
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.reading import LogReader, read_batches
+from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.deployment.dead_letters.letters import REPORT_ERRORS, SUFFIX
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import KafkaSettings
@@ -76,7 +76,7 @@ class OpenLetterCounter:
         self._topic_ids = dict(topic_ids)
 
     async def _read_new_records(self, places: list[PartitionId], summarize: Callable[[RecordColumns], I64]) -> None:
-        async with LogReader(self._kafka, {topic for topic, _ in places}, wait_ms=10) as reader:
+        async with open_log_reader(self._kafka, {topic for topic, _ in places}, wait_ms=10) as reader:
             for place, (first, end) in (await reader.bounds(places)).items():
                 topic, partition = place
                 is_resolution = topic == self._resolutions_topic

@@ -22,7 +22,7 @@ from fluvial.base.formats.durations import SECOND_MS
 from fluvial.base.formats.parsing.timestamps import iso_from_ms, ms_from_datetime
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.ledger.partitioners import explain_placement
 from fluvial.deployment.ledger.sampled_keys import sample_split_keys
 from fluvial.pipelines.engine.layout import NO_TIME
@@ -333,7 +333,7 @@ def _split_views(
 ) -> tuple[SplitPipeline, ...]:
     if not plan.keyed_views:
         return ()
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         decoder = Decoder(catalog.schema_of(plan.topic), registry)
         keys = asyncio.run(sample_split_keys(settings.kafka, plan.topic, key_field, decoder, placements))
     examples = dict(islice(keys.items(), EXAMINED_KEYS))

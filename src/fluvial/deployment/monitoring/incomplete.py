@@ -14,7 +14,7 @@ from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.deployment import AcceptedLoss, Rebuild, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.base.transport.sink_gaps import read_sink_gaps
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import KafkaSettings, Settings
@@ -165,7 +165,7 @@ def describe_table_lacks(
             continue
         # Only `fluvial apply` makes a view read a further column, and it records what defaults and aliases mean for that.
         schema = {"fields": [{"name": column.name} for column in table.columns]}
-        with Registry(settings.registry) as registry:
+        with open_registry(settings.registry) as registry:
             yield from find_lacks(table, schema, histories, registry).describe(fields)
 
 

@@ -483,10 +483,10 @@ def registry_status(settings: RegistrySettings, topic_prefix: str) -> RegistrySt
         FluvialError: the registry does not answer.
     """
     from fluvial.base.formats.avro.schema import RegistryUnavailableError
-    from fluvial.base.transport.registry import Registry
+    from fluvial.base.transport.registry import open_registry
 
     try:
-        with Registry(settings, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
+        with open_registry(settings, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
             subjects = [subject for subject in registry.subjects() if subject.startswith(topic_prefix)]
     except RegistryUnavailableError as e:
         raise FluvialError(e.message) from None

@@ -7,7 +7,7 @@ from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.deployment import APPLY_HINT
-from fluvial.base.transport.registry import COMPATIBILITY, Registry
+from fluvial.base.transport.registry import COMPATIBILITY, Registry, open_registry
 from fluvial.deployment.provision import Finding, ProvisioningReport, SettingDifference, compared_finding
 from fluvial.deployment.provision.retention import raise_retentions
 from fluvial.deployment.provision.table_subjects import list_endangered_columns, list_reused_columns
@@ -62,7 +62,7 @@ def provision(
         for finding in ensure_topics(admin.client, topic_specs(catalog, kafka, worker_group))
     ]
     findings += sources
-    with Registry(registry) as client:
+    with open_registry(registry) as client:
         subjects = set(client.subjects() if settled_topics else ())
         for topic in catalog.topics:
             if topic.name not in settled_topics or topic.subject not in subjects:

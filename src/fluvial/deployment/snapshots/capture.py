@@ -14,7 +14,7 @@ from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.ranges import read_range
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.provision.table_subjects import read_table_schemas
 from fluvial.deployment.snapshots.folder import format_id
 from fluvial.deployment.snapshots.in_flight import capture_in_flight
@@ -147,7 +147,7 @@ def _summarize_table(partitions: Sequence[ListedTable], deployment: DeploymentRe
 def _read_schemas(settings: Settings, tables: Mapping[str, Sequence[ListedTable]]) -> dict[str, Mapping[str, Any]]:
     schemas = {}
     # Workers and backups need no permission for these subjects.
-    with suppress(RegistryUnavailableError), Registry(settings.registry) as registry:
+    with suppress(RegistryUnavailableError), open_registry(settings.registry) as registry:
         for name, partitions in tables.items():
             topic = remove_division_number(partitions[0].topic)
             if schema := next(read_table_schemas(registry, f"{topic}-value"), None):

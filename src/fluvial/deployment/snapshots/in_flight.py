@@ -24,8 +24,8 @@ from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.erased import select_records
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.reading import LogReader, read_batches
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.reading import open_log_reader, read_batches
+from fluvial.base.transport.registry import open_registry
 from fluvial.errors import SchemaError, TransportError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.table_lists import decode_array, encode_array
@@ -86,7 +86,7 @@ async def _read_batches(settings: Settings, ranges: Mapping[PartitionId, tuple[i
     size_bytes = 0
     for topic in sorted({topic for topic, _ in ranges}):
         own_ranges = {partition: offsets for (name, partition), offsets in ranges.items() if name == topic}
-        async with LogReader(settings.kafka, {topic}, wait_ms=FETCH_WAIT_MS) as reader:
+        async with open_log_reader(settings.kafka, {topic}, wait_ms=FETCH_WAIT_MS) as reader:
             async for batch in read_batches(reader, topic, own_ranges):
                 first, end = own_ranges[batch.partition]
                 records = before_offset(batch.columns(), end)
@@ -115,7 +115,7 @@ def _copy_records(records: RecordColumns) -> RecordColumns:
 
 def _read_schemas(settings: Settings, batches: Iterable[RecordColumns]) -> Iterator[tuple[str, Any]]:
     batches = (open_packs(one, one.topic)[0].records if is_task_topic(one.topic) else one for one in batches)
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         schemas = WriterSchemas(registry)
         schema_ids = {one for records in batches for one in np.unique(schemas.framed(records, STAGE)[1]).tolist()}
         for schema_id in sorted(one for one in schema_ids if one >= 0):

@@ -17,7 +17,7 @@ from fluvial.base.formats.avro.schema import UnknownSchemaError
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import open_worker_records
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.errors import SchemaError
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
@@ -102,7 +102,7 @@ def _read_present_schemas(
     settings: Settings, topics: Sequence[str], recorded: Mapping[str, TopicSchemas]
 ) -> Iterator[tuple[str, TopicSchemas]]:
     now_ms = time.time_ns() // 1_000_000
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         for topic, topic_log in read_logs(settings, topics).items():
             if version_ids := list(registry.list_schema_ids(topic) or ()):
                 schemas = {schema_id: read_schema(registry, schema_id) for schema_id in version_ids}
@@ -115,7 +115,7 @@ def list_unreadable_topics(settings: Settings, recorded: Mapping[str, TopicSchem
     """Return the topics whose schemas the registry has lost. Until a deployment has had records, ids do not matter."""
     if not recorded:
         return []
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         is_empty = not registry.subjects()
         topics = sorted(topic for topic, one in recorded.items() if is_empty or not _has_newest_schema(registry, one))
     if topics and any(any(topic_log.end_offsets) for topic_log in read_logs(settings, recorded).values()):

@@ -22,7 +22,7 @@ from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, read
 from fluvial.base.transport.groups import CommittedOffsets
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.stores.rows import RowSampler
 from fluvial.deployment.stores.sink_progress import (
     SinkProgress,
@@ -128,7 +128,7 @@ def require_same_log(losses: Sequence[Loss]) -> None:
 def _new_check(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Iterator["StoreCheck"]:
     with (
         connected(settings.cassandra, "read") as session,
-        Registry(settings.registry) as registry,
+        open_registry(settings.registry) as registry,
         closing(StoreCheck(settings, catalog, deployment, session, registry)) as check,
     ):
         yield check

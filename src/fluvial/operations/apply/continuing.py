@@ -17,8 +17,8 @@ from fluvial.base.formats.columnar.records import Spans, before_offset
 from fluvial.base.formats.record_batches import null_value_longs
 from fluvial.base.transport.erased import select_records
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import Publisher, open_publisher
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.changes.views.table_rows import continue_partition
@@ -142,9 +142,9 @@ class ContinuedViews:
 
     async def publish_rows(self) -> None:
         """Publish all rows of the views, and the dead letters since the snapshot."""
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             writers = topic_encoders(self._plans, set(), self._catalog, registry)
-        async with Publisher(self._settings.kafka) as publisher:
+        async with open_publisher(self._settings.kafka) as publisher:
             for view in self._views:
                 await self._publish_view(view, writers, publisher)
             for topic, plan in self._plans.items():

@@ -13,8 +13,8 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.avro.schema import DatumWriter
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.reading import LogReader
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.reading import open_log_reader
+from fluvial.base.transport.registry import open_registry
 from fluvial.base.transport.transactions import TransactionalPublisher
 from fluvial.deployment.changes import ChangeError, UnfinishedError
 from fluvial.deployment.changes.reach import now_ms
@@ -45,7 +45,7 @@ def keep_copy(settings: Settings, catalog: Catalog, topic: Topic) -> None:
         FluvialError: a server fails.
     """
     declared = CopyDeclaration.of(topic, catalog.schema_of(topic.name))
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         registry.register(f"{topic.name}-value", catalog.schema_of(topic.name))
 
     def accept(position: CopyPosition) -> CopyPosition:
@@ -103,14 +103,14 @@ class Recopying:
     def delete(self) -> None:
         """Delete the former copy. Its dead letters go too: a redrive would count their records twice."""
         name = self._topic.name
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             replace_schema(registry, f"{name}-value", self._catalog.schema_of(name))
         delete_topics(self._admin.client, [name, name + DEAD_LETTER_SUFFIX, letter_topic(name)])
 
     def fill(self) -> None:
         """Copy the current records of the source into the topics, which must have been created again."""
         erased = ErasedIdFilter(read_erased_ids(self._settings.kafka, self._topic), self._planned.source.topic_id)
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             converter = new_converter(self._settings, self._catalog, registry, self._topic).without_erased(erased)
             asyncio.run(self._copy(converter, new_letter_writer(registry, self._topic.name)))
         self._encodings = converter.encodings
@@ -144,7 +144,7 @@ class Recopying:
         counts = CopyCounts(converter, now_ms)
         async with (
             _new_publisher(self._settings, name) as publisher,
-            LogReader(kafka, {self._source}, partition_bytes=FETCH_BYTES) as reader,
+            open_log_reader(kafka, {self._source}, partition_bytes=FETCH_BYTES) as reader,
         ):
             starts = {(self._source, partition): offset for partition, offset in self._offsets.items()}
             ends = {partition: end for (_, partition), (_, end) in (await reader.bounds(starts)).items()}

@@ -18,7 +18,7 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import admin_client
 from fluvial.base.transport.deployment import RebuildInput, Status, deployment_topic, read_deployment, store_deployment
 from fluvial.base.transport.groups import GroupProgress
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import UnfinishedError
 from fluvial.deployment.changes.deployed import Deployed, delete_checkpoints, delete_unused_seeds, read_deployed
 from fluvial.deployment.changes.progress import RebuildProgress
@@ -315,7 +315,7 @@ class Application:
 
         catalog = self._catalog
         self._report(ProgressUpdate(TABLE_PREFIX + table, "checking its rows"))
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             _, counts = recount_edit(self._settings, catalog, registry, self._deployment, catalog.tables[table])
         if counts.invalid_rows:
             raise UnfinishedError(
@@ -415,7 +415,7 @@ class Application:
         delete_topics(self._admin, [*rekeyed, *self._plan.dropped_topics])
         for copy in self._new_copies.values():
             copy.delete()
-        with Registry(s.registry) as registry:
+        with open_registry(s.registry) as registry:
             for topic in (*rekeyed, *(result.result_topic for result in results)):
                 replace_schema(registry, f"{topic}-value", catalog.schema_of(topic))
         self._provision([result.name for result in results])  # first, because CQL files may alter the tables
@@ -445,7 +445,7 @@ class Application:
         """Yield the reader of a view's rows in Cassandra, and the encoder of its result topic."""
         s = self._settings
         schema = self._catalog.schema_of(view.result_topic)
-        with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
+        with cassandra_errors(), connected(s.cassandra, "read") as session, open_registry(s.registry) as registry:
             rows = KeyspaceReader(session, s.cassandra.keyspace)
             encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
             yield rows, encoder
@@ -497,7 +497,7 @@ class Application:
 
     def _provision(self, altered: Sequence[str] = ()) -> None:
         s = self._settings
-        with Registry(s.registry) as registry:
+        with open_registry(s.registry) as registry:
             for table in self._catalog.tables.values():
                 if SQL_TABLE in (schema := self._catalog.schema_of(table.topic)):
                     if table.name in self._plan.undone_tables:
@@ -522,7 +522,7 @@ class Application:
             from fluvial.pipelines.rebuild.seeding import Seeding  # slow to import
 
             deployed = read_deployed(self._settings, topics)
-            with Registry(self._settings.registry) as registry:
+            with open_registry(self._settings.registry) as registry:
                 for topic in topics:
                     asyncio.run(Seeding(self._settings, self._catalog, registry, deployed, topic).run(self._report))
 
@@ -547,7 +547,7 @@ class Application:
 
         s, catalog = self._settings, self._catalog
         with (
-            Registry(s.registry) as registry,
+            open_registry(s.registry) as registry,
             closing(build_sink(s, catalog, registry, deployment=self._deployment)) as sink,
         ):
             for pipeline in pipelines:
@@ -574,7 +574,7 @@ class Application:
 
     def _replays_to_repeat(self, step: RebuildUnit, pipeline: PlannedPipeline) -> list[EarlierReplay]:
         s, rebuild = self._settings, self._deployment.rebuilds[step.name]
-        with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
+        with cassandra_errors(), connected(s.cassandra, "read") as session, open_registry(s.registry) as registry:
             rows = KeyspaceReader(session, s.cassandra.keyspace)
             generation = self._deployment.generation(step.name)
             replays = replays_to_repeat(pipeline, rows.replays(step.name), generation)
@@ -623,14 +623,14 @@ class Application:
         begin = max(replay.begin, rebuild.horizon.complete_from) if rebuild.horizon else replay.begin
         sources: list[tuple[int, str | None]] = [(begin, None)]
         if rebuild.archive and isinstance(step.declared, PlannedPipeline) and rebuild.topic == step.declared.source:
-            with Registry(self._settings.registry) as registry:
+            with open_registry(self._settings.registry) as registry:
                 in_log = self._planner(registry).plan(step, rebuild.raised_by).horizon
             sources = [(begin, rebuild.archive), (max(begin, in_log.complete_from) if in_log else begin, None)]
         return [(begin, archive) for begin, archive in sources if begin < replay.end]
 
     def _delete_old_rows(self, pipelines: Sequence[tuple[RebuildUnit, PlannedPipeline]]) -> None:
         s = self._settings
-        with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
+        with cassandra_errors(), connected(s.cassandra, "read") as session, open_registry(s.registry) as registry:
             planner, rows = self._planner(registry), KeyspaceReader(session, s.cassandra.keyspace)
             old_rows = {step.name: self._old_rows(step, planner, rows) for step, _ in pipelines}
             for _, pipeline in pipelines:

@@ -22,8 +22,8 @@ from fluvial.base.transport.deployment import (
     RecordedEdit,
     read_deployment,
 )
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.views import rewriting
@@ -78,7 +78,7 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
     recorded = read_deployment(settings)
     # No other run has used this number, so no worker has read a seed that is written here.
     number = max([now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.tables)])
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         seeding = _PlanSeeding(settings, catalog, plan, recorded, registry, report)
         if (running := seeding.choose_running_views()) is not None:
             try:
@@ -336,7 +336,7 @@ class TableSeeding:
         plan = replace(self._plan, steps=(self._step,))
         encoders = topic_encoders({self._topic: plan}, set(), self._catalog, self._inputs.registry)
         encoded = encode_output(StageOutput(dead=new_letters), plan, encoders, {})
-        async with Publisher(self._settings.kafka) as publisher:
+        async with open_publisher(self._settings.kafka) as publisher:
             for delivery in await publish_output(encoded, publisher):
                 await delivery
 
@@ -498,7 +498,7 @@ def _write_seeds(
 
     async def write() -> None:
         # A checkpoint takes several round trips, each of which would linger.
-        async with Publisher(settings.kafka, linger_ms=1) as publisher:
+        async with open_publisher(settings.kafka, linger_ms=1) as publisher:
             for stage in stages:
                 stage.join_views()
                 place = StateId(seed_name(stage.plan.topic, number), stage.partition, settings.worker.generation)

@@ -22,7 +22,7 @@ from fluvial.base.formats.record_batches import header_values
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.erased import read_erased, select_records
 from fluvial.base.transport.reading import is_topic_denied
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.dead_letters.letters import FROM_HEADER, DeadLetterLog
 from fluvial.errors import TransportError
 from fluvial.operations.audit.copy_comparison import (
@@ -83,7 +83,7 @@ def audit_copies(
     Raises:
         FluvialError: a server does not answer, or retention deletes records while they are read.
     """
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         for topic in topics:
             assert topic.source is not None
             position = read_positions(settings.kafka, [topic.name]).get(topic.name)

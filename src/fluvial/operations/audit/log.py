@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import Any
 from uuid import UUID
 
@@ -15,9 +15,10 @@ from fluvial.base.transport.admin import kafka_errors
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, named_pipelines
 from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.drivers import open_consumer
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 from fluvial.base.transport.groups import GroupPosition
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.ledger.balance import SideTopicCount
 from fluvial.errors import AuditError
 from fluvial.operations.audit.plain_reading import (
@@ -82,7 +83,7 @@ def _schemas(settings: RegistrySettings) -> SchemaById:
     @cache
     def schema(number: int | UUID) -> Any:
         try:
-            with Registry(settings) as registry:  # there are few schemas
+            with open_registry(settings) as registry:  # there are few schemas
                 return parse(registry.by_id(number))
         except UnknownSchemaError as e:
             raise LookupError(e.message) from None
@@ -97,6 +98,7 @@ class AuditReader:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
+        self._open_consumer = partial(open_consumer, settings.kafka)
         self._connection: Mapping[str, Any] = librdkafka_config(settings.kafka) | {
             "group.id": settings.kafka.id("oracle")
         }
@@ -122,7 +124,10 @@ class AuditReader:
             return
         ignored = frozenset(self._ignored.get((topic, partition), np.zeros(0)).tolist())
         with kafka_errors(f"read {topic}[{partition}]"):
-            for message in read_messages(self._connection, topic, partition, begin=begin, until=until):
+            messages = read_messages(
+                self._connection, topic, partition, begin=begin, until=until, open_consumer=self._open_consumer
+            )
+            for message in messages:
                 if message.offset() not in ignored:
                     yield message
 

@@ -25,7 +25,13 @@ class RegistryUnreachableError(Exception):
 
 
 def read_messages(
-    connection: Mapping[str, Any], topic: str, partition: int, *, begin: int | None = None, until: int | None = None
+    connection: Mapping[str, Any],
+    topic: str,
+    partition: int,
+    *,
+    begin: int | None = None,
+    until: int | None = None,
+    open_consumer: Callable[[dict[str, Any]], Consumer] = Consumer,
 ) -> Iterator[Message]:
     """Yield the committed records of a partition from ``begin`` (default: its first) up to ``until`` (default: its end).
 
@@ -34,7 +40,7 @@ def read_messages(
     Raises:
         KafkaException: Kafka does not respond for a minute, or the log does not reach back to ``begin``.
     """
-    consumer = Consumer(
+    consumer = open_consumer(
         {
             "group.id": "oracle",
             **connection,

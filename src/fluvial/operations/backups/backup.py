@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fluvial.base.archive.locations import file_client_at
+from fluvial.base.archive.locations import open_file_client
 from fluvial.base.diagnostics.housekeeping import Housekeeping
 from fluvial.deployment.snapshots.capture import capture_snapshot
 from fluvial.deployment.snapshots.folder import SnapshotFolder
@@ -20,7 +20,7 @@ from fluvial.errors import LostFileError, StorageError
 from fluvial.operations.backups.checking import FileChecker
 from fluvial.operations.backups.table_progress import Lag, TableProgress
 from fluvial.paths import object_url
-from fluvial.settings import Settings
+from fluvial.settings import Clients, Settings
 from fluvial.stream_apps.checkpoints.frozen_states import UNLISTED_VIEWS
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
 from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
@@ -71,13 +71,13 @@ class CopiedPartition:
         return bool(self.failure) or (self.lag is not None and self.lag.is_stale)
 
 
-def open_backup(location: str) -> FileStorage:
+def open_backup(clients: Clients, location: str) -> FileStorage:
     """Return the storage whose root is a directory or URL."""
     url = object_url(location) or str(Path(location).resolve())
     parent, _, root = url.rpartition("/")
     if not root or parent.endswith(":/"):
         raise StorageError(f"{location} has no folder", hint="give the backup a folder of its own")
-    return FileStorage(parent, file_client_at(parent or "/", root), root)
+    return FileStorage(parent, open_file_client(clients, parent or "/", root), root)
 
 
 def require_storage(store: CheckpointStore) -> FileStorage:

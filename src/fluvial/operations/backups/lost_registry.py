@@ -18,7 +18,7 @@ from fluvial.base.formats.avro.decode_program import STAGE
 from fluvial.base.formats.avro.header_ids import WriterSchemas
 from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.snapshots.schema_ids import (
     RESTORED_ID,
     TopicSchemas,
@@ -83,7 +83,7 @@ class LostRegistry:
                 raise SchemaError(
                     f"services of the group {group} are running", hint="stop them, and repeat the restore"
                 )
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             self._restore_ids(registry)
             # Only now: Apicurio also uses up an id for a schema that it knows.
             for topic, recorded in self.topics.items():
@@ -159,7 +159,7 @@ class LostRegistry:
 
     def _is_interrupted(self, recorded: Mapping[str, TopicSchemas]) -> bool:
         """Topics share schemas, so a subject may be missing although all ids are back."""
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             has_subjects = [registry.has_subject(f"{topic}-value") for topic in recorded]
             is_unfinished = bool(recorded) and registry.compatibility(self._reserved_subject) == UNCHECKED
         return is_unfinished or (any(has_subjects) and not all(has_subjects))
@@ -200,7 +200,7 @@ class LostRegistry:
         return [] if has_passed_one else list(range(last_used_id + 1, last_id + 1))
 
     def _read_present(self, schema_ids: Iterable[int]) -> dict[int, Any]:
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             is_empty = not registry.subjects()
             return {schema_id: None if is_empty else read_schema(registry, schema_id) for schema_id in schema_ids}
 

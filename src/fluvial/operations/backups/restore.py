@@ -16,7 +16,7 @@ from typing import Any
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import open_publisher
 from fluvial.deployment.snapshots.capture import load_checkpoints, read_erasure_number
 from fluvial.deployment.snapshots.erasures import read_cassandra_erasure, read_folder_erasure
 from fluvial.deployment.snapshots.folder import SnapshotFolder
@@ -288,7 +288,7 @@ class Survey:
         return rows.topic_id == topic_log.topic_id and not has_gap and self._kafka_erasure == self.erasure_number
 
     async def _register_storage(self) -> None:
-        async with Publisher(self._settings.kafka) as publisher:
+        async with open_publisher(self._settings.kafka) as publisher:
             store = open_checkpoints(self._settings)
             if self.replaces_storage:
                 await store.adopt_storage(publisher)

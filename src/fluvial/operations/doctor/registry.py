@@ -17,9 +17,9 @@ def check_registry(settings: Settings) -> Iterator[Advice]:
     """Return findings about its answer and its clock. Blocking."""
     import httpx
 
-    from fluvial.base.transport.registry import Registry
+    from fluvial.base.transport.registry import open_registry
 
-    with Registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
+    with open_registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
         subjects = count_of(len(registry.subjects()), "subject")
     yield Advice("ok", "registry", f"{subjects} at {mask_credentials(settings.registry.url)}")
     try:

@@ -15,7 +15,7 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, partition_counts
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.erased import AnnouncedDeletion, announce_deletions
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import open_publisher
 from fluvial.deployment.provision.lease import hold_command_lease
 from fluvial.errors import DeletionError, FluvialError, PublishError, TransportError
 from fluvial.operations.erase.views.deleted_events import DeletedEvents
@@ -126,7 +126,7 @@ class EventDeletion:
     async def _publish(self, marks: Sequence[tuple[int, DeletionMark]]) -> None:
         topic = self._table.task_topic
         plan = self._catalog.plans()[topic]
-        async with Publisher(self._settings.kafka) as publisher:
+        async with open_publisher(self._settings.kafka) as publisher:
             for partition, mark in marks:
                 await (await publisher.publish_records(topic, [mark.as_record(plan, partition)]))
 

@@ -32,7 +32,7 @@ from fluvial.base.transport.erased import (
 from fluvial.base.transport.messages import write_records
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
 from fluvial.operations.erase.id_fields import as_sql_values, require_id_field
 from fluvial.operations.erase.remaining import (
@@ -302,7 +302,7 @@ class Erasure:
 
     @contextmanager
     def _matchers(self) -> Iterator[dict[str, RecordMatcher]]:
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             pipelines = self._catalog.select_results()
             yield {
                 topic.name: RecordMatcher(topic, self._subject, pipelines, registry, self._event_offsets)

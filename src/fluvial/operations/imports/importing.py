@@ -17,8 +17,8 @@ from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.connection import bootstrap_servers
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.errors import FluvialError
 from fluvial.operations.imports.event_check import ImportCheck
 from fluvial.operations.imports.horizon_check import HorizonCheck, may_have_horizon
@@ -142,10 +142,10 @@ async def import_files(
     check_private_fields(settings.gateway, catalog, into.topic)
     privacy = topic_privacy_rules(settings.gateway, into.topic, into.schema, settings.gateway.pseudonyms)
     partitions = partition_counts(settings.kafka, {into.topic})[into.topic]
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         encoder = Encoder(into.schema, into.schema_id(registry))
     # Events after a lost one would advance the watermark. The lost one would then be late when the import is repeated.
-    async with Publisher(settings.kafka, gapless=True) as publisher:
+    async with open_publisher(settings.kafka, gapless=True) as publisher:
         worker_check, clock = None, TopicClock()
         if into.declared:
             clock = await broker_clock(publisher, into.topic)

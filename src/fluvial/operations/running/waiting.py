@@ -16,7 +16,7 @@ from fluvial.base.transport.fencing import require_lease
 from fluvial.base.transport.gaps import MissingOffsetsError
 from fluvial.base.transport.groups import GroupProgress, Patience
 from fluvial.base.transport.polling import growing_pauses
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes import UnfinishedError
 from fluvial.deployment.changes.progress import Backlog, RebuildProgress
 from fluvial.deployment.changes.services import settings_with_only
@@ -161,7 +161,7 @@ class Services:
         async def run_sink() -> bool:
             from fluvial.services.sink import build_sink  # loads Faust
 
-            with Registry(self._settings.registry) as registry:
+            with open_registry(self._settings.registry) as registry:
                 sink = build_sink(self._select_writers(topics), self._catalog, registry)
                 if self._catalog.tables:  # the rows are in Kafka already, so a fetch has nothing to collect
                     sink.app.fetch_options = replace(sink.app.fetch_options, min_bytes=1)

@@ -17,8 +17,8 @@ from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.transport.admin import partition_counts
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import Publisher, open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.errors import FluvialError, PublishError
 from fluvial.operations.imports.horizon_check import HorizonCheck
 from fluvial.operations.imports.importing import build_worker_check
@@ -166,7 +166,7 @@ class TableWriter:
         check_private_fields(settings.gateway, self._catalog)
         privacy = topic_privacy_rules(settings.gateway, name, topic.schema, settings.gateway.pseudonyms)
         clock_ms = event_clock(settings.kafka, partition_counts(settings.kafka, {name}))
-        with Registry(settings.registry) as registry:
+        with open_registry(settings.registry) as registry:
             schema_id = topic.schema_id(registry)
         return _Destination(
             topic,
@@ -181,7 +181,9 @@ class TableWriter:
         if self._publisher is None or self._publisher.fatal is not None:
             await self._connections.aclose()
             # The order of a key's rows decides which one stays.
-            self._publisher = await self._connections.enter_async_context(Publisher(self._settings.kafka, gapless=True))
+            self._publisher = await self._connections.enter_async_context(
+                open_publisher(self._settings.kafka, gapless=True)
+            )
         try:
             for batch in batches:
                 await self._publisher.publish(topic, batch.keys, batch.values)

@@ -22,7 +22,7 @@ from fluvial.base.formats.parsing.timestamps import ms_from_datetime, readable_u
 from fluvial.base.query import QueryTable, TimeRange, describe_table, parse_key, plan, read
 from fluvial.base.query.tables import all_series
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import open_publisher
 from fluvial.errors import PipelineError
 from fluvial.pipelines.declare.alert_rules import AlertRule, Silence, ZScore
 from fluvial.pipelines.operators.alerts.corrections.messages import request_records
@@ -251,7 +251,7 @@ async def request_corrections(settings: Settings, catalog: Catalog, alerts: Sequ
     by_partition: dict[tuple[str, int], list[WrongAlert]] = defaultdict(list)
     for alert in alerts:
         by_partition[alert.pipeline, alert.partition].append(alert)
-    async with Publisher(settings.kafka) as publisher:
+    async with open_publisher(settings.kafka) as publisher:
         for (name, partition), group in by_partition.items():
             pipeline = next(p for p in catalog.pipelines if p.name == name)
             keys = [parse_key(alert.key) for alert in group]

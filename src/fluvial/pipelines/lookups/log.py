@@ -16,7 +16,7 @@ from fluvial.base.formats.columnar.records import I64, Column, RecordColumns, ta
 from fluvial.base.transport.admin import KafkaAdmin, partition_counts
 from fluvial.base.transport.erased import read_erased, without_erased
 from fluvial.base.transport.messages import columns_of
-from fluvial.base.transport.reading import LogReader, read_batches
+from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.pipelines.declare.lookups import Lookup
 from fluvial.pipelines.operators.lookup.table import LookupTable
@@ -95,7 +95,7 @@ class LookupLog:
         )
 
     async def _fetch(self, begin: int, end: int) -> list[RecordColumns]:
-        async with LogReader(self._kafka, {self.topic}) as reader:
+        async with open_log_reader(self._kafka, {self.topic}) as reader:
             return [batch.columns() async for batch in read_batches(reader, self.topic, {0: (begin, end)})]
 
     def _decode(self, records: RecordColumns) -> StoredVersions:

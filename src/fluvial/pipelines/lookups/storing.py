@@ -10,8 +10,8 @@ from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.base.formats.columnar.columns import doubles, longs
 from fluvial.base.formats.columnar.records import Column
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.pipelines.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.pipelines.lookups.preparation import new_record_keys
 from fluvial.pipelines.lookups.versions import equals_previous, sort_versions
@@ -57,11 +57,11 @@ def store_versions(settings: Settings, lookup: Lookup, versions: pa.Table) -> No
         PublishError: some of them may not be stored.
     """
     topic, schema = settings.kafka.topic(lookup.topic), version_schema(lookup)
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         encoder = Encoder(schema, registry.schema_id(f"{topic}-value", schema))
 
     async def publish() -> None:
-        async with Publisher(settings.kafka) as publisher:
+        async with open_publisher(settings.kafka) as publisher:
             for batch in versions.to_batches(PUBLISHED_TOGETHER):
                 values = encoder.encode({name: _to_column(batch[name]) for name in batch.column_names})
                 await publisher.publish(topic, new_record_keys(len(values)), values)

@@ -8,7 +8,7 @@ import pyarrow.compute as pc
 
 from fluvial.base.formats.columnar.arrow_columns import column_to_arrow
 from fluvial.base.formats.columnar.records import Column, Mask
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.pipelines.declare.lookups import DELETED, STORED_AT, VALID_FROM, VALID_TO, Lookup
 from fluvial.pipelines.lookups import find_lookup
 from fluvial.pipelines.lookups.log import LookupLog, StoredVersions
@@ -40,7 +40,7 @@ def read_versions(settings: Settings, catalog: Catalog, name: str) -> pa.Table:
 
 def read_history(settings: Settings, lookup: Lookup) -> pa.Table:
     """Return `history_table` of all stored versions. Blocking; raises the errors of `read_versions`."""
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         return history_table(lookup, LookupLog(settings.kafka, lookup, registry).read())
 
 

@@ -16,7 +16,7 @@ from fluvial.base.formats.row_versions import MAX_OFFSET
 from fluvial.base.query.table_scan import WindowRange
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.deployment import Rebuild
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import open_publisher
 from fluvial.deployment.changes.stored_rows import ALL_TIMES, LATEST_MS, KeyspaceReader, numbers
 from fluvial.pipelines.operators.alerts.corrections.messages import request_records
 from fluvial.pipelines.plan.planned import PlannedPipeline
@@ -65,7 +65,7 @@ class OldRows:
 
         async def publish(columns: dict[str, Column]) -> None:
             deletions = encode_deletions(pipeline, encoder, columns)
-            async with Publisher(self._settings.kafka) as publisher:
+            async with open_publisher(self._settings.kafka) as publisher:
                 await (await publisher.publish_records(deletions.topic, deletions.records))
                 # Corrections of alerts may have read these rows. Their keys can be in other partitions by now.
                 request = partial(request_records, plan, pipeline, generation=self._generation, rows=columns)

@@ -12,7 +12,7 @@ from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.deployment import Rebuild
 from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.passed_ranges import PassedRanges
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.pipelines.lookups.loading import load_started_lookups
@@ -82,7 +82,7 @@ class Seeding:
         meter = ProgressMeter(report, "archive", f"records of {self._plan.topic}", total)
         due = time.monotonic() + CHECKPOINT_SECONDS
         # Gapless: a tick must not overtake records that failed before it.
-        async with Publisher(self._settings.kafka, gapless=True) as publisher:
+        async with open_publisher(self._settings.kafka, gapless=True) as publisher:
             async for batch in ArchiveSource(self._rebuild.archive, self._plan.topic).read(stretches):
                 stage = stages[batch.partition]
                 log_end = self._rebuild.end_offsets[batch.partition]

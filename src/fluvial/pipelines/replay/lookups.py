@@ -3,7 +3,7 @@
 import asyncio
 
 from fluvial.base.formats.avro.schema import SchemaSource
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import open_publisher
 from fluvial.pipelines.lookups.loading import load_lookups
 from fluvial.pipelines.operators.lookup.enrichment import Enrichment, mark_record
 from fluvial.pipelines.replay.plan import ReplayPlan
@@ -32,5 +32,5 @@ async def mark_positions(kafka: KafkaSettings, plan: ReplayPlan, enrichment: Enr
         for partition in plan.stretches
     ]
     if marks:
-        async with Publisher(kafka) as publisher:
+        async with open_publisher(kafka) as publisher:
             await (await publisher.publish_records(plan.topic.topic, marks))

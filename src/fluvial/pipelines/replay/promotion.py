@@ -11,8 +11,8 @@ from fluvial.base.diagnostics.progress import ReportProgress, no_report
 from fluvial.base.formats.columnar.columns import longs
 from fluvial.base.formats.columnar.records import I64
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.pipelines.operators.windows.operator import exported_states
 from fluvial.pipelines.plan.steps import reader_of
 from fluvial.pipelines.repair.protocol import Correction
@@ -76,14 +76,14 @@ async def promote_rows(
     topic = pipeline.result_topic
     cassandra = settings.cassandra
     async with AsyncExitStack() as stack:
-        registry = stack.enter_context(Registry(settings.registry))
+        registry = stack.enter_context(open_registry(settings.registry))
         session = stack.enter_context(connected(cassandra, "read", keyspace=cassandra.keyspace))
         records = ReplayRecords(session, cassandra.keyspace)
         encoder = await asyncio.to_thread(new_encoder, settings, catalog, registry, plan, pipeline, reached)
         generation = encoder.deployment.generation(pipeline.name)
         record = await asyncio.to_thread(records.allocate, _new_record(generation, compared, topic))
         check_table_generation(compared.left, record)
-        cascade = Cascade(encoder, await stack.enter_async_context(Publisher(settings.kafka)))
+        cascade = Cascade(encoder, await stack.enter_async_context(open_publisher(settings.kafka)))
         columns = as_columns(compared.right.take(rows), catalog.schema_of(topic))
         columns["generation"] = longs(np.full(len(rows), record.generation))
         no_deletions = deletion_columns(pipeline, compared.right.slice(0, 0), record.generation)

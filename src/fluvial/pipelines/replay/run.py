@@ -19,8 +19,8 @@ from fluvial.base.query.table_scan import WindowRange, scan_rows
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.passed_ranges import PassedRanges
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.paths import local_path, object_url
 from fluvial.pipelines.operators.lookup.enrichment import Enrichment
 from fluvial.pipelines.repair.erased import erased_for
@@ -113,7 +113,7 @@ class ReplayRun:
         pipeline = self._pipeline
         started = time.monotonic()
         async with AsyncExitStack() as stack:
-            registry = stack.enter_context(Registry(settings.registry))
+            registry = stack.enter_context(open_registry(settings.registry))
             session: Any = await asyncio.to_thread(
                 connect, settings.cassandra, "read", keyspace=settings.cassandra.keyspace
             )
@@ -333,7 +333,7 @@ class ReplayRun:
         encoder = await asyncio.to_thread(
             new_encoder, settings, self._catalog, registry, self._topic, pipeline, readers
         )
-        return Cascade(encoder, await stack.enter_async_context(Publisher(settings.kafka)))
+        return Cascade(encoder, await stack.enter_async_context(open_publisher(settings.kafka)))
 
     async def _wait_for_sink(self, verb: str) -> bool:
         topic = self._pipeline.result_topic

@@ -19,7 +19,7 @@ from fluvial.pipelines.repair.protocol import Correction
 from fluvial.settings import Settings
 from fluvial.sinks.rows import row_batches, writable_rows
 from fluvial.sinks.tables import prepare_insert, replica_owner, result_target
-from fluvial.sinks.writer import CassandraWriter
+from fluvial.sinks.writer import create_writer
 from fluvial.stream_apps.log.replays import ReplayError
 
 _SUFFIX = re.compile(r"[a-z][a-z0-9_]*")
@@ -81,11 +81,7 @@ class SideTable:
         self._plan = prepare_insert(session, settings.cassandra.keyspace, table)
         self._owner = replica_owner(session, settings.cassandra.keyspace)
         self._target = result_target(table)
-        self._writer = CassandraWriter(
-            session,
-            max_in_flight=settings.sink.max_in_flight,
-            timeout_seconds=settings.cassandra.request_timeout_seconds,
-        )
+        self._writer = create_writer(session, settings.cassandra, settings.sink.max_in_flight)
 
     async def publish(self, changed: Correction, recomputed: Mapping[str, Column], partition: int) -> None:
         """Write the changed rows; return when Cassandra has acknowledged all of them. Nothing else reads a side table."""

@@ -27,7 +27,7 @@ from fluvial.base.transport.deletions import blank_fields, is_deletion
 from fluvial.base.transport.erased import ErasedRowFilter, ErasedWindows
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.reading import LogReader
+from fluvial.base.transport.reading import LogReader, open_log_reader
 from fluvial.errors import TransportError
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
@@ -78,7 +78,7 @@ class ResultTopics:
         rows = (
             LiveViewEncoder(view.layout, decoder) if view else LiveRowEncoder(self._pipelines[table], schema, decoder)
         )
-        async with LogReader(self._kafka, {topic}, partition_bytes=PARTITION_BYTES) as reader:
+        async with open_log_reader(self._kafka, {topic}, partition_bytes=PARTITION_BYTES) as reader:
             yield _TopicReader(
                 reader, rows, ErasedRowFilter(self._kafka, topic), [(topic, p) for p in range(partitions)]
             )

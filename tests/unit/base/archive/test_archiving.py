@@ -85,7 +85,7 @@ def log(monkeypatch: pytest.MonkeyPatch) -> Log:
     """An in-memory log that the archiver and the comparison read."""
     log = Log(10)
     for module in ("archiver", "comparing"):
-        monkeypatch.setattr(f"fluvial.base.archive.{module}.LogReader", log)
+        monkeypatch.setattr(f"fluvial.base.archive.{module}.open_log_reader", log)
         monkeypatch.setattr(
             f"fluvial.base.archive.{module}.partition_counts", lambda _, topics: dict.fromkeys(topics, len(log.ends))
         )

@@ -15,6 +15,7 @@ from fluvial.base.archive.profiles import choose_profile
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.operations.backups.backup import open_backup
 from fluvial.operations.doctor.profiles import check_profiles
+from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.settings.loading import merge_settings
 from fluvial.stream_apps.checkpoints.storage import DeletionRefusedError
 from support.object_store import KEY, NOWHERE, BucketRules, gcs_server, s3_server
@@ -129,8 +130,8 @@ def test_google_bucket_has_its_own_credentials():
         # The client refuses to get both a file and a key.
         standard = server.environment | {"GOOGLE_BASE_URL": NOWHERE, "GOOGLE_SERVICE_ACCOUNT": "/missing.json"}
         with only_these_stores(standard | server.as_profile(url)):
-            open_backup(url).mark()
-            assert open_backup(url).has_marker()
+            open_backup(DEFAULT_CLIENTS, url).mark()
+            assert open_backup(DEFAULT_CLIENTS, url).has_marker()
 
 
 def test_hdfs_has_its_own_name_nodes():
@@ -147,13 +148,13 @@ def test_errors_explain_the_refusal_without_secrets_and_doctor_checks_each_profi
     with s3_server(rules=BucketRules("eu-west-1", "own-id")) as server:
         url = server.new_folder()
         with only_these_stores(server.environment | KEYS), pytest.raises(FluvialError) as raised:
-            open_backup(url).mark()
+            open_backup(DEFAULT_CLIENTS, url).mark()
         assert "InvalidAccessKeyId: The key does not exist." in str(raised.value)
         assert "standard-" not in str(raised.value)
 
         with only_these_stores(server.environment | {"AWS_ACCESS_KEY_ID": "own-id"}):
             with pytest.raises(FluvialError, match="set AWS_REGION to the region of the bucket, or give the bucket a"):
-                open_backup(url).mark()
+                open_backup(DEFAULT_CLIENTS, url).mark()
             os.environ.update(KEYS | server.as_profile(url, AWS_ACCESS_KEY_ID="own-id"))
             [advice] = check_profiles()
             assert "set FLUVIAL_STORE_OTHER__AWS_REGION to the region" in str(advice)
@@ -173,7 +174,7 @@ def test_uploads_have_checksums_if_the_server_demands_them(needs_checksums):
 
 def test_files_are_written_and_repeated_where_none_can_be_deleted():
     with s3_server(rules=BucketRules(allows_deletions=False)) as server, only_these_stores(server.environment):
-        folder = open_backup(server.new_folder())
+        folder = open_backup(DEFAULT_CLIENTS, server.new_folder())
         for _ in range(2):
             folder.overwrite("file", b"first")
         with pytest.raises(DeletionRefusedError, match="AccessDenied: A policy denies deletions"):

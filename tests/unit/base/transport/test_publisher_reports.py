@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
 from fluvial.base.formats.columnar.columns import spans_from_strings
-from fluvial.base.transport import gapless, producer
+from fluvial.base.transport import drivers, gapless, producer
 from fluvial.base.transport.bulk import BulkPublisher
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.base.transport.publisher import ProducerRecord, Publisher
@@ -152,7 +152,7 @@ async def test_a_gapless_publisher_names_a_reason_that_is_reported_after_the_fat
         def flush(self, *_):
             raise KafkaException(KafkaError(KafkaError._GAPLESS_GUARANTEE, fatal=True))
 
-    monkeypatch.setattr(producer, "Producer", ProducerWithEarlyFatalError)
+    monkeypatch.setattr(drivers, "Producer", ProducerWithEarlyFatalError)
     monkeypatch.setattr(gapless, "REASON_SECONDS", 60.0)
     kafka.answer_with_errors(INIT_PRODUCER_ID, KafkaError.COORDINATOR_LOAD_IN_PROGRESS)
     kafka.answer_with_errors(PRODUCE, KafkaError.INVALID_RECORD)

@@ -13,6 +13,7 @@ from fluvial.deployment.snapshots.folder import SnapshotFolder, format_id
 from fluvial.deployment.snapshots.model import SavedCheckpoint, Snapshot, SnapshotSummary, SnapshotTable
 from fluvial.errors import LostFileError, StorageError, UnknownFormatError
 from fluvial.operations.backups.backup import open_backup
+from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.log.bounds import Log
@@ -25,7 +26,7 @@ LOGS = {"shuffle": Log("id", (0,), (9,))}
 
 @pytest.fixture
 def folder(tmp_path):
-    folder = SnapshotFolder(open_backup(str(tmp_path / "first")))
+    folder = SnapshotFolder(open_backup(DEFAULT_CLIENTS, str(tmp_path / "first")))
     single, grouped = (StoredFile(f"first/state/partition=0/{name}", 1, 2, 3, None, folder.storage) for name in "ab")
     arrays = {"numbers": np.arange(3), "file": single, "group": StoredGroup.encode("g", [grouped], b"details")}
     checkpoint = SavedCheckpoint("shuffle", 0, "checkpoint", {"components": {"view": {"arrays": arrays}}})
@@ -37,7 +38,7 @@ def folder(tmp_path):
 @pytest.mark.usefixtures("folder")
 def test_copy_of_the_folder_names_its_own_files(tmp_path):
     shutil.copytree(tmp_path / "first", tmp_path / "copy")
-    snapshot = SnapshotFolder(open_backup(str(tmp_path / "copy"))).read(ID)
+    snapshot = SnapshotFolder(open_backup(DEFAULT_CLIENTS, str(tmp_path / "copy"))).read(ID)
     assert replace(snapshot, checkpoints=()) == Snapshot(
         SUMMARY, DeploymentRecord(revision=4), {"a.sql": "\udcff"}, {}, LOGS, ()
     )

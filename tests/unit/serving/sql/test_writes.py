@@ -119,8 +119,8 @@ def database(shared_store, settings, catalog):
 def kafka(catalog, monkeypatch):
     publisher = MemoryPublisher(catalog)
     registry = mock.Mock(**{"schema_id.return_value": 1})
-    monkeypatch.setattr(table_writer, "Publisher", lambda *_, **__: publisher)
-    monkeypatch.setattr(table_writer, "Registry", lambda _: nullcontext(registry))
+    monkeypatch.setattr(table_writer, "open_publisher", lambda *_, **__: publisher)
+    monkeypatch.setattr(table_writer, "open_registry", lambda _: nullcontext(registry))
     monkeypatch.setattr(
         table_writer, "StoredTableReader", lambda *args: nullcontext(MemoryReader(publisher.tables[args[-1]]))
     )

@@ -8,10 +8,10 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from fluvial.base.transport.clients import Clients
 from fluvial.base.transport.gaps import Gap
 from fluvial.base.transport.messages import columns_of
 from fluvial.errors import ViewMemoryError
+from fluvial.settings import Clients
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator, split_runners
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner

@@ -8,12 +8,11 @@ import pytest
 from faust.types import TP
 
 from fluvial import Declaration
-from fluvial.base.transport.clients import DEFAULT_CLIENTS
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.base.transport.fetch import batch_of
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.publisher import LINGER_MS, MAX_IN_FLIGHT_RECORDS
-from fluvial.settings import KafkaSettings, WorkerSettings
+from fluvial.settings import DEFAULT_CLIENTS, KafkaSettings, WorkerSettings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker.app import Worker, WorkerServices
@@ -36,7 +35,7 @@ def new_worker(deployment, stage):
     factory = StageFactory(settings, deployment.plans, {}, partitions, DeploymentRecord(0))
     app = mock.Mock(add_async_context=mock.AsyncMock(), failure=None)
     clients = replace(DEFAULT_CLIENTS, app=mock.Mock(return_value=app), publisher=mock.Mock())
-    worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices([ViewTasks]), clients=clients)
+    worker = Worker(KafkaSettings().with_clients(clients), factory, deployment.writers, WorkerServices([ViewTasks]))
     worker.context.states[TP(stage.plan.topic, stage.partition)] = PartitionState(stage, "")
     return worker
 

@@ -89,7 +89,7 @@ class BusyPartition:
             consumer=self, failure=None, add_async_context=mock.AsyncMock(), fail_stop=mock.AsyncMock()
         )
         reader = catch_up.CatchUpReader(mock.Mock(app=app, extensions=[]), self.process, mock.Mock())
-        with mock.patch.object(catch_up, "LogReader", return_value=self):
+        with mock.patch.object(catch_up, "open_log_reader", return_value=self):
             await reader.start({PLACE: self.stage})
             await self.is_closed.wait()
             await reader.stop()

@@ -11,7 +11,6 @@ from faust.types import TP
 from numba.core.compiler_lock import global_compiler_lock
 
 from fluvial import Declaration
-from fluvial.base.transport.clients import DEFAULT_CLIENTS
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.fetch import batch_of
 from fluvial.base.transport.messages import PlainRecord
@@ -19,7 +18,7 @@ from fluvial.base.transport.reading import OffsetGoneError
 from fluvial.deployment.monitoring.paused_views import find_paused_views
 from fluvial.deployment.monitoring.view_costs import find_view_costs
 from fluvial.errors import LostFileError
-from fluvial.settings import KafkaSettings, WorkerSettings
+from fluvial.settings import DEFAULT_CLIENTS, KafkaSettings, WorkerSettings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
@@ -64,7 +63,9 @@ class Partition:
             create_thread_clock=lambda: lambda: self.watched_seconds,
             read_batch=self.read_batch,
         )
-        self.worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices([ViewTasks]), clients=clients)
+        self.worker = Worker(
+            KafkaSettings().with_clients(clients), factory, deployment.writers, WorkerServices([ViewTasks])
+        )
         self.worker.publishers._main = mock.Mock()
         self.state = self.worker.context.states[TP("sales", 0)] = PartitionState(stages.new("sales"), "")
         self.stages = stages
@@ -266,7 +267,7 @@ async def test_a_view_that_was_suspended_in_the_checkpoint_shares_its_table_agai
 
 def test_loading_a_kernel_does_not_advance_a_simulated_clock():
     clock = mock.Mock(return_value=0.0)
-    stopwatch = Stopwatch(replace(DEFAULT_CLIENTS, view_clock=clock, is_simulated=True))
+    stopwatch = Stopwatch(replace(DEFAULT_CLIENTS, view_clock=clock, measures_costs=False))
     with stopwatch.measuring("view"):
         stopwatch.restart_lap()
         assert clock.call_count == 1

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from fluvial.base.transport.clients import DEFAULT_CLIENTS
+from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.worker.file_waits import report_progress, use_waiter
 from fluvial.stream_apps.worker.isolation.stopwatch import StatementInterruptedError, Stopwatch, interruptible
 from fluvial.stream_apps.worker.spare_thread import offer_threads, run_both, run_jobs

@@ -10,7 +10,7 @@ import pytest
 
 import fluvial
 from fluvial.base.diagnostics import function_waits
-from fluvial.base.transport.clients import DEFAULT_CLIENTS
+from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.plan.views.function_registry import register_function
 from fluvial.stream_apps.views.storage import cache
 from fluvial.stream_apps.views.storage.file_format import serialize_rows

@@ -7,7 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 
 from fluvial.base.cassandra import DRIVER_ERRORS
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.dead_letters.counting import OpenLetterCounter
 from fluvial.deployment.monitoring.inspection.fields import check_copied_fields, check_written_fields
 from fluvial.deployment.monitoring.inspection.parts import check_schemas, check_tables, check_topics, find_lost_registry
@@ -69,7 +69,7 @@ class Inspector:
 
         def count_letters() -> list[Problem]:
             queues = [topic.name for topic in catalog.topics if topic.role == "dead-letter"]
-            with Registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS) as registry:
+            with open_registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS) as registry:
                 letter_counts.update(self._letters.count(queues, registry))
             return []
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 from fluvial.base.formats.avro.writer_aliases import apply_writer_aliases, list_field_names
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.monitoring.observations import Problem
 from fluvial.deployment.monitoring.problems import join_names
 from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS
@@ -34,7 +34,7 @@ def check_written_fields(
     settings: Settings, catalog: Catalog, manifests: Mapping[StateId, Manifest]
 ) -> Iterator[Problem]:
     """Return the tables whose newest schema is a producer's, and has an undeclared field in place of a column."""
-    with Registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS) as registry:
+    with open_registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS) as registry:
         for table in catalog.select_tables(settings.worker.pipelines):
             declared = catalog.schema_of(table.topic)
             newest_id = max(_list_schema_ids(manifests, table.name), default=0)

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from fluvial.base.cassandra import connected
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.deployment import APPLY_HINT, deployment_topic
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.monitoring.observations import Problem
 from fluvial.deployment.monitoring.problems import join_names
 from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS, table_sizes
@@ -34,7 +34,7 @@ def check_topics(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
 
 def find_lost_registry(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
     """Return a problem if records of this deployment refer to schemas that the registry does not have."""
-    with Registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
+    with open_registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
         subjects = set(registry.subjects())
     unknown = [topic for topic in catalog.topics if topic.subject not in subjects]
     # Other producers may have written events before the first `fluvial init`.
@@ -56,7 +56,7 @@ def find_lost_registry(settings: Settings, catalog: Catalog) -> Iterator[Problem
 
 def check_schemas(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
     """Return the declared schemas that are not registered."""
-    with Registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
+    with open_registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
         missing = [t.subject for t in catalog.topics if registry.registered_id(t.subject, dict(t.schema)) is None]
     if missing:
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""

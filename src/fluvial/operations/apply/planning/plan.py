@@ -10,7 +10,7 @@ from fluvial.base.cassandra.future_timestamps import require_writable_generation
 from fluvial.base.formats.division import is_task_topic
 from fluvial.base.transport.deployment import Horizon, Rebuild, Status, read_deployment
 from fluvial.base.transport.groups import GroupProgress
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.compare import removed_pipelines, rule_notes
 from fluvial.deployment.changes.reach import Cut, horizon_of, now_ms
 from fluvial.deployment.changes.rebuilds import widest
@@ -65,7 +65,7 @@ def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | No
 
 def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -> ChangePlan:
     catalog = catalog.with_division(read_deployment(settings).division)
-    with Registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
+    with open_registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
         rows = KeyspaceReader(session, settings.cassandra.keyspace)
         plan = _plan_with_readers(
             lambda readers: _ChangePlanner(Findings(settings, catalog, options, registry, rows)).plan(readers),

@@ -12,7 +12,7 @@ from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, existing_topics
 from fluvial.base.transport.erased import read_deletions
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import adopt_division
 from fluvial.deployment.provision.table_subjects import read_table_schemas
@@ -77,7 +77,7 @@ def add_pending_restore(settings: Settings, catalog: Catalog, options: PlanOptio
     if not (backup := read_pending_restore(settings)):
         return options
     try:
-        restore = Restore(settings, catalog, open_backup(backup), None)
+        restore = Restore(settings, catalog, open_backup(settings.clients, backup), None)
     except StorageError as error:
         error.hint = f"the restore from {backup} is unfinished; run `fluvial storage restore` again"
         raise
@@ -107,7 +107,7 @@ class Restore:
                 f"snapshot {snapshot.summary.id} is older than an erasure, and could bring the id back",
                 hint="choose a later one of `fluvial storage snapshots`",
             )
-        with Registry(settings.registry) as registry:
+        with open_registry(settings.registry) as registry:
             subjects = {name: f"{table.topic}-value" for name, table in catalog.tables.items()}
             self._schemas = {name: next(read_table_schemas(registry, one), {}) for name, one in subjects.items()}
         self._damaged_steps = survey.list_damaged_steps()
@@ -259,7 +259,7 @@ class Restore:
         topics.update(map(self._survey.deployment.division.name_task_topic, table_topics))
         if missing_topics := sorted(topics - existing_topics(settings.kafka)):
             yield f"Kafka lacks {', '.join(missing_topics)}. All missing topics will be created."
-        with Registry(settings.registry) as registry:
+        with open_registry(settings.registry) as registry:
             unregistered_topics = [topic for topic in table_topics if not registry.has_subject(f"{topic}-value")]
         for topic in unregistered_topics:
             self._require_no_records(topic)

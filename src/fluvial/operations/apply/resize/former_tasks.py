@@ -12,7 +12,7 @@ from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.reading import LogReader, read_batches
+from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.deployed import read_deployed
@@ -75,7 +75,7 @@ class FormerTasks:
         self._registry = registry
         self._admin = KafkaAdmin.connect(settings.kafka)
         #: The caller connects it.
-        self.reader = LogReader(settings.kafka, factory.plans, wait_ms=FETCH_WAIT_MS)
+        self.reader = open_log_reader(settings.kafka, factory.plans, wait_ms=FETCH_WAIT_MS)
         self._store = open_checkpoints(settings)
         self._store.segments.keep = lambda file: cache_segment(settings.worker, file)
         self._places = partitions_of({topic: factory.partitions[topic] for topic in factory.plans})

@@ -20,8 +20,8 @@ from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.division import Division
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild, read_deployment, store_deployment
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import Publisher, open_publisher
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.deployment.changes.progress import AwaitedStep, RebuildProgress
@@ -91,7 +91,7 @@ class Resize:
         """End the wait of the views after an interruption. ``seal`` is the last one that was written."""
 
         async def switch(division: Division) -> None:
-            async with Publisher(self._settings.kafka) as publisher:
+            async with open_publisher(self._settings.kafka) as publisher:
                 await self._switch(publisher, division)
 
         if (division := read_committed_division(self._settings, seal)) is None:
@@ -104,7 +104,7 @@ class Resize:
         """Divide the tables and views among some tasks. They must be deployed as declared."""
         settings = self._settings
         catalog = settle_versions(settings, catalog, self.deployment)
-        with Registry(settings.registry) as registry:
+        with open_registry(settings.registry) as registry:
             move = _Move(settings, catalog, self.deployment, registry)
             if not move.grown_topics:  # or no worker can run
                 progress = self._follow_all_steps(catalog)
@@ -129,7 +129,7 @@ class Resize:
         return RebuildProgress(self._settings, self.deployment, steps)
 
     async def _move_and_switch(self, move: "_Move") -> None:
-        async with Publisher(self._settings.kafka) as publisher, move.former.reader:
+        async with open_publisher(self._settings.kafka) as publisher, move.former.reader:
             await move.claim_topics(publisher)
             pass_seconds: list[float] = []
             while is_worth_another_pass(pass_seconds):

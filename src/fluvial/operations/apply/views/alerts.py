@@ -8,7 +8,7 @@ import pyarrow.compute as pc
 
 from fluvial.base.formats.row_versions import MAX_OFFSET
 from fluvial.base.transport.admin import partition_counts
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import open_publisher
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.serving.alerts.stored import TABLE
 from fluvial.settings import KafkaSettings
@@ -55,7 +55,7 @@ async def _publish_marks(
     kafka: KafkaSettings, plan: TopicPlan, view: str, generation: int, marks: Iterable[tuple[int, AlertMark]]
 ) -> None:
     records = [mark.as_record(plan, partition, view, generation) for partition, mark in marks]
-    async with Publisher(kafka, gapless=True) as publisher:
+    async with open_publisher(kafka, gapless=True) as publisher:
         await (await publisher.publish_records(plan.topic, records))
 
 

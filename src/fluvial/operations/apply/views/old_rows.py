@@ -12,7 +12,7 @@ from fluvial.base.query.views.versions import VERSION
 from fluvial.base.results.layout import EXACT
 from fluvial.base.results.rows import find_expired, restore_rows
 from fluvial.base.transport.deployment import DeploymentRecord, FrozenRows
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.stored_rows import KeyspaceReader, numbers
 from fluvial.settings import KafkaSettings
@@ -39,7 +39,7 @@ async def delete_old_view_rows(
     frozen = None if rebuild.has_restored_rows else rebuild.frozen_rows
     layout = view.layout
     deleted = 0
-    async with Publisher(kafka) as publisher:
+    async with open_publisher(kafka) as publisher:
         for rows in stored.scan_view(view.name, layout.cql_types if frozen else ()):
             is_old = numbers(rows, VERSION) <= last_version(generation - 1)
             if frozen is not None:
@@ -63,7 +63,7 @@ async def publish_restored_rows(
     """Publish the frozen rows among the saved ones of a snapshot, as the first rows of a rebuild."""
     frozen = deployment.rebuilds[view.name].frozen_rows
     assert frozen is not None
-    async with Publisher(kafka) as publisher:
+    async with open_publisher(kafka) as publisher:
         for entries in parts:
             cells = entries.filter(_find_lasting(view, entries, frozen)).select(list(view.layout.cql_types))
             await publish_frozen_rows(publisher, encoder, view, cells, deployment.generation(view.name))

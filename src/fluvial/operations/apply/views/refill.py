@@ -34,7 +34,7 @@ from fluvial.sinks.deletions import deletion_batches
 from fluvial.sinks.rows import RowTimestamps, row_batches, writable_rows
 from fluvial.sinks.series_catalogue import open_catalogue
 from fluvial.sinks.tables import Columns, declared_target, prepare_insert, replica_owner
-from fluvial.sinks.writer import CassandraWriter
+from fluvial.sinks.writer import create_writer
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.plan.graph import Catalog
@@ -119,16 +119,13 @@ class _TableWriter:
     def __init__(self, settings: Settings, session: Any, result: ResultTable, layout: ViewLayout) -> None:
         keyspace = settings.cassandra.keyspace
         max_in_flight = settings.sink.max_in_flight
-        timeout_seconds = settings.cassandra.request_timeout_seconds
         self._layout = layout
         self._batch_rows = settings.sink.rows_per_batch
         self._target = declared_target(result)
         self._plan = prepare_insert(session, keyspace, self._target.table, self._target.time)
         self._owner = replica_owner(session, keyspace)
-        self._writer = CassandraWriter(session, max_in_flight=max_in_flight, timeout_seconds=timeout_seconds)
-        self._catalogue = open_catalogue(
-            session, keyspace, self._owner, max_in_flight=max_in_flight, timeout_seconds=timeout_seconds
-        )
+        self._writer = create_writer(session, settings.cassandra, max_in_flight)
+        self._catalogue = open_catalogue(session, settings.cassandra, self._owner, max_in_flight=max_in_flight)
         self.row_count = 0
         self.rejected_count = 0
 

@@ -31,7 +31,7 @@ from fluvial.base.transport.deployment import APPLY_HINT, FrozenRows, read_deplo
 from fluvial.base.transport.erased import read_marked_fields
 from fluvial.base.transport.groups import GroupProgress, Patience
 from fluvial.base.transport.pause_watch import PauseWatch
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.ledger.balance import has_published
 from fluvial.errors import CheckpointError, ViewMemoryError
 from fluvial.operations.audit.options import RowAuditOptions
@@ -132,7 +132,7 @@ class ViewAuditor:
             tempfile.TemporaryDirectory(prefix="fluvial-audit-") as folder,
             closing(open_database(self._settings.worker.view_memory_mb << 20, folder)) as database,
             connected(cassandra, "read", keyspace=cassandra.keyspace) as session,
-            Registry(self._settings.registry) as registry,
+            open_registry(self._settings.registry) as registry,
         ):
             if stored_layouts(session, cassandra.keyspace).get(view.name) != view.layout or not self._is_deployed():
                 return AuditedView(view.name, doubts=(f"its table is not that of this declaration yet; {APPLY_HINT}",))

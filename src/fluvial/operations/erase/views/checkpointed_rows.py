@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from fluvial.base.formats.division import remove_division_number
 from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.operations.erase.remaining import UNTIL_APPLIED, UNTIL_DECLARED, UNTIL_INCLUDED, Remaining
 from fluvial.operations.erase.topics import Subject
 from fluvial.settings import Settings
@@ -153,7 +153,7 @@ class CheckpointedRows:
     def _lacks_field(self, table: SqlTable, histories: Sequence[TableHistory]) -> bool:
         if all(column.name != self._field for column in table.columns):
             return any(self._field not in period.columns for history in histories for period in history.periods)
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             lacks = find_lacks(table, self._catalog.schema_of(table.topic), histories, registry)
         return self._field in lacks.complete_after
 

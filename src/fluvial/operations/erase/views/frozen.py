@@ -11,8 +11,8 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.query.views.versions import VERSION
 from fluvial.base.results.rows import restore_rows
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.operations.erase.remaining import Remaining
 from fluvial.operations.erase.views.tables import SubjectView
 from fluvial.settings import Settings
@@ -41,12 +41,12 @@ def delete_frozen_rows(settings: Settings, view: PlannedView, table: SubjectView
         return
     layout = view.layout
     frozen = Completeness(view, horizons, {}, int(1000 * time.time())).find_incomplete_rows()
-    with Registry(settings.registry) as registry:
+    with open_registry(settings.registry) as registry:
         schema = view_schema(layout)
         encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
 
     async def delete(parts: Iterable[pa.Table]) -> None:
-        async with Publisher(settings.kafka) as publisher:
+        async with open_publisher(settings.kafka) as publisher:
             for cells in filter(len, parts):
                 rows = cells if frozen is None else cells.filter(find_frozen(restore_rows(layout, cells), frozen))
                 if len(rows):

@@ -26,8 +26,8 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.erased import MarkedViews
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table, read_sink_progress
 from fluvial.operations.erase.archives import has_gap, read_content
 from fluvial.operations.erase.id_fields import ErasureError
@@ -307,7 +307,7 @@ class ViewErasure:
                     left.append(Found(name, "rows", len(rows)))
                 else:
                     table.delete_series(table.find_series())
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             for view in self.awaited:
                 with open_history(view.result_topic, view.layout, registry) as history:
                     erase_history(self._settings.kafka, history, self._archives)
@@ -392,7 +392,7 @@ class ViewErasure:
         """Routers drop these marks. A rebuild needs them if it reads an archive that this erasure does not know."""
         plan = self._catalog.plans()[table.task_topic]
         records = [mark.as_record(plan, partition) for partition in self._bounds[table.topic]]
-        async with Publisher(self._settings.kafka) as publisher:
+        async with open_publisher(self._settings.kafka) as publisher:
             await (await publisher.publish_records(table.topic, records))
 
     async def _mark_tasks(
@@ -403,7 +403,7 @@ class ViewErasure:
         arrivals: list[tuple[PartitionId, I64]] = []
         async with TopicSource(self._settings.kafka, topic) as source:
             before = (await source.extent(0)).bounds if plan.is_routed else self._bounds[topic]
-            async with Publisher(self._settings.kafka) as publisher:
+            async with open_publisher(self._settings.kafka) as publisher:
                 await (await publisher.publish_records(topic, [mark.as_record(plan, task) for task in before]))
             ends = {task: end for task, (_, end) in (await source.extent(0)).bounds.items()}
             unsearched = {task: (first if plan.is_routed else end, ends[task]) for task, (first, end) in before.items()}

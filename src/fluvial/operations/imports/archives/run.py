@@ -15,8 +15,8 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.erased import AnnouncedDeletion, read_deletions, read_erased
-from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.operations.imports.archives.finding import ArchivedTopic
 from fluvial.operations.imports.archives.ordering import TimedRecords
 from fluvial.operations.imports.archives.reading import ArchiveReader, ArchiveSurvey, ImportTarget, TopicHistory
@@ -95,7 +95,7 @@ class ArchiveImport:
             reasons.add(lines)
             reject(lines)
 
-        with Registry(self._settings.registry) as registry:
+        with open_registry(self._settings.registry) as registry:
             destination = self._describe_destination(registry)
             reader = ArchiveReader(self._archive, history, destination, registry)
             survey = reader.survey(lambda: self._show_progress(reader))
@@ -111,7 +111,7 @@ class ArchiveImport:
     async def _publish(self, batches: Iterator[TimedRecords]) -> int:
         count = 0
         # The order of a key's records decides which one stays.
-        async with Publisher(self._settings.kafka, gapless=True) as publisher:
+        async with open_publisher(self._settings.kafka, gapless=True) as publisher:
             while (batch := await asyncio.to_thread(next, batches, None)) is not None:
                 await publisher.publish(self._into.topic, batch.keys, batch.values)
                 count += len(batch)

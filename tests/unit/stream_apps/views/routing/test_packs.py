@@ -243,7 +243,7 @@ def test_only_the_own_routers_of_a_table_let_its_events_expire(generation, remai
 def test_tails_of_a_snapshot_have_the_schemas_of_packed_records(monkeypatch):
     tasks = Tasks(tasks=1)
     tasks.route(tasks.encode([{"k": "a", "n": 1}]))
-    monkeypatch.setattr(in_flight, "Registry", lambda _: nullcontext(tasks.schemas))
+    monkeypatch.setattr(in_flight, "open_registry", lambda _: nullcontext(tasks.schemas))
     batch = columns_of(tasks.table.task_topic, 0, tasks.logs[0], len(tasks.logs[0]))
 
     assert dict(in_flight._read_schemas(Settings(), [batch])) == {"1": tasks.schema}

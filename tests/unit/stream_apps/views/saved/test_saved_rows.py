@@ -16,7 +16,7 @@ from fluvial.errors import StorageUnavailableError
 from fluvial.operations.backups.backup import open_backup
 from fluvial.operations.backups.checking import FileChecker, LostFile
 from fluvial.operations.backups.restore import needs_copy
-from fluvial.settings import Settings
+from fluvial.settings import DEFAULT_CLIENTS, Settings
 from fluvial.stream_apps.checkpoints.view_lists import select_saved
 from fluvial.stream_apps.log.bounds import Log
 from fluvial.stream_apps.views.saved import saving
@@ -39,7 +39,7 @@ TODAY = 20_000
 
 
 def open_marked(path):
-    storage = open_backup(str(path))
+    storage = open_backup(DEFAULT_CLIENTS, str(path))
     storage.mark()
     return storage
 

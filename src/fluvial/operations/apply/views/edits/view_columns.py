@@ -13,7 +13,7 @@ from fluvial.base.formats.quoting import quote_name
 from fluvial.base.results.layout import PARTITION, PLACE, ROW_ID, ViewLayout, carrier_type
 from fluvial.base.results.rows import find_expired, restore_rows, run_query, store_rows
 from fluvial.base.transport.deployment import DeploymentRecord, FrozenRows
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import open_publisher
 from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.edits.casts import cast_values
@@ -168,7 +168,7 @@ async def publish_converted_rows(
     edit = ViewEdit.find(view, stored)
     if edit is None or not edit.converts_rows:
         return
-    async with Publisher(kafka) as publisher:
+    async with open_publisher(kafka) as publisher:
         for former_cells in stored.scan_view(view.name, edit.former.cql_types):
             is_frozen = edit.find_frozen(edit.read_values(former_cells), deployment.rebuilds[view.name].frozen_rows)
             if is_frozen is None or not is_frozen.any():
