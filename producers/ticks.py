@@ -108,11 +108,11 @@ async def broker_clock(publisher: Publisher, topic: str) -> TopicClock:
 def event_clock(kafka: KafkaSettings, partitions: Mapping[str, int]) -> Callable[[], int]:
     """Return a clock in epoch ms; ``partitions`` has the partition count of each topic. Blocking."""
     newest_ms = read_newest_timestamp(kafka, partitions)
-    if newest_ms > time.time_ns() // 1_000_000 + PROBE_AHEAD_MS:
+    if newest_ms > kafka.clients.now_ms() + PROBE_AHEAD_MS:
         # Its producer may have set that timestamp. A thread, because the calling one may have an event loop.
         with suppress(PublishError, TransportError), ThreadPoolExecutor(1) as pool:
             newest_ms = pool.submit(asyncio.run, _probe_time(kafka, min(partitions))).result()
-    behind_ms = newest_ms - time.time_ns() // 1_000_000
+    behind_ms = newest_ms - kafka.clients.now_ms()
     if behind_ms > WARN_BEHIND_MS:
         log.warning("clock is behind Kafka's newest record by %d s: synchronise it", behind_ms // 1000)
     return clock_from(newest_ms)

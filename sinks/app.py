@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import logging
 import sys
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -141,7 +140,6 @@ class Sink:
         idle_topic: str | None = None,
         limits: DeadLetterLimits | None = None,
         traces: Tracer = NO_TRACING,
-        wall_ms: Callable[[], int] = lambda: int(time.time() * 1000),
     ) -> None:
         """Check the tables and prepare their statements. `close` closes the session. Blocking.
 
@@ -158,7 +156,7 @@ class Sink:
         self._keyspace = cassandra.keyspace
         self._settings = settings
         self._session = session
-        self._wall_ms = wall_ms
+        self._wall_ms = kafka.clients.now_ms
         clients = kafka.clients
         self._cassandra = cassandra
         self._owner: ReplicaOwner | None = replica_owner(session, cassandra.keyspace)

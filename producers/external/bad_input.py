@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from functools import partial
@@ -36,7 +35,7 @@ class SourceLimit:
         self._passed = PassedRanges(settings.kafka)
         self._limits: dict[int, DeadLetterLimit] = {}
         self._logged_range: BadRange | None = None
-        self._waiting_since = time.monotonic()
+        self._waiting_since = settings.clients.clock()
 
     async def begin(self, offsets: Mapping[int, int]) -> None:
         """Count from some offsets on. A pause continues, also that of an earlier copier."""
@@ -54,7 +53,7 @@ class SourceLimit:
     def forget(self) -> None:
         """Drop what it knows, because another copier may take over or has done so."""
         self._limits = {}
-        self._waiting_since = time.monotonic()
+        self._waiting_since = self._settings.clients.clock()
 
     async def note(self, batch: CheckedRecords, check: Callable[[FetchedBatch], CheckedRecords]) -> None:
         """Count the next batch of a partition. ``check`` converts later ones, in a thread.
@@ -82,14 +81,14 @@ class SourceLimit:
         if error.bad_range != self._logged_range:
             self._logged_range = error.bad_range
             log.error("%s", error)
-        deadline = time.monotonic() + RETRY_SECONDS
-        while time.monotonic() < deadline and not self._passed.covers(error.bad_range):
+        deadline = self._settings.clients.clock() + RETRY_SECONDS
+        while self._settings.clients.clock() < deadline and not self._passed.covers(error.bad_range):
             await asyncio.sleep(POLL_SECONDS)
             await asyncio.to_thread(self._passed.refresh)
 
     async def require_no_other_pause(self) -> None:
         """Raise `BadRangeError` if this copier stands by for one that is paused, and has had the time for a retry."""
-        if self._limits or time.monotonic() < self._waiting_since + RETRY_SECONDS:
+        if self._limits or self._settings.clients.clock() < self._waiting_since + RETRY_SECONDS:
             return
         for bad_range in (await asyncio.to_thread(self._read_committed)).values():
             await asyncio.to_thread(self._passed.refresh)

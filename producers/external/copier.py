@@ -7,7 +7,6 @@ so neither a backlog nor a stopped copier makes events late.
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -96,7 +95,7 @@ class Copier:
     ) -> None:
         """``accepted`` are the gaps in the source that may be skipped."""
         self.topic, self.source = converter.topic.name, converter.source.topic
-        self.counts = CopyCounts(converter, _now_ms)
+        self.counts = CopyCounts(converter, settings.clients.now_ms)
         self.progress: SourceWatermark | None = None
         self._kafka, self._worker = settings.kafka, settings.worker
         self._converter = converter
@@ -186,7 +185,7 @@ class Copier:
         """
         self._is_bounded = True
         self._writes_ticks = False
-        started_ms, shapes = _now_ms(), await asyncio.to_thread(self.check_topics)
+        started_ms, shapes = self._kafka.clients.now_ms(), await asyncio.to_thread(self.check_topics)
         await first_of(self._take_part(), self._wait_until_copied(shapes, report))
         if not self._converter.is_changing:
             await announce_copied(self._kafka, self.topic, shapes[self.topic].partitions, started_ms)
@@ -252,7 +251,9 @@ class Copier:
             reader.start({(self.source, partition): offset for partition, offset in position.offsets.items()})
             await self.limit.begin(position.offsets)
             order = TimeOrder(position.offsets, ends)
-            session = _Session(publisher, reader, election, shapes, position, order, SourceWatermark(_now_ms))
+            session = _Session(
+                publisher, reader, election, shapes, position, order, SourceWatermark(self._kafka.clients.now_ms)
+            )
             # A changed history is stored with the first records that it concerns.
             if stored is None or not stored.history.declarations or replace(position, history=stored.history) != stored:
                 await self._commit(session, Portion(None, (), position.offsets))
@@ -280,7 +281,7 @@ class Copier:
         """Fetch and convert the next records while the previous ones are being committed."""
         portion = None
         while True:
-            started = time.monotonic()
+            started = self._kafka.clients.clock()
             next_portion = asyncio.create_task(self._next_portion(session))
             try:
                 if portion is not None:
@@ -291,7 +292,7 @@ class Copier:
             if portion is not None and not session.order.has_backlog:
                 await self._commit(session, portion)
                 portion = None
-                await asyncio.sleep(started + COMMIT_SECONDS - time.monotonic())
+                await asyncio.sleep(started + COMMIT_SECONDS - self._kafka.clients.clock())
 
     async def _next_portion(self, session: _Session) -> Portion | None:
         places = [(self.source, partition) for partition in session.order.partitions_to_fetch()]
@@ -344,7 +345,7 @@ class Copier:
 
     async def _follow_ends(self, session: _Session) -> NoReturn:
         while True:
-            asked_ms = _now_ms()
+            asked_ms = self._kafka.clients.now_ms()
             _, ends = await self._bounds(session.reader, session.shapes)
             session.progress.note_ends(asked_ms, ends)
             await asyncio.sleep(self._worker.tick_seconds)
@@ -385,7 +386,3 @@ async def announce_copied(kafka: KafkaSettings, topic: str, partitions: int, unt
     async with open_publisher(kafka) as publisher:
         instant = min(until_ms, (await broker_clock(publisher, topic))()) - DELAY_MS
         await publisher.publish_records(topic, [partition_tick(partition, instant) for partition in range(partitions)])
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

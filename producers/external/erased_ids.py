@@ -6,7 +6,6 @@ field, so it outlives changes of the declaration.
 
 import re
 import secrets
-import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict, dataclass
@@ -163,7 +162,7 @@ def store_erased_ids(kafka: KafkaSettings, catalog: Catalog, field: str, ids: Co
             is_integer=kinds[field] == "integer",
             salt=salt,
             hashes=sorted(hash_id(salt, text.encode()) for text in ids),
-            erased_ms=time.time_ns() // 1_000_000,
+            erased_ms=kafka.clients.now_ms(),
             source_id=source_id,
             end_offsets=end_offsets,
         )

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import threading
-import time
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,9 +26,9 @@ def is_lease(key: bytes) -> bool:
     return key.startswith(_KEY_PREFIX)
 
 
-def has_expired(lease: StoredRecord) -> bool:
-    """Return whether the holder of a lease has ended without deleting it."""
-    return not lease.value or not lease.value.isdigit() or int(lease.value) < time.time()
+def has_expired(lease: StoredRecord, now: float) -> bool:
+    """Return whether the holder of a lease has ended without deleting it. ``now`` is in seconds since 1970."""
+    return not lease.value or not lease.value.isdigit() or int(lease.value) < now
 
 
 @contextmanager
@@ -51,7 +50,7 @@ def hold_lease(kafka: KafkaSettings, topic: str, partitions: int) -> Iterator[No
 
     def renew() -> None:
         while not has_ended.is_set():
-            asyncio.run(write(str(int(time.time() + LEASE_SECONDS)).encode()))
+            asyncio.run(write(str(int(kafka.clients.wall_clock() + LEASE_SECONDS)).encode()))
             has_ended.wait(RENEWAL_SECONDS)
         asyncio.run(write(None))
 

@@ -7,7 +7,6 @@ have to copy one that it has evicted. So a file must be unused for a *grace peri
 import asyncio
 import json
 import logging
-import time
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -44,6 +43,7 @@ class FileRemover:
         in_kafka: Sequence[KafkaFiles],
         storage: FileStorage | None,
         clock: Callable[[], float],
+        wall_clock: Callable[[], float],
     ) -> None:
         self.grace_seconds = GRACE_SECONDS
         self._topic = topic
@@ -51,6 +51,7 @@ class FileRemover:
         self._in_kafka = in_kafka
         self._storage = storage
         self._clock = clock
+        self._wall_clock = wall_clock
         # By partition: the files that may be unused, and since when each sweep has found them so.
         self._candidates = defaultdict[int, set[str]](set)
         self._unused_since: dict[int, dict[str, float]] = {}
@@ -103,7 +104,7 @@ class FileRemover:
     async def leave_notes(self, publisher: Publisher) -> None:
         """Let other processes continue the grace periods of the last sweep."""
         for partition, times in list(self._unused_since.items()):
-            clock_start = time.time() - self._clock()
+            clock_start = self._wall_clock() - self._clock()
             oldest_names = sorted(sorted(times), key=times.__getitem__)[:MAX_NOTED_FILES]
             if note := {name: ceil(clock_start + times[name]) for name in oldest_names}:
                 value = zlib.compress(json.dumps(note).encode())
@@ -116,7 +117,7 @@ class FileRemover:
             note = json.loads(zlib.decompress(records[_NOTE_KEY].value or b""))
         except zlib.error:  # the grace periods begin again
             return {}
-        clock_start = time.time() - self._clock()
+        clock_start = self._wall_clock() - self._clock()
         return {name: since - clock_start for name, since in note.items()}
 
     async def _sweep(self, publisher: Publisher, partitions: Collection[int], grace_seconds: float) -> list[str]:
@@ -136,7 +137,7 @@ class FileRemover:
             if due_names and links.has_damaged_link:
                 log.warning("unused files stay until a damaged link in %s[%d] is replaced", self._topic, partition)
                 remaining_names += due_names
-            elif all(map(has_expired, leases)):
+            elif all(has_expired(lease, self._wall_clock()) for lease in leases):
                 await write_keys(publisher, self._topic, partition, [lease.key for lease in leases], None)
                 await self._delete(publisher, partition, due_names)
             else:

@@ -213,7 +213,7 @@ class CheckpointStore:
         read_segments = read_segments or read or partial(read_topic, kafka, segment_topic(topic))
         in_kafka = [KafkaFiles(topic, partition, read_segments, find_end) for partition in range(partitions)]
         self.segments = SegmentStore(topic, self._index, in_kafka, storage)
-        self.remover = FileRemover(topic, self._index, in_kafka, storage, clock)
+        self.remover = FileRemover(topic, self._index, in_kafka, storage, clock, kafka.clients.wall_clock)
         self._stamps = StampWriter(storage, self._index, topic, rng) if storage else None
         self._is_round_stamped = False
 

@@ -22,9 +22,9 @@ from fluvial.base.transport.messages import PlainRecord
 from fluvial.base.transport.ranges import read_range
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.deployed import read_deployed
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.operations.audit.views.reference import list_rows
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
+from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.testing.inputs import encode_rows
 from support.forked import Process
 from support.resized_shop import (
@@ -88,9 +88,9 @@ def sending_traffic(views: ViewDeployment, shop: ResizedShop) -> Iterator[None]:
 
     def publish_until_end() -> None:
         while not has_ended.wait(1.0):
-            publish(shop.draw_records(now_ms()))
+            publish(shop.draw_records(DEFAULT_CLIENTS.now_ms()))
 
-    publish(shop.draw_first_records(now_ms() - SILENCE_MS))
+    publish(shop.draw_first_records(DEFAULT_CLIENTS.now_ms() - SILENCE_MS))
     until(
         lambda: shop.have_alerts_begun(views.catalog, partial(read_topic, views)), PATIENCE_SECONDS, "alerts have begun"
     )

@@ -18,6 +18,7 @@ from fluvial.deployment.snapshots import capture, keeper
 from fluvial.errors import StorageError
 from fluvial.operations.cluster import ClusterSpec
 from fluvial.services.snapshot_tasks import SnapshotTasks
+from fluvial.settings import Clients
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
@@ -174,18 +175,16 @@ def test_workers_keep_a_week_of_snapshots_and_report_the_backup(views, monkeypat
     views.commands.run("storage", "backup", "backup")
     assert "0.0 hours old" in views.commands.run("doctor", code=None).out
     start = now = time.time()
-    clock = SimpleNamespace(time=lambda: now)
-    monkeypatch.setattr(keeper, "time", clock)
-    monkeypatch.setattr(capture, "time", clock)
+    settings = views.settings.with_clients(Clients(wall_clock=lambda: now))
     plans = views.catalog.plans()
     context = SimpleNamespace(
-        clients=SimpleNamespace(wall_clock=clock.time),
+        clients=settings.clients,
         tasks=SimpleNamespace(repeat=lambda *_: None),
         factory=SimpleNamespace(plans=plans),
         stages={topic: SimpleNamespace(plan=plan, partition=0) for topic, plan in plans.items()},
         list_unpaused_states=list,
     )
-    tasks = SnapshotTasks(SimpleNamespace(context=context), views.settings)
+    tasks = SnapshotTasks(SimpleNamespace(context=context), settings)
     for days, count in ((0, 1), (0.5, 1), (1.1, 2), (7.1, 2), (15, 1)):
         now = start + days * 86_400
         asyncio.run(tasks._poll())

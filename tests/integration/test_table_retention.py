@@ -6,6 +6,8 @@ import pytest
 from confluent_kafka import TopicPartition
 
 from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.deployment.changes.reach import ReachFinder
+from fluvial.settings import Clients
 from support.view_deployments import deployed_views
 from support.waiting import until
 
@@ -48,7 +50,12 @@ def test_a_rebuild_reads_rows_that_are_older_than_the_retention_of_events(cluste
         admin = KafkaAdmin.connect(views.settings.kafka)
         [deletion] = admin.client.delete_records([TopicPartition(views.settings.kafka.topic("buyers"), 0, 1)]).values()
         deletion.result(30)
-        next_month_ms = int(time.time() + 30 * 86_400) * 1000
-        monkeypatch.setattr("fluvial.deployment.changes.reach.now_ms", lambda: next_month_ms)
+        next_month = Clients(wall_clock=lambda: time.time() + 30 * 86_400)
+        initialize = ReachFinder.__init__
+
+        def initialize_next_month(finder, settings, *arguments):
+            initialize(finder, settings.with_clients(next_month), *arguments)
+
+        monkeypatch.setattr(ReachFinder, "__init__", initialize_next_month)
         views.commands.run("apply", "--incomplete", "--yes")
         assert views.differences() == {}

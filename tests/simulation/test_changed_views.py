@@ -14,6 +14,7 @@ from fluvial.operations.apply.run import Application
 from fluvial.operations.apply.views.expired_input import ExpiredInput
 from fluvial.operations.apply.views.view_history import ViewHistory
 from fluvial.operations.audit.views.reference import compare_rows, list_rows
+from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
@@ -204,7 +205,7 @@ def test_seeds_refuse_to_freeze_open_rows_that_the_plan_has_not_shown():
     )
     histories = {"hours": ViewHistory(TableChange())}
     for view in catalog.views:
-        expired = ExpiredInput(view, [no_frozen_states], histories)
+        expired = ExpiredInput(view, [no_frozen_states], DEFAULT_CLIENTS.now_ms(), histories)
         [loss] = expired.list_losses(TableChange())
         assert loss.startswith("further changes of")
 

@@ -1,11 +1,12 @@
 """The checkpoint topics and a storage in memory, and workers that write checkpoints with segments there."""
 
 import asyncio
+import time
 from collections import Counter
 from functools import partial
 
 from fluvial.base.archive.objects import StoredObject
-from fluvial.settings import KafkaSettings
+from fluvial.settings import Clients, KafkaSettings
 from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
@@ -107,7 +108,7 @@ class Owner:
         self._place = place
         self._component = component
         self.store = CheckpointStore(
-            KafkaSettings(),
+            KafkaSettings().with_clients(Clients(wall_clock=lambda: time.time())),
             CHECKPOINTS,
             1,
             partial(kafka.read, CHECKPOINTS),

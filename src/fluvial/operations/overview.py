@@ -1,6 +1,5 @@
 """A single look at a deployment, for ``fluvial status``. What cannot be read is a problem, and hides nothing else."""
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -29,7 +28,7 @@ MAX_SAMPLED_TABLES = 12
 
 def read_overview(settings: Settings, status: Status, stopped_servers: Sequence[str]) -> PipelineView:
     """Return the assessed state. ``stopped_servers`` are processes of the local cluster. Blocking."""
-    view = PipelineView(time.time_ns() // 1_000_000, None, (), (), (), (), (), (), (), ())
+    view = PipelineView(settings.clients.now_ms(), None, (), (), (), (), (), (), (), ())
     failures = []
     if not isinstance(status.kafka, NotAnswering):
         from fluvial.stream_apps.plan.loading import (

@@ -1,6 +1,5 @@
 """``fluvial simulate`` as a process: topic, key, registry, publisher, clock and signals."""
 
-import time
 from collections.abc import Callable
 
 from fluvial.base.formats.avro.encoder import Encoder
@@ -46,5 +45,5 @@ async def simulate(
         encoder = Encoder(into.schema, into.schema_id(registry))
     with stop_on_signal() as stop:
         async with open_publisher(settings.kafka) as publisher:
-            simulation = ArrivalPublisher(publisher, into.topic, into.key, encoder, time.monotonic)
+            simulation = ArrivalPublisher(publisher, into.topic, into.key, encoder, settings.clients.clock)
             return await simulation.run(plan.arrivals(), speed=plan.speed, stop=stop, report=report)

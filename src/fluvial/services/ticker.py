@@ -1,7 +1,5 @@
 """``fluvial ticker`` as a process."""
 
-import time
-
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.deployment.monitoring.health import monitored
@@ -28,7 +26,7 @@ def new_ticker(settings: Settings, topics: set[str], publisher: Publisher) -> Ti
         ProvisioningError: a topic is missing.
     """
     counts = partition_counts(settings.kafka, topics)
-    return Ticker(publisher, counts, tick_seconds=settings.worker.tick_seconds, now_ms=_now_ms)
+    return Ticker(publisher, counts, tick_seconds=settings.worker.tick_seconds, now_ms=settings.clients.now_ms)
 
 
 async def run_ticker(settings: Settings, catalog: Catalog, topics: set[str] | None = None) -> None:
@@ -44,7 +42,3 @@ async def run_ticker(settings: Settings, catalog: Catalog, topics: set[str] | No
             ticker = new_ticker(settings, topics or live_topics(settings, catalog), publisher)
             async with monitored(settings.watch, "ticker", ticker.not_ready_reason, ticker.collect):
                 await ticker.run(stop)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

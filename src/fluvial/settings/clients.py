@@ -53,6 +53,10 @@ class Clients:
     clock: Callable[[], float] = time.monotonic
     #: The seconds since 1970.
     wall_clock: Callable[[], float] = time.time
+    #: Like ``wall_clock``, for ``now()`` in views and the expiry of events. A simulation stops it, so that views come to rest.
+    sql_clock: Callable[[], float] = time.time
+    #: Blocks the calling thread for some seconds.
+    sleep: Callable[[float], None] = time.sleep
     #: The CPU seconds of the calling thread.
     cpu_clock: Callable[[], float] = time.thread_time
     #: The CPU seconds of all threads.
@@ -66,6 +70,10 @@ class Clients:
     measures_costs: bool = True
     #: Whether threads run at the same time. If not, giving work to a second one gains nothing.
     has_parallel_threads: bool = True
+
+    def now_ms(self) -> int:
+        """Return the milliseconds since 1970."""
+        return int(1000 * self.wall_clock() + 0.001)  # a whole millisecond may be slightly less as a float
 
 
 DEFAULT_CLIENTS = Clients()

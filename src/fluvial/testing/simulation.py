@@ -520,7 +520,8 @@ class Simulation:
             omitted_tasks=OMITTED_TASKS,
             measures_costs=False,
             has_parallel_threads=False,
-            wall_clock=lambda: min(self.kafka.now_ms, self._clock_limit_ms) / 1000,
+            wall_clock=lambda: self.kafka.now_ms / 1000,
+            sql_clock=lambda: min(self.kafka.now_ms, self._clock_limit_ms) / 1000,
             rng=random.Random(self.rng.random()),  # noqa: S311 -- repeatable
         )
 
@@ -576,14 +577,7 @@ class Simulation:
         ]
         session = SimulatedSession(self.cassandra, process, KEYSPACE)
         clients = self._clients(process)
-        sink = Sink(
-            KAFKA.with_clients(clients),
-            settings,
-            cassandra.with_clients(clients),
-            session,
-            topics,
-            wall_ms=lambda: self.kafka.now_ms,
-        )
+        sink = Sink(KAFKA.with_clients(clients), settings, cassandra.with_clients(clients), session, topics)
         service.app = sink.app
         await sink.app.run()
 

@@ -5,7 +5,6 @@ All functions block, and raise a `FluvialError` if a server does not answer.
 """
 
 import asyncio
-import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
@@ -50,14 +49,14 @@ def _wait_for_router(settings: Settings, table: SqlTable, ends: Mapping[int, int
     generations = [deployment.generation(name)] if is_rebuilding else None
     progress = GroupProgress(settings.kafka)
     least_lag = sum(ends.values())
-    advanced_at = time.monotonic()
+    advanced_at = settings.clients.clock()
     while lag := count_unrouted(progress, settings, table, ends, generations):
         if lag < least_lag:
             least_lag = lag
-            advanced_at = time.monotonic()
-        if time.monotonic() - advanced_at >= stall_seconds:
+            advanced_at = settings.clients.clock()
+        if settings.clients.clock() - advanced_at >= stall_seconds:
             return False
-        time.sleep(POLL_SECONDS)
+        settings.clients.sleep(POLL_SECONDS)
     return True
 
 

@@ -10,7 +10,6 @@ with TableReader(settings, catalog, "readings") as reader:
 
 import asyncio
 import os
-import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing
@@ -385,7 +384,7 @@ class StoredTableReader:
                 for pack in packer.pack_merged(merged):
                     assert pack.partition is not None
                     partition = self._ahead[pack.partition]
-                    record = PlainRecord(partition.next_offset, int(1000 * time.time()), pack.key, pack.value)
+                    record = PlainRecord(partition.next_offset, self._settings.clients.now_ms(), pack.key, pack.value)
                     records = columns_of(self._topic, pack.partition, [record], record.offset + 1)
                     self._ahead[pack.partition] = self._apply(partition, records, lambda _: self.check())
 

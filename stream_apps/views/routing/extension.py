@@ -4,7 +4,6 @@ import asyncio
 import copy
 import logging
 import math
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -110,7 +109,7 @@ class Routers(WorkerExtension):
 
     def not_ready_reason(self) -> str | None:
         for topic, router in self._list_routers().items():
-            if (seconds := time.time() - router.round_ended_at) > STALLED_SECONDS:
+            if (seconds := self._context.clients.wall_clock() - router.round_ended_at) > STALLED_SECONDS:
                 return f"the router of {topic} has made no progress for {seconds:.0f} s; see the log"
         return None
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 
 from fluvial.base.formats.columnar.records import I64, RecordColumns, before_offset
@@ -77,15 +76,15 @@ class MergeReader:
     async def fill(self) -> None:
         """Fetch until records can leave the merge, or all partitions are at their ends or at open transactions."""
         merge = self.merge
-        advanced_at = time.monotonic()
+        advanced_at = self._kafka.clients.clock()
         while partitions := merge.list_needed_partitions():
             if merge.open_transactions.keys() >= set(partitions) and not merge.awaits_transaction:
                 return
             if await self.fetch(partitions, POLL_SECONDS):
-                advanced_at = time.monotonic()
+                advanced_at = self._kafka.clients.clock()
             elif not (silent_partitions := await self._note_transactions(partitions)):
                 return
-            elif time.monotonic() - advanced_at > SILENCE_SECONDS:
+            elif self._kafka.clients.clock() - advanced_at > SILENCE_SECONDS:
                 raise TransportError(
                     f"no records of {self._topic}[{silent_partitions[0]}] received for {SILENCE_SECONDS:.0f} s",
                     hint="check Kafka with `fluvial status`",
@@ -127,7 +126,7 @@ async def read_merged(
     async with reader.log:
         while True:
             await reader.fill()
-            transactions.update(reader.open_transactions, time.monotonic())
+            transactions.update(reader.open_transactions, kafka.clients.clock())
             merge.set_ends(end_offsets)
             yield merge.take()
             if not merge and not merge.count_unfetched():

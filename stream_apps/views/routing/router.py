@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -89,7 +88,7 @@ class Router:
         self.has_spare_time: Callable[[], bool] = lambda: True
         self.unrouted = 0
         self.open_transactions: Mapping[PartitionId, int] = {}
-        self.round_ended_at = time.time()
+        self.round_ended_at = self.route.settings.clients.wall_clock()
 
     async def run(self) -> None:
         """Route until it is cancelled. It can run again after an error.
@@ -113,7 +112,7 @@ class Router:
             while True:
                 await self._run_round(reader)
                 self.open_transactions = reader.open_transactions
-                self.round_ended_at = time.time()
+                self.round_ended_at = self.route.settings.clients.wall_clock()
 
     async def _run_round(self, reader: MergeReader) -> None:
         self.is_urgent.clear()

@@ -5,7 +5,6 @@ written a logarithmic number of times.
 """
 
 import threading
-import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
@@ -93,13 +92,13 @@ def compact_rows(settings: Settings, storage: FileStorage, view: str) -> None:
         return
     with open_merge(settings) as merge:
         history.read_entries(merge.add)
-        replace_rows(history.folder, advance_to_end(history), merge.read_newest())
+        replace_rows(history.folder, advance_to_end(history), merge.read_newest(), settings.clients.now_ms())
 
 
-def replace_rows(folder: ViewFolder, saved: SavedRows, parts: Iterable[pa.Table]) -> None:
+def replace_rows(folder: ViewFolder, saved: SavedRows, parts: Iterable[pa.Table], now_ms: int) -> None:
     """Make some entries the only content of a folder. They have each row once, as of the offsets of ``saved``."""
     folder.storage.require_marker()
-    _commit(folder, folder.rewrite_version, replace(saved, runs=()), parts)
+    _commit(folder, folder.rewrite_version, replace(saved, runs=()), parts, now_ms)
     folder.delete_unfinished()
 
 
@@ -107,7 +106,9 @@ def advance_to_end(history: RowHistory) -> SavedRows:
     """Return the list for files that have all of a history without a gap."""
     assert history.folder is not None
     origin = history.folder.storage.root
-    return replace(history.saved, next_offsets=history.log.end_offsets, saved_ms=_read_clock_ms(), origin=origin)
+    return replace(
+        history.saved, next_offsets=history.log.end_offsets, saved_ms=history.settings.clients.now_ms(), origin=origin
+    )
 
 
 def _limit_step(history: RowHistory) -> RowHistory:
@@ -136,12 +137,17 @@ def _extend(history: RowHistory, stop: threading.Event | None) -> None:
             row_count += _count_rows(runs[0])
             for entries in history.read_files(runs.pop(0)):
                 merge.add(entries)
-        _commit(folder, folder.version + 1, replace(saved, runs=tuple(runs)), merge.read_newest())
+        _commit(
+            folder,
+            folder.version + 1,
+            replace(saved, runs=tuple(runs)),
+            merge.read_newest(),
+            history.settings.clients.now_ms(),
+        )
 
 
-def _commit(folder: ViewFolder, version: int, saved: SavedRows, parts: Iterable[pa.Table]) -> None:
+def _commit(folder: ViewFolder, version: int, saved: SavedRows, parts: Iterable[pa.Table], now_ms: int) -> None:
     """Write entries as a run in front of those of ``saved``."""
-    now_ms = _read_clock_ms()
     parts = (part.filter(~find_expired(saved.layout, part, now_ms)) for part in parts)
     if not saved.runs:  # no older entry is left for a tombstone to hide
         parts = (part.filter(part[DELETED_MS].fill_null(now_ms).to_numpy() > now_ms - TOMBSTONE_MS) for part in parts)
@@ -180,7 +186,3 @@ def _compress(entries: pa.Table) -> bytes:
 
 def _count_rows(run: Run) -> int:
     return sum(file.rows for file in run)
-
-
-def _read_clock_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -1,6 +1,5 @@
 """When optional rows are worth saving. Importing this loads neither DuckDB nor Arrow."""
 
-import time
 from collections.abc import Collection, Sequence
 from itertools import zip_longest
 
@@ -27,7 +26,7 @@ def list_due_views(
         FluvialError: Kafka or the storage does not answer.
     """
     logs = read_logs(settings, [view.result_topic for view in views]) if views else {}
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = settings.clients.now_ms()
 
     def is_due(view: PlannedView, log: Log) -> bool:
         saved = ViewFolder(storage, view.name).saved

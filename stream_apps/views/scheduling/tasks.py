@@ -61,9 +61,9 @@ class ViewTasks(WorkerExtension):
         self._early_flush = context.tasks.add_trigger("early-marks", FLUSH_SECONDS, self._flush_early, _NO_MARKS)
         self._pacer = EpochPacer(context.plans, context.partitions)
         self._expiry_pacer = ExpiryPacer()
-        self._copiers = CopierWatch(context.kafka, context.clients.wall_clock)
-        self._started_ms = int(1000 * context.clients.wall_clock())
-        self._broker_clock = BrokerClock(context.clients.clock, context.clients.wall_clock)
+        self._copiers = CopierWatch(context.kafka, context.clients.sql_clock)
+        self._started_ms = int(1000 * context.clients.sql_clock())
+        self._broker_clock = BrokerClock(context.clients.clock, context.clients.sql_clock)
         self._transactions = OpenTransactions()
         self._round = Round()
         self._is_round_overdue = False
@@ -236,7 +236,7 @@ class ViewTasks(WorkerExtension):
             waiting_views = self._copiers.list_waiting_views(self._list_clock_views())
         stages = self._context.stages.values()
         expiry_marks = self._expiry_pacer.list_marks(stages, self._context.partitions, earliest_ms)
-        barriers = self._pacer.list_barriers(stages, request, earliest_ms, waiting_views, 1000 * clients.wall_clock())
+        barriers = self._pacer.list_barriers(stages, request, earliest_ms, waiting_views, 1000 * clients.sql_clock())
         return [*expiry_marks, *barriers]
 
     def list_open_transactions(self) -> dict[PartitionId, int]:
@@ -269,7 +269,7 @@ class ViewTasks(WorkerExtension):
             if progress.has_barriers and progress.view.name not in waiting_views
             if any(table.topic in topics for part in progress.view.parts for table in part.tables.values())
         ]
-        wall_ms = 1000 * self._context.clients.wall_clock()
+        wall_ms = 1000 * self._context.clients.sql_clock()
         return self._pacer.list_advance_barriers(progresses, now, self._broker_clock.read_ms(), wall_ms)
 
     def _list_local_marks(self, places: Collection[PartitionId]) -> Iterator[EncodedRecords]:
@@ -288,7 +288,7 @@ class ViewTasks(WorkerExtension):
 
     def _is_clock_due_soon(self) -> bool:
         """Return whether a view needs an epoch before the next timer."""
-        soon_ms = 1000 * (self._context.clients.wall_clock() - CLOCK_SKEW_SECONDS + BUSY_FLUSH_SECONDS)
+        soon_ms = 1000 * (self._context.clients.sql_clock() - CLOCK_SKEW_SECONDS + BUSY_FLUSH_SECONDS)
         return any(progress.clock_due_ms <= soon_ms for progress in list_progress(self._context.stages.values()))
 
     async def _poll_copiers(self) -> None:

@@ -212,7 +212,7 @@ class BatchPath:
         """Let a stage report its progress, and wait for files, in the calling thread."""
         stage.report_progress = note_progress or partial(self._note_progress, stage, self._context.clients.clock())
         try:
-            with use_waiter(BatchFileWaiter(self._context.app, stage.report_progress)):
+            with use_waiter(BatchFileWaiter(self._context.app, stage.report_progress, self._context.clients.sleep)):
                 yield
         finally:
             stage.report_progress = ignore_progress  # a reference cycle would keep a dropped state in memory

@@ -180,7 +180,7 @@ class Lane:
             self._context.metrics.update(self._main_stage, StageOutput())
 
     def _resume_in_main_stage(self) -> None:
-        with use_waiter(BatchFileWaiter(self._context.app, ignore_progress)):
+        with use_waiter(BatchFileWaiter(self._context.app, ignore_progress, self._context.clients.sleep)):
             resume(self._main_stage, self.branches)
             self._main_stage.join_views()
 
@@ -216,7 +216,7 @@ class Lane:
 
     def _compute(self, batch: FetchedBatch | None, live_offset: int) -> _Outcome:
         output = StageOutput()
-        with use_waiter(BatchFileWaiter(self._context.app, self._require_running)):
+        with use_waiter(BatchFileWaiter(self._context.app, self._require_running, self._context.clients.sleep)):
             stage = self._stage = self._stage or self._main_stage.with_branches(
                 restore_suspended(self._main_stage, self.branches)
             )

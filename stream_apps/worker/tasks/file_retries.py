@@ -1,7 +1,6 @@
 """Lets a batch wait for a file while the storage is unavailable."""
 
 import logging
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ class BatchFileWaiter:
 
     app: BatchApp
     note_progress: Callable[[], None]
+    sleep: Callable[[float], None]
 
     def report_progress(self) -> None:
         """Note that the batch is not stalled."""
@@ -55,7 +55,7 @@ class BatchFileWaiter:
                     if outages % ATTEMPTS_PER_WARNING == 0:
                         log.warning("%s: retrying", error)
                     outages += 1
-                time.sleep(RETRY_SECONDS)
+                self.sleep(RETRY_SECONDS)
                 self._require_partition()
 
     def _require_partition(self) -> None:

@@ -1,7 +1,7 @@
 """A whole deployment on simulated servers: services that start as in production, and commands that run unchanged.
 
-The settings carry simulated clients of Kafka, the registry and Cassandra. `_list_replacements` has the clock, and the
-functions that need a real process.
+The settings carry simulated clients of Kafka, the registry and Cassandra, and the virtual clock. `_list_replacements` has
+the functions that need a real process, and the module `time` for the caches and meters that have no settings.
 """
 
 import asyncio
@@ -281,6 +281,7 @@ class SimulatedDeployment(Simulation):
     def _create_clients(self) -> Clients:
         return replace(
             self._clients(None),
+            sleep=blocking.sleep_in_any_thread,
             app=self._new_app,
             publisher=self._new_publisher,
             kafka_admin=partial(kafka_clients.SimulatedAdmin, self.brokers),

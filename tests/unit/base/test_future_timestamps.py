@@ -11,7 +11,9 @@ from cassandra import InvalidRequest
 from fluvial.base.cassandra import future_timestamps
 from fluvial.base.cassandra.future_timestamps import require_writable_generation
 from fluvial.errors import SettingsError
-from fluvial.settings import CassandraSettings
+from fluvial.settings import CassandraSettings, Clients
+
+CASSANDRA = CassandraSettings().with_clients(Clients(wall_clock=datetime(2027, 1, 1, tzinfo=UTC).timestamp))
 
 
 @pytest.fixture
@@ -19,17 +21,16 @@ def session(monkeypatch):
     session = Mock()
     session.execute.return_value = [SimpleNamespace(value="true")]
     monkeypatch.setattr(future_timestamps, "connected", lambda *_: nullcontext(session))
-    monkeypatch.setattr(future_timestamps, "time", Mock(time=datetime(2027, 1, 1, tzinfo=UTC).timestamp))
     return session
 
 
 def test_limit_includes_the_deletions_of_a_generation(session):
-    require_writable_generation(CassandraSettings(), 101, "view totals")
+    require_writable_generation(CASSANDRA, 101, "view totals")
     session.execute.assert_not_called()
     with pytest.raises(
         SettingsError, match=r"totals needs generation 102, .* up to 101; set `restrict_future_timestamp"
     ):
-        require_writable_generation(CassandraSettings(), 102, "view totals")
+        require_writable_generation(CASSANDRA, 102, "view totals")
 
 
 @pytest.mark.parametrize(
@@ -37,5 +38,5 @@ def test_limit_includes_the_deletions_of_a_generation(session):
 )
 def test_other_servers_take_any_generation(session, answer):
     session.execute.side_effect = [answer]
-    require_writable_generation(CassandraSettings(), 2027, "view totals")
+    require_writable_generation(CASSANDRA, 2027, "view totals")
     session.execute.assert_called_once()

@@ -2,6 +2,7 @@
 
 import ast
 import os
+import re
 from collections import defaultdict
 from functools import cache
 from pathlib import Path
@@ -48,19 +49,63 @@ SETTINGS_SOURCES = {
     "KafkaSettings": (*ENTRIES, "base/transport/app.py", "stream_apps/plan/graph.py"),
     "CassandraSettings": (*ENTRIES, "base/cassandra/__init__.py"),
 }
+# What a simulated deployment runs.
+SIMULATED_FOLDERS = (
+    "base/transport/",
+    "deployment/",
+    "operations/",
+    "pipelines/",
+    "services/",
+    "sinks/",
+    "stream_apps/",
+)
+SYSTEM_TIME_READERS = (
+    # Real clients, servers and processes, which a simulation replaces as a whole or does not have.
+    *(
+        f"base/transport/{name}.py"
+        for name in ("connection", "gapless", "lag", "producer", "registry_outages", "transactions")
+    ),
+    LOCAL_CLUSTER,
+    "services/api.py",
+    "services/lifecycle.py",
+    # The references of audits share nothing with the engine.
+    "operations/audit/plain_reading.py",
+    "pipelines/oracle/",
+    # Caches and meters of the whole process.
+    "stream_apps/checkpoints/recent_reads.py",
+    "stream_apps/declare/sql/plan_cache.py",
+    "stream_apps/views/storage/cache.py",
+    "stream_apps/worker/batches/threads.py",
+    "stream_apps/worker/usage.py",
+    # These get a session, a client or data, but no settings.
+    "deployment/dead_letters/redrive.py",
+    *(f"deployment/monitoring/{name}.py" for name in ("pipeline", "server_requests", "view_costs")),
+    "deployment/provision/topics.py",
+    "pipelines/alerts/check.py",
+    "pipelines/audit/tables.py",
+    "pipelines/replay/passes.py",
+    "sinks/scans.py",
+    "stream_apps/views/saved/current.py",
+)
+
+
+@cache
+def read_sources() -> dict[str, str]:
+    paths = [Path(folder, name) for folder, _, names in os.walk(PACKAGE, followlinks=True) for name in names]
+    return {
+        path.relative_to(PACKAGE).as_posix(): path.read_text(encoding="utf-8") for path in paths if path.suffix == ".py"
+    }
 
 
 @cache
 def find_callers() -> dict[str, set[str]]:
     """Return the files that call each name."""
     callers = defaultdict(set)
-    for folder, _, names in os.walk(PACKAGE, followlinks=True):
-        for path in (Path(folder, name) for name in names if name.endswith(".py")):
-            source = path.read_text(encoding="utf-8")
-            if any(f"{name}(" in source for name in OPENERS | SETTINGS_SOURCES):
-                for node in ast.walk(ast.parse(source)):
-                    if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
-                        callers[node.func.id].add(path.relative_to(PACKAGE).as_posix())
+    for file, source in read_sources().items():
+        if any(f"{name}(" in source for name in OPENERS | SETTINGS_SOURCES):
+            for node in ast.walk(ast.parse(source)):
+                if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
+                    callers[node.func.id].add(file)
     return callers
 
 
@@ -72,6 +117,19 @@ def test_clients_are_only_opened_through_the_settings(name):
 @pytest.mark.parametrize("name", SETTINGS_SOURCES)
 def test_only_entries_create_settings(name):
     assert [file for file in find_callers()[name] if not file.startswith(SETTINGS_SOURCES[name])] == []
+
+
+def test_commands_and_services_use_the_clock_of_their_clients():
+    call = re.compile(r"\btime\.(time|time_ns|monotonic|sleep)\(")
+    readers = [
+        file for file, source in read_sources().items() if file.startswith(SIMULATED_FOLDERS) and call.search(source)
+    ]
+    assert [file for file in readers if not file.startswith(SYSTEM_TIME_READERS)] == []
+
+
+def test_whole_milliseconds_are_exact():
+    for now_ms in range(1_760_000_000_000, 1_760_000_001_000):
+        assert Clients(wall_clock=Mock(return_value=now_ms / 1000)).now_ms() == now_ms
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,6 @@ A version is a write timestamp in microseconds, in which each generation takes 2
 more than three days ahead. In 2027, that begins at about generation 102. Cassandra has no such limit.
 """
 
-import time
-
 from fluvial.base.cassandra import DRIVER_ERRORS, CassandraError, connected
 from fluvial.base.formats.row_versions import generation_of
 from fluvial.errors import SettingsError
@@ -25,7 +23,7 @@ def require_writable_generation(cassandra: CassandraSettings, generation: int, s
     Raises:
         SettingsError: the server is known to reject its rows or deletions.
     """
-    max_generation = generation_of(int(1e6 * (time.time() + _MAX_AHEAD_SECONDS))) - 1
+    max_generation = generation_of(int(1e6 * (cassandra.clients.wall_clock() + _MAX_AHEAD_SECONDS))) - 1
     if generation > max_generation and _restricts_timestamps(cassandra):
         raise SettingsError(
             f"{subject} needs generation {generation}, but ScyllaDB only accepts the write timestamps of those up to "

@@ -12,7 +12,6 @@ tests/contract/test_faust_internals.py verifies the private attributes that are 
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -44,7 +43,7 @@ from fluvial.base.transport.group_kinds import request_protocols, request_share_
 from fluvial.base.transport.group_members import GroupDescription, request_description
 from fluvial.base.transport.offsets import PartitionId, list_offsets
 from fluvial.errors import ProvisioningError, TransportError
-from fluvial.settings import KafkaSettings
+from fluvial.settings import DEFAULT_CLIENTS, Clients, KafkaSettings
 
 ANSWER_SECONDS = 30.0
 # The list of all topics grows with the cluster, so fewer than these are requested one by one. `describe_topics` would take
@@ -142,6 +141,11 @@ class KafkaAdmin:
         admin = cls(lease.client, kafka.brokers, timeout_seconds, kafka)
         lease.release_with(admin)
         return admin
+
+    @property
+    def clients(self) -> Clients:
+        """The clients and clocks of its settings."""
+        return DEFAULT_CLIENTS if self.kafka is None else self.kafka.clients
 
     def metadata(self) -> ClusterMetadata:
         """Return the brokers, and the topics that the user may see."""
@@ -272,7 +276,7 @@ class KafkaAdmin:
         leaderless_partitions = self._list_leaderless(_OFFSETS_TOPIC)
         brokers = [(broker.host, broker.port) for broker in self.metadata().brokers.values()]
         with kafka_errors("list all groups"):
-            request = self.kafka.clients.list_group_protocols or request_protocols
+            request = self.clients.list_group_protocols or request_protocols
             protocols = request(self.kafka, brokers, self.timeout_seconds)
         # A broker that is known to be down is not asked.
         if leaderless_partitions := leaderless_partitions | self._list_leaderless(_OFFSETS_TOPIC):
@@ -303,19 +307,19 @@ class KafkaAdmin:
     def describe_group(self, group: str) -> GroupDescription:
         """Return the state and the members of a consumer group. Wait for its coordinator, which may be starting or moving."""
         assert self.kafka is not None
-        deadline = time.monotonic() + self.timeout_seconds
+        deadline = self.clients.clock() + self.timeout_seconds
         attempt_seconds = _FIRST_COORDINATOR_SECONDS
         while True:
             try:
                 with kafka_errors(f"read the members of group {group}"):
-                    request = self.kafka.clients.describe_group or request_description
+                    request = self.clients.describe_group or request_description
                     return request(self.kafka, group, min(attempt_seconds, self.timeout_seconds))
             except KafkaRequestError as error:
-                if error.code not in _NO_COORDINATOR or time.monotonic() > deadline:
+                if error.code not in _NO_COORDINATOR or self.clients.clock() > deadline:
                     raise
                 if error.is_timeout:  # the broker may only be slow
                     attempt_seconds *= 2
-            time.sleep(_COORDINATOR_POLL_SECONDS)
+            self.clients.sleep(_COORDINATOR_POLL_SECONDS)
 
     def _describe_topics(self, topics: Collection[str]) -> Mapping[str, Future[Any]]:
         if not topics:
@@ -326,7 +330,7 @@ class KafkaAdmin:
         self, specs: Mapping[PartitionId, OffsetSpec], isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED
     ) -> dict[PartitionId, ListOffsetsResultInfo]:
         with kafka_errors(f"read offsets from Kafka at {self.brokers}"):
-            return list_offsets(self.client, specs, self.timeout_seconds, isolation)
+            return list_offsets(self.client, specs, self.timeout_seconds, isolation, self.clients)
 
 
 def verify_topics(kafka: KafkaSettings, expected: Mapping[str, int | None]) -> dict[str, str]:
@@ -373,7 +377,7 @@ def probe_kafka(kafka: KafkaSettings, timeout_seconds: float, step_seconds: floa
     errors: list[KafkaError] = []
     with kafka_errors("create a client"):
         client = admin_client(kafka, {"log_level": 0, "error_cb": errors.append})
-    deadline = time.monotonic() + timeout_seconds
+    deadline = kafka.clients.clock() + timeout_seconds
     steps_since_failure = 0
     while True:
         # A host name may have several addresses, so the first error is not conclusive. But a second one may never come.
@@ -384,11 +388,11 @@ def probe_kafka(kafka: KafkaSettings, timeout_seconds: float, step_seconds: floa
             return None
         client.poll(0)
         has_failed_again = steps_since_failure > 0 and len(errors) > earlier_errors
-        if has_failed_again or steps_since_failure >= _MAX_STEPS_AFTER_FAILURE or time.monotonic() > deadline:
+        if has_failed_again or steps_since_failure >= _MAX_STEPS_AFTER_FAILURE or kafka.clients.clock() > deadline:
             return {error.name(): error.str() for error in errors}
         if not errors:
             # Each step sends a new request, so a slow broker would answer none of them in time.
-            step_seconds = min(2 * step_seconds, max(deadline - time.monotonic(), 0.0))
+            step_seconds = min(2 * step_seconds, max(deadline - kafka.clients.clock(), 0.0))
 
 
 # A hundred years.

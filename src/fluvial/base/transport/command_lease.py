@@ -13,7 +13,6 @@ after an outage of Kafka. `fluvial.deployment.provision.lease` holds a lease dur
 
 import logging
 import math
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 
@@ -64,7 +63,7 @@ class CommandLease:
         self._kafka = settings.kafka
         self._transactional_id = name_transactional_id(settings)
         self._topic = LeaseTopic(settings.kafka, name_lease_topic(settings))
-        self._holder = LeaseHolder.for_this_process(command, settings.kafka.session_seconds)
+        self._holder = LeaseHolder.for_this_process(command, settings.kafka)
         self._end = 0
         self._renewed_at = (-math.inf, -math.inf)
         self._loss: str | None = None
@@ -75,7 +74,7 @@ class CommandLease:
         Raises:
             LeaseHeldError: another command still renews it after ``wait_seconds``.
         """
-        deadline = time.monotonic() + wait_seconds
+        deadline = self._kafka.clients.clock() + wait_seconds
         awaited_holder = None
         state = self._topic.read()
         while state.holder != self._holder:
@@ -92,7 +91,7 @@ class CommandLease:
                 if self._try_write(self._holder):
                     return
                 state = self._topic.read()
-            elif time.monotonic() >= deadline:
+            elif self._kafka.clients.clock() >= deadline:
                 raise LeaseHeldError(
                     f"{state.holder} is changing the deployment, so this command has changed nothing",
                     hint="repeat it when that one has ended, or stop that one",
@@ -132,14 +131,14 @@ class CommandLease:
         Raises:
             LeaseLostError: see `renew`.
         """
-        deadline = time.monotonic() + OUTAGE_SECONDS
+        deadline = self._kafka.clients.clock() + OUTAGE_SECONDS
         while self._loss or not self._is_trusted:
             try:
                 self.renew()
             except TransportError:
-                if time.monotonic() > deadline:
+                if self._kafka.clients.clock() > deadline:
                     raise
-                time.sleep(RENEWAL_SECONDS)
+                self._kafka.clients.sleep(RENEWAL_SECONDS)
 
     def write(self, topic: str, values: Mapping[str, bytes]) -> None:
         """Store values by key in the first partition of a topic, all or none.
@@ -180,7 +179,9 @@ class CommandLease:
     def _is_trusted(self) -> bool:
         monotonic_seconds, wall_seconds = self._renewed_at
         # The monotonic clock stands still while the machine sleeps.
-        age_seconds = max(time.monotonic() - monotonic_seconds, time.time() - wall_seconds)
+        age_seconds = max(
+            self._kafka.clients.clock() - monotonic_seconds, self._kafka.clients.wall_clock() - wall_seconds
+        )
         return age_seconds < TRUSTED_SHARE * self._holder.session_seconds
 
     def _write_if_held(self, holder: LeaseHolder | None) -> None:
@@ -198,7 +199,7 @@ class CommandLease:
 
     def _try_write(self, holder: LeaseHolder | None) -> bool:
         end = self._end
-        sent_at = time.monotonic(), time.time()
+        sent_at = self._kafka.clients.clock(), self._kafka.clients.wall_clock()
         if not self._topic.compare_and_set(end, holder):
             return False
         if holder is not None:  # no renewal of another thread may follow a release

@@ -4,7 +4,6 @@ They hold the record of the deployment, the list of erased records, the marks of
 positions of copiers, and the starts of lookups. Each has a topic of its own, because permissions and retention differ.
 """
 
-import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Generic, TypeVar
@@ -82,15 +81,15 @@ class ControlTopic(Generic[T]):
         admin = KafkaAdmin.connect(self.kafka)
         place = self.name, 0
         end = admin.end_offsets([place])[place]
-        deadline = time.monotonic() + self.kafka.request_timeout_seconds + ABORT_SECONDS
+        deadline = self.kafka.clients.clock() + self.kafka.request_timeout_seconds + ABORT_SECONDS
         pauses = growing_pauses(POLL_SECONDS)
         while admin.last_stable_offset(place) < end:
-            if time.monotonic() > deadline:
+            if self.kafka.clients.clock() > deadline:
                 raise TransportError(
                     f"an open transaction hides the newest records of {self.name}",
                     hint="if it does not end, look for it with `kafka-transactions find-hanging`",
                 )
-            time.sleep(next(pauses))
+            self.kafka.clients.sleep(next(pauses))
 
     def _read_records(self) -> Iterator[tuple[str, bytes | None]]:
         admin = KafkaAdmin.connect(self.kafka)

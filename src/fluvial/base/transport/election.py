@@ -6,7 +6,6 @@ they are active.
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Self
@@ -73,9 +72,9 @@ class Election:
         self.is_active = False
 
     def _close(self) -> None:
-        deadline = time.monotonic() + LAST_COMMIT_SECONDS
+        deadline = self._kafka.clients.clock() + LAST_COMMIT_SECONDS
         try:
-            while self._has_uncommitted_offsets and time.monotonic() < deadline:
+            while self._has_uncommitted_offsets and self._kafka.clients.clock() < deadline:
                 self._repeat_failed_commit()
                 self._consumer.poll(POLL_SECONDS)
         finally:
@@ -103,7 +102,7 @@ class Election:
         """Commit the group's offsets in the background, until Kafka accepts them. ``now()`` and ``--wait`` follow them."""
         self._reported_offsets = dict(offsets)
         self._committed_offsets = {}
-        self._retry_at = time.monotonic() + COMMIT_RETRY_SECONDS
+        self._retry_at = self._kafka.clients.clock() + COMMIT_RETRY_SECONDS
         places = [self._describe_commit(partition, offset) for partition, offset in offsets.items()]
         with suppress(KafkaException):  # it is repeated like one that Kafka refuses
             self._consumer.commit(offsets=places, asynchronous=True)
@@ -124,7 +123,11 @@ class Election:
         return bool(self._reported_offsets) and self._reported_offsets != self._committed_offsets
 
     def _repeat_failed_commit(self) -> None:
-        if self._has_uncommitted_offsets and not self._running_commits and time.monotonic() >= self._retry_at:
+        if (
+            self._has_uncommitted_offsets
+            and not self._running_commits
+            and self._kafka.clients.clock() >= self._retry_at
+        ):
             self.report(self._reported_offsets)
 
     def _on_commit(self, error: KafkaError | None, partitions: list[TopicPartition]) -> None:

@@ -8,7 +8,6 @@ calls it. `CommittedOffsets` therefore uses a consumer that joins no group.
 import asyncio
 import math
 import re
-import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -114,15 +113,15 @@ class GroupProgress:
     def positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
         """Return the group's position in every partition of the topics. Missing topics are omitted. Blocking."""
         names = sorted(topics)
-        deadline = time.monotonic() + self._timeout_seconds
+        deadline = self._kafka.clients.clock() + self._timeout_seconds
         while True:
             try:
                 return self._read_positions(group, names)
             except KafkaRequestError as e:
                 # A coordinator that has just started responds that it is loading.
-                if e.code not in _TRANSIENT or time.monotonic() > deadline:
+                if e.code not in _TRANSIENT or self._kafka.clients.clock() > deadline:
                     raise
-                time.sleep(RETRY_SECONDS)
+                self._kafka.clients.sleep(RETRY_SECONDS)
 
     def read_stable_positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
         """Like `positions`, but each partition ends at its last stable offset: before any open transaction. Blocking."""
@@ -172,15 +171,18 @@ class GroupProgress:
         positions = await asyncio.to_thread(self.positions, group, topics)
         ends = {(at.topic, at.partition): at.end for at in positions}
         total = least_lag = sum(at.lag for at in positions)
-        started_at = advanced_at = time.monotonic()
+        started_at = advanced_at = self._kafka.clients.clock()
         pauses = growing_pauses(POLL_SECONDS)
         while behind := [at for at in positions if at.lag]:
             lag = sum(at.lag for at in behind)
             if lag < least_lag:
                 least_lag = lag
-                advanced_at = time.monotonic()
-            stalled_seconds = time.monotonic() - advanced_at
-            if time.monotonic() - started_at >= patience.total_seconds or stalled_seconds >= patience.stalled_seconds:
+                advanced_at = self._kafka.clients.clock()
+            stalled_seconds = self._kafka.clients.clock() - advanced_at
+            if (
+                self._kafka.clients.clock() - started_at >= patience.total_seconds
+                or stalled_seconds >= patience.stalled_seconds
+            ):
                 break
             if stalled_seconds >= patience.memberless_seconds and not await self._has_members(group):
                 break

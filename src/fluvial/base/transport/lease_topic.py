@@ -8,7 +8,6 @@ import getpass
 import json
 import os
 import socket
-import time
 import uuid
 from dataclasses import asdict, dataclass
 from functools import cached_property
@@ -61,7 +60,7 @@ class LeaseHolder:
     process_started: str
 
     @classmethod
-    def for_this_process(cls, command: str, session_seconds: float) -> Self:
+    def for_this_process(cls, command: str, kafka: KafkaSettings) -> Self:
         """Describe a command that starts now."""
         pid_namespace = name_pid_namespace()
         process = identify(os.getpid()) if pid_namespace else None
@@ -71,8 +70,8 @@ class LeaseHolder:
             user=_name_user(),
             host=socket.gethostname(),
             pid=os.getpid(),
-            since_ms=1_000 * int(time.time()),
-            session_seconds=session_seconds,
+            since_ms=1_000 * int(kafka.clients.wall_clock()),
+            session_seconds=kafka.session_seconds,
             pid_namespace=pid_namespace if process else "",
             process_started=process.started if process else "",
         )
@@ -149,11 +148,11 @@ class LeaseTopic:
         offset = state.offset
         silent_seconds = 0.0
         while state.holder and state.offset == offset and silent_seconds < seconds and not state.holder.has_ended:
-            polled_at = time.monotonic()
-            time.sleep(POLL_SECONDS)
+            polled_at = self._kafka.clients.clock()
+            self._kafka.clients.sleep(POLL_SECONDS)
             if self._read_end() != state.end:
                 state = self.read()
-            silent_seconds += min(time.monotonic() - polled_at, MAX_POLL_SECONDS)
+            silent_seconds += min(self._kafka.clients.clock() - polled_at, MAX_POLL_SECONDS)
         return state
 
     def compare_and_set(self, end: int, holder: LeaseHolder | None) -> bool:

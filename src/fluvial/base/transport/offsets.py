@@ -6,11 +6,12 @@ any error.
 """
 
 import contextlib
-import time
 from collections.abc import Mapping
 
 from confluent_kafka import OFFSET_INVALID, IsolationLevel, KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ListOffsetsResultInfo, OffsetSpec
+
+from fluvial.settings import Clients
 
 PartitionId = tuple[str, int]
 
@@ -40,17 +41,18 @@ def list_offsets(
     admin: AdminClient,
     specs: Mapping[PartitionId, OffsetSpec],
     timeout_seconds: float,
-    isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
+    isolation: IsolationLevel,
+    clients: Clients,
 ) -> dict[PartitionId, ListOffsetsResultInfo]:
     """Return an offset with its timestamp for each (topic, partition). Blocking.
 
     Raises:
         KafkaException: a leader does not answer in time, or refuses the request.
     """
-    deadline, attempt_seconds = time.monotonic() + timeout_seconds, FIRST_ATTEMPT_SECONDS
+    deadline, attempt_seconds = clients.clock() + timeout_seconds, FIRST_ATTEMPT_SECONDS
 
     def request_seconds() -> float:
-        return max(min(deadline - time.monotonic(), attempt_seconds), LEAST_REQUEST_SECONDS)
+        return max(min(deadline - clients.clock(), attempt_seconds), LEAST_REQUEST_SECONDS)
 
     retried_codes: tuple[int, ...] = _LEADER_ERRORS + _CACHED_ERRORS
     while True:
@@ -62,9 +64,9 @@ def list_offsets(
             retried_codes = _LEADER_ERRORS
             # Also when no time is left, so that the next call finds the new leaders.
             _refresh_leaders(admin, {topic for topic, _ in specs}, request_seconds())
-            if time.monotonic() + RETRY_SECONDS >= deadline:
+            if clients.clock() + RETRY_SECONDS >= deadline:
                 raise
-            time.sleep(RETRY_SECONDS)
+            clients.sleep(RETRY_SECONDS)
             attempt_seconds *= 2
 
 

@@ -1,6 +1,5 @@
 """Ends the wait of a command for a partition that is paused at a bad range. The wait could last for days."""
 
-import time
 from collections.abc import Iterable
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -31,7 +30,7 @@ class PauseWatch:
 
     def measure_pauses(self, positions: Iterable["GroupPosition"]) -> dict[BadRange, float]:
         """Return the bad ranges that are not passed, and for how many seconds their partitions were seen to stand there."""
-        now = time.monotonic()
+        now = self._kafka.clients.clock()
         pauses = [(bad_range, at.committed, at.revision) for at in positions if (bad_range := at.notes.bad_range)]
         self._paused_since = {pause: self._paused_since.get(pause, now) for pause in pauses}
         if not pauses:

@@ -1,6 +1,5 @@
 """Read ranges of offsets record by record, in the calling thread and without joining a group. For batches, see `reading`."""
 
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -114,10 +113,10 @@ class RecordReader:
         consumer.assign([TopicPartition(*place, offset) for place, offset in unfinished.items()])
         silent_seconds = 0.0
         while unfinished:
-            polled_at = time.monotonic()
+            polled_at = self._kafka.clients.clock()
             # With a time limit, the call would wait for a full list.
             messages = consumer.consume(RECORDS_PER_POLL, timeout=0) or consumer.consume(1, timeout=POLL_SECONDS)
-            silent_seconds += min(time.monotonic() - polled_at, MAX_POLL_SECONDS)
+            silent_seconds += min(self._kafka.clients.clock() - polled_at, MAX_POLL_SECONDS)
             for message in messages:
                 place = message.topic(), message.partition()
                 if (error := message.error()) is None:

@@ -10,7 +10,6 @@ async with open_log_reader(settings.kafka, {"iot.readings"}) as reader:
 """
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Mapping
 from contextlib import aclosing
 from typing import Any, Self, cast
@@ -181,7 +180,8 @@ async def read_batches(
     if not ends:  # aiokafka can hang if it is stopped directly after a new assignment
         return
     reader.start({(topic, partition): ranges[partition][0] for partition in ends})
-    advanced_at = time.monotonic()
+    clock = asyncio.get_running_loop().time
+    advanced_at = clock()
     while ends:
         for batch in await reader.fetch(POLL_SECONDS):
             if batch.partition not in ends:
@@ -190,8 +190,8 @@ async def read_batches(
                 del ends[batch.partition]
                 reader.stop((topic, batch.partition))
             yield batch
-            advanced_at = time.monotonic()
-        if time.monotonic() - advanced_at > SILENCE_SECONDS:
+            advanced_at = clock()
+        if clock() - advanced_at > SILENCE_SECONDS:
             raise TransportError(
                 f"no records of {topic} received for {SILENCE_SECONDS:.0f} s", hint="check Kafka with `fluvial status`"
             )

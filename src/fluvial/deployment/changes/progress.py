@@ -1,6 +1,5 @@
 """Follow the workers' checkpoints until they have caught up with a rebuild."""
 
-import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -116,9 +115,9 @@ class RebuildProgress:
         last = self._last_backlog
         self._last_backlog = backlog
         has_advanced = last is None or (last.operator, last.done) != (backlog.operator, backlog.done)
-        if not has_advanced and time.monotonic() < self._next_pause_check:
+        if not has_advanced and self._settings.clients.clock() < self._next_pause_check:
             return
-        self._next_pause_check = time.monotonic() + PAUSE_CHECK_SECONDS
+        self._next_pause_check = self._settings.clients.clock() + PAUSE_CHECK_SECONDS
         if has_advanced:
             return
         kafka, group = self._settings.kafka, self._settings.worker.group

@@ -5,7 +5,6 @@ the times of all deleted ones. That says nothing about imported history; its del
 out of order than the remaining ones, unless the tables show otherwise.
 """
 
-import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -124,7 +123,11 @@ class ReachFinder:
             return RebuildStart(log.first_offsets)
         archived = archived_ranges(archive, topic, log) if archive else {}
         hours = -1 if topic in self._permanent_topics else self._settings.kafka.retention_hours
-        expiring = now_ms() - hours * HOUR_MS + min(RETENTION_MARGIN_MS, hours * HOUR_MS // 10) if hours > 0 else 0
+        expiring = (
+            self._settings.clients.now_ms() - hours * HOUR_MS + min(RETENTION_MARGIN_MS, hours * HOUR_MS // 10)
+            if hours > 0
+            else 0
+        )
         async with TopicSource(self._settings.kafka, topic) as source:
             since = (await source.extent(expiring)).since
             in_log = {
@@ -152,11 +155,11 @@ class ReachFinder:
         self._checkpoints = {}
         async with TopicSource(self._settings.kafka, self._plan.topic) as source:
             bounds = [await self._examine(source, p, *at) for p, at in enumerate(stretches) if at[0] < at[1]]
-        return max((estimate.deleted_until for _, estimate in bounds), default=now_ms())
+        return max((estimate.deleted_until for _, estimate in bounds), default=self._settings.clients.now_ms())
 
     async def _examine(self, source: LogSource, partition: int, first: int, end: int) -> tuple[Cut, Cut]:
         """Return the certain cut before some records, and an earlier one if they are imported history."""
-        limits = [now_ms()] if first == end else []
+        limits = [self._settings.clients.now_ms()] if first == end else []
         record_keys = Interner()
         checkpoint = self._checkpoints.get(partition)
         # In a rekeyed topic, the partition's time is behind its events.
@@ -179,7 +182,7 @@ class ReachFinder:
                 if (records.timestamp[rows] - times[-1] < LIVE_MS).any() or sum(map(len, times)) > EXAMINED_EVENTS:
                     is_history = False
                     break
-        limit = min(limits, default=now_ms())
+        limit = min(limits, default=self._settings.clients.now_ms())
         has_events = any(map(len, times))
         certain = Cut(limit, limit, limit + DAY_MS if has_events else limit)
         if not is_history or not has_events:
@@ -214,8 +217,3 @@ def _combine(cuts: list[Cut]) -> Cut:
     latest = max(cut.deleted_until for cut in cuts)
     baselines = [cut.baselines_from for cut in cuts if cut.baselines_from >= latest - DAY_MS]
     return Cut(latest, min([latest, *baselines]), max(cut.baselines_until for cut in cuts))
-
-
-def now_ms() -> int:
-    """Return the current time."""
-    return time.time_ns() // 1_000_000

@@ -7,7 +7,6 @@ hostile data cost nothing.
 
 import json
 import struct
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -97,7 +96,7 @@ class DeadLetterCheck:
         reasons = [_permanent_failure(letter) for letter in letters]
         if decoder is None:
             return reasons
-        now, facts = time.time_ns() // 1_000_000, self._facts.get(letters[0].record.topic)
+        now, facts = self._kafka.clients.now_ms(), self._facts.get(letters[0].record.topic)
         records = records_of(letters, [facts.timestamp(x.record.timestamp, now) for x in letters])
         events = decoder.decode(records)
         errors = list(events.errors)

@@ -1,6 +1,5 @@
 """Passes the bad ranges of a topic: all records that it has now, in all partitions. Functions block."""
 
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
@@ -44,7 +43,7 @@ def _list_topics(kafka: KafkaSettings, log: DeadLetterLog, name: str) -> Iterato
 def _measure_range(admin: KafkaAdmin, name: str, topic: str, reason: str) -> PassedRange:
     places = partitions_of(admin.partition_counts([topic]))
     ends = admin.end_offsets(places)
-    newest_ms = int(1000 * time.time())
+    newest_ms = admin.clients.now_ms()
     with suppress(TransportError):  # not all brokers can tell
         newest_ms = max(newest_ms, *admin.newest_timestamps(places).values())
     return PassedRange(name, [ends[place] for place in sorted(places)], newest_ms, reason)

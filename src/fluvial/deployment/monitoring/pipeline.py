@@ -151,14 +151,14 @@ class KafkaObserver:
     def _read_ages(self, state: KafkaState, groups: Mapping[str, Sequence[str]]) -> dict[tuple[str, str, int], float]:
         """Return the age in seconds of each group's oldest uncommitted records, without those not received in time."""
         ages: dict[tuple[str, str, int], float] = {}
-        deadline = time.monotonic() + AGES_SECONDS
+        deadline = self._kafka.clients.clock() + AGES_SECONDS
         for group, topics in groups.items():
             lags = {place: state.lag(group, place) for place in state.ends if place[0] in topics}
             offsets = {place: state.ends[place] - lag for place, lag in lags.items() if lag}
             with suppress(TransportError):
                 for (topic, partition), record in self._reader.read_first(offsets):
-                    ages[group, topic, partition] = max(0.0, time.time() - record.timestamp / 1000)
-            if time.monotonic() > deadline:
+                    ages[group, topic, partition] = max(0.0, self._kafka.clients.wall_clock() - record.timestamp / 1000)
+            if self._kafka.clients.clock() > deadline:
                 break
         return ages
 
@@ -276,11 +276,11 @@ class PipelineObserver:
             FluvialError: Kafka does not answer, or refuses a request.
         """
         view = self._view(self._read_kafka())
-        deadline = time.monotonic() + SETTLE_SECONDS
+        deadline = self._settings.clients.clock() + SETTLE_SECONDS
         view = replace(view, inspection=self._inspector.inspect(self._catalog, self._kept, max_sampled_tables))
         while is_undecided(view):
-            is_last = time.monotonic() >= deadline
-            time.sleep(POLL_SECONDS)
+            is_last = self._settings.clients.clock() >= deadline
+            self._settings.clients.sleep(POLL_SECONDS)
             view = replace(view, at=self._wall_ms(), freshness=tuple(self._freshness_observer.observe()))
             if is_last:
                 break
@@ -313,7 +313,7 @@ class PipelineObserver:
             self._checkpoints_read_at = float("-inf")
             facts = self._kafka.observe(self._roles, self._reads)
         partitions = len(facts.topic(self._checkpoints))
-        if partitions and time.monotonic() - self._checkpoints_read_at >= CHECKPOINTS_SECONDS:
+        if partitions and self._settings.clients.clock() - self._checkpoints_read_at >= CHECKPOINTS_SECONDS:
             if self._checkpoints_reader is None:
                 places = [
                     StateId(t, p, self._settings.worker.generation) for t in self._plans for _, p in facts.topic(t)
@@ -322,10 +322,10 @@ class PipelineObserver:
                     self._settings.kafka, self._checkpoints, partitions, places
                 )
             self._kept = self._checkpoints_reader.poll()
-            self._checkpoints_read_at = time.monotonic()
-        if time.monotonic() - self._views_checked_at >= INCOMPLETE_VIEWS_SECONDS:
+            self._checkpoints_read_at = self._settings.clients.clock()
+        if self._settings.clients.clock() - self._views_checked_at >= INCOMPLETE_VIEWS_SECONDS:
             self._incomplete_views = find_incomplete_views(self._settings, self._views, self._kept)
-            self._views_checked_at = time.monotonic()
+            self._views_checked_at = self._settings.clients.clock()
         return facts
 
     def _query_registry(self) -> ServerView:
@@ -345,15 +345,15 @@ class PipelineObserver:
         require_answer(self._session)
         hosts = list(self._session.cluster.metadata.all_hosts())
         down = sorted(str(h.address) for h in hosts if not h.is_up)
-        if time.monotonic() - self._tables_at >= TABLES_SECONDS:
+        if self._settings.clients.clock() - self._tables_at >= TABLES_SECONDS:
             sizes = table_sizes(self._session, self._settings.cassandra.keyspace)
             self._tables = tuple(TableView(*table) for table in sizes.items())
-            self._tables_at = time.monotonic()
+            self._tables_at = self._settings.clients.clock()
         message = f"{len(hosts) - len(down)} of {len(hosts)} nodes up"
         return ServerView("cassandra", not down, message + (f", down: {', '.join(down)}" if down else ""))
 
     def _view(self, facts: KafkaState) -> PipelineView:
-        now, before = time.monotonic(), self._before
+        now, before = self._settings.clients.clock(), self._before
         seconds = now - before[0] if before else None
         at = self._wall_ms()
         self._before = (now, facts)

@@ -53,7 +53,7 @@ class ServerRequests:
         if server.ok:
             self._silent_since.pop(name, None)
             return server
-        now = time.monotonic()
+        now = self._settings.clients.clock()
         silent_seconds = now - self._silent_since.setdefault(name, now)
         return replace(server, is_slow=server.is_slow and silent_seconds < MAX_SILENCE_SECONDS)
 

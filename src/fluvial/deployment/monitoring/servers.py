@@ -8,7 +8,6 @@ import json
 import logging
 import socket
 import ssl
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -104,11 +103,11 @@ def require(settings: Settings, servers: Iterable[Server], slow_seconds: float =
         UnreachableError: a server does not answer. The message contains the address and the reason for each.
     """
     missing = unreachable(settings, servers)
-    deadline = time.monotonic() + slow_seconds
+    deadline = settings.clients.clock() + slow_seconds
     if slow_seconds and _only_slow(missing):
         listed = ", ".join(map(str, missing))
         log.warning("waiting up to %.0f s more for %s; %s", slow_seconds, listed, next_step(missing))
-        while _only_slow(missing) and time.monotonic() < deadline:
+        while _only_slow(missing) and settings.clients.clock() < deadline:
             missing = unreachable(settings, [m.server for m in missing])
     if missing:
         listed = ",\n  ".join(map(str, missing))
@@ -153,10 +152,10 @@ def unreachable(settings: Settings, servers: Iterable[Server], seconds: float | 
             Thread(target=_probe, args=(server, attempt, seconds, answers), daemon=True).start()
     reached: set[Server] = set()
     failures: dict[Server, _Failure] = {}
-    deadline = time.monotonic() + seconds
+    deadline = settings.clients.clock() + seconds
     while any(pending[s] for s in needed if s not in reached):
         try:
-            server, failure = answers.get(timeout=max(0.0, deadline - time.monotonic()))
+            server, failure = answers.get(timeout=max(0.0, deadline - settings.clients.clock()))
         except Empty:
             break
         pending[server] -= 1

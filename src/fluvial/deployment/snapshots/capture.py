@@ -1,6 +1,5 @@
 """Reads a snapshot from the newest checkpoints, without a pause of the workers. All functions block."""
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -56,7 +55,7 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
     """
     # First, so that an erasure during the other reads outdates the snapshot.
     erasure_number = read_erasure_number(settings, store)
-    begun_ms = int(1_000 * time.time())
+    begun_ms = settings.clients.now_ms()
     deployment = read_deployment(settings)
     checkpoints = load_checkpoints(settings, store, deployment)
     rows = capture_rows(settings, store.storage, checkpoints, deployment)
@@ -64,7 +63,7 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
     in_flight, tail_gap = capture_in_flight(settings, logs, _find_in_flight_starts(checkpoints, logs))
     # After the in-flight records: an undo takes back each DELETE from this time on, so the snapshot must have none of their
     # marks.
-    now = time.time()
+    now = settings.clients.wall_clock()
     tables = group_by_table(choose_tables(checkpoints, deployment).values())
     times = [_find_complete_time(settings, own, logs.get(own[0].topic, Log()), begun_ms) for own in tables.values()]
     summary = SnapshotSummary(

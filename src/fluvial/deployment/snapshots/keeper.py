@@ -4,7 +4,6 @@ A snapshot keeps its files as a checkpoint does, by links in the checkpoint topi
 snapshots, and workers of 0.4 respect them too. The folder decides: links that do not fit it are written again, or deleted.
 """
 
-import time
 from collections import defaultdict
 from collections.abc import Iterable
 
@@ -79,13 +78,15 @@ class SnapshotKeeper:
 
     def remove_expired(self) -> None:
         """Remove the snapshots that are too old. Workers then remove the files that nothing else needs."""
-        if expired_ids := self.folder.list_expired(_now_ms(), self._settings.storage.snapshot_days):
+        if expired_ids := self.folder.list_expired(
+            self._settings.clients.now_ms(), self._settings.storage.snapshot_days
+        ):
             self.folder.delete(expired_ids)
             self._settle_links()
 
     def remove_for_erasure(self) -> None:
         """Remove all snapshots, and outdate those that are being taken or are in backups."""
-        number = max(_now_ms(), read_erasure_number(self._settings, self._store) + 1)
+        number = max(self._settings.clients.now_ms(), read_erasure_number(self._settings, self._store) + 1)
         write_records(self._settings.kafka, self._store.topic, {ERASURE_KEY: b"%d" % number}, 0)
         self.folder.delete(self.folder.list_ids())
         self.folder.delete_fragments()
@@ -95,16 +96,16 @@ class SnapshotKeeper:
         """Remove the outdated snapshots, and repair the links of the others."""
         days = self._settings.storage.snapshot_days
         self.folder.delete(self.folder.list_before_erasure(read_erasure_number(self._settings, self._store)))
-        self.folder.delete(self.folder.list_expired(_now_ms(), days))
+        self.folder.delete(self.folder.list_expired(self._settings.clients.now_ms(), days))
         self._settle_links()
 
     def take_if_due(self) -> int:
         """Take the daily snapshot, and return when the next one is due or any expires (epoch ms)."""
         days = self._settings.storage.snapshot_days
         summaries = self.folder.list_summaries()
-        if not summaries or summaries[-1].taken_ms + DAY_MS <= _now_ms():
+        if not summaries or summaries[-1].taken_ms + DAY_MS <= self._settings.clients.now_ms():
             summaries += filter(None, [self.take("daily")])
-        last_ms = summaries[-1].taken_ms if summaries else _now_ms()
+        last_ms = summaries[-1].taken_ms if summaries else self._settings.clients.now_ms()
         return min([last_ms + DAY_MS, *(summary.compute_expiry_ms(days) for summary in summaries)])
 
     def _name_owner(self, snapshot_id: str) -> str:
@@ -147,7 +148,3 @@ class SnapshotKeeper:
             if record.key.startswith(_LINK_PREFIX.encode())
         }
         return {(partition, key): key.rpartition("|")[0] for partition, key in exists if exists[partition, key]}
-
-
-def _now_ms() -> int:
-    return int(1_000 * time.time())

@@ -5,7 +5,6 @@ All functions block, and raise `FluvialError`.
 
 import json
 import logging
-import time
 import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -78,7 +77,9 @@ def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged
     with optional_step(log, "a lost registry could not be given its newest schemas again"):
         recorded = read_recorded_schemas(settings)
         topics = [topic.name for topic in read_deployed_catalog(settings, catalog).topics] if catalog else []
-        settled_topics = list_settled_topics(catalog, unchanged_views, recorded) if catalog else set()
+        settled_topics = (
+            list_settled_topics(catalog, unchanged_views, recorded, settings.clients.now_ms()) if catalog else set()
+        )
         present = dict(_read_present_schemas(settings, sorted({*topics, *recorded} - settled_topics), recorded))
         has_news = any(topic not in recorded or recorded[topic].is_outdated_by(one) for topic, one in present.items())
         # The record of a lost registry must outlive its successor.
@@ -87,10 +88,12 @@ def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged
             open_worker_records(settings).write({_KEY: {"topics": b64encode(zlib.compress(text.encode())).decode()}})
 
 
-def list_settled_topics(catalog: Catalog, views: Collection[str], recorded: Mapping[str, TopicSchemas]) -> set[str]:
+def list_settled_topics(
+    catalog: Catalog, views: Collection[str], recorded: Mapping[str, TopicSchemas], now_ms: int
+) -> set[str]:
     """Return the topics of some views whose declared schemas were recorded within a day. Nobody writes others there."""
     result_topics = {view.result_topic for view in catalog.views if view.name in views}
-    day_ago_ms = time.time_ns() // 1_000_000 - DAY_MS
+    day_ago_ms = now_ms - DAY_MS
     newest_schemas = {
         topic: one.schemas[max(one.version_ids)] for topic, one in recorded.items() if one.recorded_ms > day_ago_ms
     }
@@ -101,7 +104,7 @@ def list_settled_topics(catalog: Catalog, views: Collection[str], recorded: Mapp
 def _read_present_schemas(
     settings: Settings, topics: Sequence[str], recorded: Mapping[str, TopicSchemas]
 ) -> Iterator[tuple[str, TopicSchemas]]:
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = settings.clients.now_ms()
     with open_registry(settings.registry) as registry:
         for topic, topic_log in read_logs(settings, topics).items():
             if version_ids := list(registry.list_schema_ids(topic) or ()):

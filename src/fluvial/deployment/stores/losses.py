@@ -4,7 +4,6 @@ A record that shows a loss is not replaced. So the loss is found again by every 
 higher generation, or what was lost is back.
 """
 
-import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -329,7 +328,7 @@ class StoreCheck:
             return "partitions added", f"topic {topic} has {len(current.ends)} partitions now; it had {len(noted.ends)}"
         if topic == self._checkpoint_topic or not truncated_partitions(self._admin, topic, noted):
             return None
-        time.sleep(CONFIRM_SECONDS)
+        self._settings.clients.sleep(CONFIRM_SECONDS)
         if partitions := truncated_partitions(self._admin, topic, noted):
             return "log truncated", f"{topic}{partitions} has lost its newest records, as after a restore from a backup"
         return None

@@ -1,7 +1,6 @@
 """Look up a sample of the rows that sinks have committed: the oldest and the newest ones in a partition of a result topic."""
 
 import math
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -98,7 +97,7 @@ class RowSampler:
     def _expected_rows(self, records: RecordColumns, events: EventColumns) -> list[_Row]:
         is_expected = events.ok & ~is_deletion(records) & (events.longs("generation").values >= self.generation)
         if (expires_ms := self.result.read_expiries(events.columns)) is not None:
-            is_expected &= expires_ms > time.time() * 1000 + HOUR_MS
+            is_expected &= expires_ms > self.settings.clients.wall_clock() * 1000 + HOUR_MS
         if not self.result.has_final_rows:
             return self._rows(events, np.flatnonzero(is_expected))
         # A later row of an open window would hide the loss of its early ones.

@@ -3,7 +3,6 @@
 All functions block, and raise `FluvialError`.
 """
 
-import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -125,7 +124,7 @@ class _TableCheck:
             with suppress(LostFileError):  # that says nothing about Cassandra
                 [entries] = history.read_files([file])
                 is_expected = ~find_tombstones(entries)
-                is_expected &= ~find_expired(saved.layout, entries, int(1000 * time.time()) + HOUR_MS)
+                is_expected &= ~find_expired(saved.layout, entries, self._settings.clients.now_ms() + HOUR_MS)
                 if history.is_same_log:
                     is_expected &= entries[RESULT_OFFSET].to_numpy() < committed[entries[RESULT_PARTITION].to_numpy()]
                 if len(entries := entries.filter(is_expected)):
@@ -139,7 +138,7 @@ class _TableCheck:
         # If none has a retention, any may have had one.
         expiring_tables = [table for table in tables if table.retention_ms] or tables
         horizons = {table.name: saved_ms - table.retention_ms for table in expiring_tables}
-        frozen = Completeness(self._view, horizons, {}, int(1000 * time.time())).find_incomplete_rows()
+        frozen = Completeness(self._view, horizons, {}, self._settings.clients.now_ms()).find_incomplete_rows()
         if frozen is None:
             return [False] * len(sample)
         if (frozen.column, dict(self._layout.columns)[frozen.column]) not in saved.layout.columns:

@@ -5,7 +5,6 @@ copiers stand by, and after an interruption the next plan begins the new copy ag
 """
 
 import asyncio
-import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -17,7 +16,6 @@ from fluvial.base.transport.reading import open_log_reader
 from fluvial.base.transport.registry import open_registry
 from fluvial.base.transport.transactions import TransactionalPublisher
 from fluvial.deployment.changes import ChangeError, UnfinishedError
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.provision.alterations import replace_schema
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.errors import PublishError
@@ -88,15 +86,15 @@ class Recopying:
             return replace(position, history=history)
 
         asyncio.run(_update_position(self._settings, self._topic.name, begin))
-        deadline = time.monotonic() + STOP_SECONDS
+        deadline = self._settings.clients.clock() + STOP_SECONDS
         while hosts := self._admin.describe_group(copier_id(self._settings.kafka, self._topic.name)).members.values():
-            if time.monotonic() > deadline:
+            if self._settings.clients.clock() > deadline:
                 raise UnfinishedError(
                     f"copiers of {self._topic.name} do not notice the change: on {', '.join(sorted(hosts))}",
                     hint="stop those of an earlier version; then run `fluvial apply` again",
                 )
             self._report(ProgressUpdate(self._topic.name, "waiting until its copiers stand by"))
-            time.sleep(POLL_SECONDS)
+            self._settings.clients.sleep(POLL_SECONDS)
         # Copiers that record no history overwrite the mark as long as they run.
         asyncio.run(_update_position(self._settings, self._topic.name, begin))
 
@@ -139,9 +137,9 @@ class Recopying:
     async def _copy(self, converter: Converter, letter_writer: DatumWriter) -> None:
         kafka = self._settings.kafka
         name = self._topic.name
-        started_ms = now_ms()
+        started_ms = self._settings.clients.now_ms()
         shapes = await asyncio.to_thread(self._admin.topic_shapes, [name])
-        counts = CopyCounts(converter, now_ms)
+        counts = CopyCounts(converter, kafka.clients.now_ms)
         async with (
             _new_publisher(self._settings, name) as publisher,
             open_log_reader(kafka, {self._source}, partition_bytes=FETCH_BYTES) as reader,
@@ -172,7 +170,7 @@ def _new_publisher(settings: Settings, topic: str) -> TransactionalPublisher:
 
 async def _update_position(settings: Settings, topic: str, update: Callable[[CopyPosition], CopyPosition]) -> None:
     """Store an updated position. Until that is committed, any copier that starts or takes over fences the transaction."""
-    deadline = time.monotonic() + STOP_SECONDS
+    deadline = settings.clients.clock() + STOP_SECONDS
     updated = None
     while True:
         publisher = _new_publisher(settings, topic)
@@ -191,7 +189,7 @@ async def _update_position(settings: Settings, topic: str, update: Callable[[Cop
         except PublishError:
             if not publisher.is_fenced:
                 raise
-        if time.monotonic() > deadline:
+        if settings.clients.clock() > deadline:
             raise UnfinishedError(
                 f"copiers of {topic} keep interrupting the change of its position",
                 hint="stop them; then run `fluvial apply` again",

@@ -22,7 +22,6 @@ from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import UnfinishedError
 from fluvial.deployment.changes.deployed import Deployed, delete_checkpoints, delete_unused_seeds, read_deployed
 from fluvial.deployment.changes.progress import RebuildProgress
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.rebuilds import RebuildPlanner
 from fluvial.deployment.changes.stored_rows import ALL_TIMES, LATEST_MS, KeyspaceReader
 from fluvial.deployment.provision.alterations import alter_table, replace_schema
@@ -505,7 +504,9 @@ class Application:
                     register_as_latest(registry, f"{table.topic}-value", schema)
         settled_topics = set[str]()
         if altered and self._plan.unchanged and s.storage.url:
-            settled_topics = list_settled_topics(self._catalog, self._plan.unchanged, read_recorded_schemas(s))
+            settled_topics = list_settled_topics(
+                self._catalog, self._plan.unchanged, read_recorded_schemas(s), s.clients.now_ms()
+            )
         report = provision(s.kafka, s.registry, s.cassandra, s.worker.group, self._catalog, settled_topics)
         if pending_grants := read_pending_grants(s):  # an earlier run was interrupted while it replaced a table
             with cassandra_errors(), connected(s.cassandra, "write") as session:
@@ -580,7 +581,7 @@ class Application:
             replays = replays_to_repeat(pipeline, rows.replays(step.name), generation)
             if rebuild.combines_partitions:
                 begin = self._planner(registry).earliest_event_ms(pipeline.source, "", ALL_TIMES.begin)
-                end = now_ms() + int(s.worker.max_ahead_seconds * 1000)
+                end = self._settings.clients.now_ms() + int(s.worker.max_ahead_seconds * 1000)
                 replays += [EarlierReplay(begin, end, "unlimited", across_partitions=True)] if begin < LATEST_MS else []
         return replays
 

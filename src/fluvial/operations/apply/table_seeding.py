@@ -25,7 +25,6 @@ from fluvial.base.transport.deployment import (
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.views import rewriting
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerPartition, FormerTable
 from fluvial.deployment.changes.views.routed_inputs import choose_inputs_class
@@ -77,7 +76,9 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
     """
     recorded = read_deployment(settings)
     # No other run has used this number, so no worker has read a seed that is written here.
-    number = max([now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.tables)])
+    number = max(
+        [settings.clients.now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.tables)]
+    )
     with open_registry(settings.registry) as registry:
         seeding = _PlanSeeding(settings, catalog, plan, recorded, registry, report)
         if (running := seeding.choose_running_views()) is not None:

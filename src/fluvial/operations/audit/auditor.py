@@ -1,7 +1,6 @@
 """Audits: comparing the ledger with the log, and the rows with recomputed ones."""
 
 import asyncio
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -495,7 +494,7 @@ class Auditor:
             circumstances = AuditContext(
                 self._deployment.generation(p.name),
                 covered,
-                time.time_ns() // 1_000_000,
+                self._settings.clients.now_ms(),
                 found.whole_from,
                 unwritten_rows(self._log, p, schema, behind[p.result_topic]),
                 dead_lettered_rows(self._log, p, schema, dead),

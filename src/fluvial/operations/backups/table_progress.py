@@ -4,7 +4,6 @@ Neither lists nor checkpoints show by themselves that they are stale: while the 
 """
 
 import logging
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -97,18 +96,20 @@ class TableProgress:
                     return True
             return False
 
-        deadline = time.monotonic() + worker.checkpoint_seconds + CHECKPOINT_WAIT_SECONDS
-        report_at = time.monotonic() + REPORT_SECONDS
+        deadline = self._settings.clients.clock() + worker.checkpoint_seconds + CHECKPOINT_WAIT_SECONDS
+        report_at = self._settings.clients.clock() + REPORT_SECONDS
         while self._admin.describe_group(worker.group).members and are_checkpoints_behind():
-            if time.monotonic() > deadline:
+            if self._settings.clients.clock() > deadline:
                 return
-            if time.monotonic() >= report_at:
+            if self._settings.clients.clock() >= report_at:
                 if error := self._find_checkpoint_error():
                     log.warning("the workers cannot store the newest records: %s", error)
                     return
-                log.warning("waiting up to %.0f s for the workers' next checkpoints", deadline - time.monotonic())
+                log.warning(
+                    "waiting up to %.0f s for the workers' next checkpoints", deadline - self._settings.clients.clock()
+                )
                 report_at += REPORT_SECONDS
-            time.sleep(POLL_SECONDS)
+            self._settings.clients.sleep(POLL_SECONDS)
 
     def _find_checkpoint_error(self) -> str | None:
         group = self._settings.worker.group
@@ -174,7 +175,7 @@ class TableProgress:
             arrival = datetime.fromtimestamp(record.timestamp / 1_000, UTC)
             return Lag(
                 f"workers have not processed the {end - record.offset:,} offsets since {arrival:%Y-%m-%dT%H:%M:%SZ}",
-                is_stale=time.time() - arrival.timestamp() > MAX_UNPROCESSED_SECONDS,
+                is_stale=self._settings.clients.wall_clock() - arrival.timestamp() > MAX_UNPROCESSED_SECONDS,
             )
         return None
 

@@ -1,6 +1,5 @@
 """Compares a snapshot with the declarations and the present tables, to return to it. No server is contacted."""
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -98,7 +97,9 @@ class Undo:
         deployment: DeploymentRecord,
         schemas: Mapping[str, Mapping[str, Any]],
         deletions: Sequence[AnnouncedDeletion],
+        now_ms: int,
     ) -> None:
+        self._now_ms = now_ms
         self._deletions = [one for one in deletions if one.time_ms >= snapshot.summary.taken_ms]
         self._snapshot = snapshot
         self._catalog = catalog
@@ -172,7 +173,7 @@ class Undo:
         if not all(columns.issubset(period.columns) for period in history.periods[len(former.periods) :]):
             return False
         retention_ms = self._snapshot.summary.tables[saved.name].retention_ms
-        usual_horizon_ms = compute_horizon(int(1_000 * time.time()), retention_ms) if retention_ms else 0
+        usual_horizon_ms = compute_horizon(self._now_ms, retention_ms) if retention_ms else 0
         if history.horizon_ms > max(former.horizon_ms, usual_horizon_ms):
             return False
         views = [view for view in self._catalog.views if saved.name in view.tables and view.name in self._former_steps]

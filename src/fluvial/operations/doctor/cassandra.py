@@ -1,6 +1,5 @@
 """Examine the nodes, the keyspace and its tables."""
 
-import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -37,9 +36,9 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
         yield Advice(
             "ok", "cassandra", f"{len(hosts) - len(down)} of {len(hosts)} nodes up, release {', '.join(releases)}"
         )
-        before = time.time()
+        before = settings.clients.wall_clock()
         now_ms = session.execute("SELECT toUnixTimestamp(now()) AS now FROM system.local").one().now
-        after = time.time()
+        after = settings.clients.wall_clock()
         server_time = now_ms.timestamp() if hasattr(now_ms, "timestamp") else float(now_ms) / 1000
         yield check_skew(
             "cassandra", server_time - after if server_time > after else min(0.0, server_time - before + 0.001)

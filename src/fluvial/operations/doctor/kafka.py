@@ -1,6 +1,5 @@
 """Examine the brokers, topics, permissions and consumer groups."""
 
-import time
 from collections.abc import Iterator, Mapping
 
 from fluvial.base.diagnostics.counts import count_of
@@ -143,7 +142,7 @@ def _check_timestamps(settings: Settings, admin: KafkaAdmin, topics: list[str]) 
     """Check for records with timestamps in the future, which mean that the clock of a broker or producer is ahead."""
     places = partitions_of(admin.find_partition_counts(topics))
     newest = max(admin.newest_timestamps(places).values(), default=-1)
-    ahead = newest / 1000 - time.time()
+    ahead = newest / 1000 - settings.clients.wall_clock()
     if ahead > SKEW_SECONDS:
         yield Advice(
             "error" if ahead > SKEW_ERROR_SECONDS else "warning", "clocks",

@@ -1,6 +1,5 @@
 """Examine the schema registry."""
 
-import time
 from collections.abc import Iterator
 from email.utils import parsedate_to_datetime
 
@@ -23,9 +22,9 @@ def check_registry(settings: Settings) -> Iterator[Advice]:
         subjects = count_of(len(registry.subjects()), "subject")
     yield Advice("ok", "registry", f"{subjects} at {mask_credentials(settings.registry.url)}")
     try:
-        before = time.time()
+        before = settings.clients.wall_clock()
         date = httpx.get(settings.registry.url, timeout=TIMEOUT_SECONDS).headers.get("date")
-        after = time.time()
+        after = settings.clients.wall_clock()
     except httpx.HTTPError:
         return
     if date:

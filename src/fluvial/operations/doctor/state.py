@@ -1,6 +1,5 @@
 """Examine what the workers have stored: checkpoints, rows, files and backups."""
 
-import time
 from collections.abc import Iterator
 
 from fluvial.base.diagnostics.counts import count_of
@@ -111,7 +110,7 @@ def _check_backup(settings: Settings) -> Advice:
     remedy = "run `fluvial storage backup TARGET` regularly"
     if backup is None:
         return Advice("note", "backup", "none is known", "the storage may have the only copy of the tables", remedy)
-    hours = max(time.time() - backup.complete_through_ms / 1_000, 0) / 3_600
+    hours = max(settings.clients.wall_clock() - backup.complete_through_ms / 1_000, 0) / 3_600
     what = f"the last is {hours:,.1f} hours old: snapshot {backup.snapshot_id}"
     if 0 <= settings.kafka.retention_hours < hours:
         return Advice("warning", "backup", what, "Kafka deletes records that it lacks", remedy)

@@ -5,7 +5,6 @@ Each mark is complete in itself. So an interruption leaves a part of the events 
 
 import asyncio
 import secrets
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -100,10 +99,10 @@ class EventDeletion:
     def _exclude_old_releases(self) -> None:
         """0.4 would pass over the marks. So none of its workers may be running."""
         admin = KafkaAdmin.connect(self._settings.kafka)
-        deadline = time.monotonic() + REBALANCE_SECONDS
+        deadline = self._settings.clients.clock() + REBALANCE_SECONDS
         group = admin.describe_group(self._settings.worker.group)
-        while None in group.mark_formats.values() and time.monotonic() < deadline:
-            time.sleep(1)
+        while None in group.mark_formats.values() and self._settings.clients.clock() < deadline:
+            self._settings.clients.sleep(1)
             group = admin.describe_group(self._settings.worker.group)
         for member, mark_format in group.mark_formats.items():
             if mark_format is None:
@@ -116,7 +115,7 @@ class EventDeletion:
 
     def _announce(self, events: int) -> None:
         """Let an undo find the statement. From now on, 0.4 does not start."""
-        deletion = AnnouncedDeletion(self._statement, self._table.name, events, time.time_ns() // 1_000_000)
+        deletion = AnnouncedDeletion(self._statement, self._table.name, events, self._settings.clients.now_ms())
         try:
             announce_deletions(self._settings.kafka, self._table.topic, deletion)
         except TransportError as error:

@@ -1,7 +1,6 @@
 """One erasure: find what is stored under an id in Kafka, Cassandra and archives, and then erase it."""
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -172,7 +171,7 @@ class Erasure:
         store_erased(kafka, offsets, self._settings.worker.generation, views=self._views.read_generations())
         self._deployment = read_deployment(self._settings)
         store_erased(kafka, NOTHING_ERASED, self._settings.worker.generation, self._delete_rows(report))
-        self._aggregates.erase(max(time.time_ns() // 1_000_000, self._expected.newest_ms))
+        self._aggregates.erase(max(self._settings.clients.now_ms(), self._expected.newest_ms))
 
     @property
     def marked_tables(self) -> list[str]:
@@ -246,7 +245,7 @@ class Erasure:
         Raises:
             TransportError: Kafka does not answer.
         """
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = self._settings.clients.now_ms()
         with_id = [topic for topic in self._topics if topic.name in self._topics_with_id]
         published_ms = {topic.name: now_ms for topic in with_id if not topic.lookup_field}
         published_ms |= dict.fromkeys(self._topics_of_open_windows(), now_ms + self._longest_open_ms())
@@ -298,7 +297,7 @@ class Erasure:
         result_topics -= {table.topic for view in self._catalog.views for table in view.tables.values()}
         if not self._offsets or result_topics.issuperset(self._topics_of_open_windows()):
             return None
-        return date_text(time.time_ns() // 1_000_000 + self._longest_open_ms())
+        return date_text(self._settings.clients.now_ms() + self._longest_open_ms())
 
     @contextmanager
     def _matchers(self) -> Iterator[dict[str, RecordMatcher]]:

@@ -1,6 +1,5 @@
 """Finds the events that a table would refuse as expired, before they are published."""
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
@@ -37,9 +36,15 @@ class HorizonCheck:
     """
 
     def __init__(
-        self, catalog: Catalog, table: SqlTable, other_check: WorkerCheck | None, read_horizons: Callable[[], list[int]]
+        self,
+        catalog: Catalog,
+        table: SqlTable,
+        other_check: WorkerCheck | None,
+        read_horizons: Callable[[], list[int]],
+        now_ms: Callable[[], int],
     ) -> None:
         """``read_horizons`` returns the present horizon of each partition, or raises a `FluvialError`."""
+        self._now_ms = now_ms
         plan = catalog.plans()[table.topic]
         self._has_pipelines = len(plan.steps) > len(plan.tables) + len(plan.views)
         self._table = table
@@ -73,7 +78,7 @@ class HorizonCheck:
             events = count_of(self.published_expired, "expired event")
             notes.append(f"table {name} and its views refuse {events}, which only pipelines get")
         retention_ms = self._table.retention_ms
-        if not retention_ms or self._oldest_accepted_ms >= 1000 * time.time() - retention_ms:
+        if not retention_ms or self._oldest_accepted_ms >= self._now_ms() - retention_ms:
             return notes
         horizons = self._try_to_read_horizons()
         consequence = "Events behind it become dead letters of the type Expired; see `fluvial dead-letters list`"

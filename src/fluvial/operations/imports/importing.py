@@ -6,7 +6,6 @@ Late events are published like others. The workers then repair their windows.
 import asyncio
 import os
 import socket
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -151,7 +150,7 @@ async def import_files(
             clock = await broker_clock(publisher, into.topic)
             worker_check = build_worker_check(settings, catalog, into.topic, clock)
         horizon_check = await asyncio.to_thread(build_horizon_check, settings, catalog, into.topic, worker_check)
-        started = time.monotonic()
+        started = settings.clients.clock()
         preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
         in_order = await asyncio.to_thread(_check_if_ordered, into, plan, sources, completing)
         with _sorting(into, in_order) as order:
@@ -177,7 +176,7 @@ async def import_files(
             ticks = await importer.complete(completion_ticks(keys, latest, into.topic, completing, partitions, clock()))
     notes = [*(shared.notes if shared else ()), *event_notes.finish()]
     notes += await asyncio.to_thread(horizon_check.list_notes) if horizon_check else []
-    return ImportSummary(files, ticks, time.monotonic() - started, privacy.pseudonyms, notes=notes)
+    return ImportSummary(files, ticks, settings.clients.clock() - started, privacy.pseudonyms, notes=notes)
 
 
 async def dry_run(
@@ -202,7 +201,7 @@ async def dry_run(
         clock = await asyncio.to_thread(_dry_run_clock, settings.kafka, into.topic)
         worker_check = build_worker_check(settings, catalog, into.topic, clock)
     horizon_check = await asyncio.to_thread(build_horizon_check, settings, catalog, into.topic, worker_check)
-    started = time.monotonic()
+    started = settings.clients.clock()
     encoder = Encoder(into.schema, NO_SCHEMA_ID)
     preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
     check_beginnings(sources, plan)
@@ -218,7 +217,7 @@ async def dry_run(
     shared = check.finish() if check else in_order
     notes = [*(shared.notes if shared else ()), *event_notes.finish()]
     notes += await asyncio.to_thread(horizon_check.list_notes) if horizon_check else []
-    return ImportSummary(files, 0, time.monotonic() - started, privacy.pseudonyms, series.result(), notes)
+    return ImportSummary(files, 0, settings.clients.clock() - started, privacy.pseudonyms, series.result(), notes)
 
 
 def _check_if_ordered(
@@ -257,7 +256,9 @@ def build_horizon_check(
     table = next((table for table in catalog.tables.values() if table.topic == topic), None)
     if table is None or not _accepts_connections(settings.kafka) or not may_have_horizon(settings, table):
         return None
-    return HorizonCheck(catalog, table, worker_check, lambda: read_current_horizons(settings, table))
+    return HorizonCheck(
+        catalog, table, worker_check, lambda: read_current_horizons(settings, table), settings.clients.now_ms
+    )
 
 
 def build_worker_check(

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
@@ -43,14 +42,15 @@ _AGAIN = "then run `fluvial apply` again"
 class _Stall:
     """The time since something has last advanced."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
         self._best: dict[object, tuple[int, ...]] = {}
-        self._advanced_at = time.monotonic()
+        self._advanced_at = self._clock()
 
     def seconds(self, subject: object, *position: int) -> float:
         if subject not in self._best or position > self._best[subject]:
-            self._best[subject], self._advanced_at = position, time.monotonic()
-        return time.monotonic() - self._advanced_at
+            self._best[subject], self._advanced_at = position, self._clock()
+        return self._clock() - self._advanced_at
 
 
 class Services:
@@ -95,17 +95,17 @@ class Services:
         )
 
     def _wait_for_members(self, members: Mapping[str, str], list_outdated: Callable[[], Set[str]]) -> None:
-        deadline = time.monotonic() + STOP_SECONDS
+        deadline = self._settings.clients.clock() + STOP_SECONDS
         pauses = growing_pauses(POLL_SECONDS)
         while running := sorted(members[member] for member in members.keys() & list_outdated()):
             require_lease()  # they may follow the revision of a successor
-            if time.monotonic() > deadline:
+            if self._settings.clients.clock() > deadline:
                 raise UnfinishedError(
                     f"services do not notice the change: {', '.join(running)}",
                     hint=f"stop those of an earlier version, and those started with `faust`; {_AGAIN}",
                 )
             self._report(ProgressUpdate("services", "waiting until they follow the change"))
-            time.sleep(next(pauses))
+            self._settings.clients.sleep(next(pauses))
         self._outdated_patience_seconds = 0.0  # only checkpoints of the new revision count
         if members:
             self._report(ProgressUpdate("services", "ready: they follow the change"))
@@ -118,21 +118,28 @@ class Services:
         If this process does the work, its sink begins with only the ``written_views``, if any are named. The tables of the
         others are only opened afterwards, and only if they have new rows.
         """
-        stall, absent_until = _Stall(), time.monotonic() + (START_SECONDS if self._had_workers else 0.0)
-        outdated, patience_seconds = _Stall(), self._outdated_patience_seconds
+        stall, absent_until = (
+            _Stall(self._settings.clients.clock),
+            self._settings.clients.clock() + (START_SECONDS if self._had_workers else 0.0),
+        )
+        outdated, patience_seconds = _Stall(self._settings.clients.clock), self._outdated_patience_seconds
         pauses = growing_pauses(POLL_SECONDS)
         while (backlog := self._poll(progress, stall)) is not None:
             if self._has_workers():
-                absent_until = time.monotonic() + START_SECONDS
+                absent_until = self._settings.clients.clock() + START_SECONDS
                 if backlog.is_outdated and outdated.seconds(backlog.operator, backlog.done) >= patience_seconds:
                     raise UnfinishedError(
                         f"workers with other declarations leave {backlog.name} out",
                         hint=f"start all workers and sinks with the current declarations; {_AGAIN}",
                     )
-            elif time.monotonic() >= absent_until:
+            elif self._settings.clients.clock() >= absent_until:
                 if self._had_workers:
                     log.warning("the workers have stopped, so this command does their work. Check their logs")
-                asyncio.run(self._run_workers(partial(self._poll, progress, _Stall()), written_views))
+                asyncio.run(
+                    self._run_workers(
+                        partial(self._poll, progress, _Stall(self._settings.clients.clock)), written_views
+                    )
+                )
                 if written_views:
                     self._write_remaining_rows()
                 if not self._has_workers():
@@ -143,7 +150,7 @@ class Services:
             elif backlog.pause:
                 activity = f"paused: {backlog.pause}"
             self._report(ProgressUpdate(title, f"{backlog.name}: {activity}", backlog.done, backlog.total))
-            time.sleep(next(pauses))
+            self._settings.clients.sleep(next(pauses))
         self._report(ProgressUpdate(title, "ready: the workers have caught up"))
 
     def correct_alerts(self) -> None:

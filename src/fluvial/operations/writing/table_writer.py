@@ -124,7 +124,9 @@ class TableWriter:
         horizon_check = None
         if can_expire and former_rows is not None and former_rows.may_have_horizon:
             read_horizons = former_rows.read_present_horizons
-            horizon_check = HorizonCheck(self._catalog, statement.table, destination.check, read_horizons)
+            horizon_check = HorizonCheck(
+                self._catalog, statement.table, destination.check, read_horizons, self._settings.clients.now_ms
+            )
             destination = replace(destination, check=horizon_check)
         batches = _encode(rows, destination)
         _refuse_invalid([line for batch in batches for line in batch.rejected], len(rows))

@@ -1,6 +1,5 @@
 """The stored rows and alerts from which a worker corrects alerts."""
 
-import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -111,7 +110,9 @@ class StoredHistory:
         # Without aggregates, quantiles are read as they are stored, which is what workers evaluate.
         table = replace(describe_table(self._session, self._keyspace, name), aggregates=())
         # A tick may close windows far in the future, but no event is there.
-        end = min(end, int(1000 * (time.time() + self._settings.worker.max_ahead_seconds)) + DAY_MS)
+        end = min(
+            end, int(1000 * (self._settings.clients.wall_clock() + self._settings.worker.max_ahead_seconds)) + DAY_MS
+        )
         for first in range(begin, end, _LONGEST_QUERY_MS):
             span = TimeRange(datetime_from_ms(first), datetime_from_ms(min(first + _LONGEST_QUERY_MS, end)))
             yield from read_batches(self._session, plan(table, [series], span, columns=columns, order="oldest"))

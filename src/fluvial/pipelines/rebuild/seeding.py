@@ -1,7 +1,6 @@
 """Begin rebuilds of pipelines with the archive: process it like a worker, and store the state for the workers."""
 
 import asyncio
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -80,7 +79,7 @@ class Seeding:
         stretches = {partition: (stage.next_offset, ends[partition]) for partition, stage in stages.items()}
         total = sum(max(end - first, 0) for first, end in stretches.values())
         meter = ProgressMeter(report, "archive", f"records of {self._plan.topic}", total)
-        due = time.monotonic() + CHECKPOINT_SECONDS
+        due = self._settings.clients.clock() + CHECKPOINT_SECONDS
         # Gapless: a tick must not overtake records that failed before it.
         async with open_publisher(self._settings.kafka, gapless=True) as publisher:
             async for batch in ArchiveSource(self._rebuild.archive, self._plan.topic).read(stretches):
@@ -88,9 +87,9 @@ class Seeding:
                 log_end = self._rebuild.end_offsets[batch.partition]
                 await self._publish(publisher, stage, await asyncio.to_thread(stage.process, batch.columns(), log_end))
                 meter.add(batch.next_offset - batch.first_offset)
-                if time.monotonic() >= due:
+                if self._settings.clients.clock() >= due:
                     await self._checkpoint(publisher, stages)
-                    due = time.monotonic() + CHECKPOINT_SECONDS
+                    due = self._settings.clients.clock() + CHECKPOINT_SECONDS
             await self._checkpoint(publisher, stages)
         meter.finish()
 

@@ -1,7 +1,6 @@
 """Where the repairs of a worker read: Kafka, the archive, and the table of replays."""
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -129,10 +128,10 @@ class ServerLog:
 
     def _erased_for(self, pipeline: PlannedPipeline) -> ErasedOffsets:
         """Return the records to ignore. Reading them takes longer than most repairs, and most topics have none."""
-        if time.monotonic() > self._erased_expire_at:
+        if self._settings.clients.clock() > self._erased_expire_at:
             self._topics_with_erasures = {topic for topic, _ in read_erased(self._settings.kafka)}
             self._erased = {}
-            self._erased_expire_at = time.monotonic() + ERASED_SECONDS
+            self._erased_expire_at = self._settings.clients.clock() + ERASED_SECONDS
         if pipeline.source in self._topics_with_erasures and pipeline.name not in self._erased:
             self._erased[pipeline.name] = erased_for(self._settings, self._catalog, pipeline)
         return self._erased.get(pipeline.name, NOTHING_ERASED)

@@ -1,6 +1,5 @@
 """The plan of a replay: its windows, and the offsets of each partition that may contain their events."""
 
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -232,4 +231,4 @@ def first_complete_time(
 
 def _retained_since(settings: Settings) -> int:
     hours = settings.kafka.retention_hours
-    return 0 if hours < 0 else int(time.time() * 1000) - hours * 3_600_000
+    return 0 if hours < 0 else settings.clients.now_ms() - hours * 3_600_000

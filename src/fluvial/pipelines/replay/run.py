@@ -4,7 +4,6 @@ Its plan is stored in the table ``replays``, so that an interrupted replay can r
 """
 
 import asyncio
-import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, replace
@@ -111,7 +110,7 @@ class ReplayRun:
         """
         settings = self._settings
         pipeline = self._pipeline
-        started = time.monotonic()
+        started = self._settings.clients.clock()
         async with AsyncExitStack() as stack:
             registry = stack.enter_context(open_registry(settings.registry))
             session: Any = await asyncio.to_thread(
@@ -172,7 +171,7 @@ class ReplayRun:
                 everything=bool(self._side)
                 or (not is_settled and pipeline.window.becomes_final)
                 or plan.across_partitions,
-                now_ms=int(time.time() * 1000),
+                now_ms=self._settings.clients.now_ms(),
                 report=self._report,
                 deletes_merged=merges_sessions,
             )
@@ -186,7 +185,7 @@ class ReplayRun:
             destination=record.destination,
             records=plan.offsets,
             read_seconds=self._read_seconds,
-            seconds=time.monotonic() - started,
+            seconds=self._settings.clients.clock() - started,
             counts=spool.counts,
             bad_records=self._invalid_records,
             tally=writer.tally,
@@ -247,7 +246,7 @@ class ReplayRun:
     ) -> None:
         settings = self._settings
         upstream = plan.topic.upstream
-        started = time.monotonic()
+        started = self._settings.clients.clock()
         upstream_partitions = (
             (await asyncio.to_thread(partition_counts, settings.kafka, {upstream}))[upstream] if upstream else 0
         )
@@ -302,7 +301,7 @@ class ReplayRun:
 
         for group in partition_groups(plan, record.finished, self._request.workers):
             await read_group(plan, group)
-        self._read_seconds = time.monotonic() - started
+        self._read_seconds = self._settings.clients.clock() - started
         self._has_read.set()
 
     async def _scan(

@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -81,6 +80,7 @@ class SideTable:
         self._plan = prepare_insert(session, settings.cassandra.keyspace, table)
         self._owner = replica_owner(session, settings.cassandra.keyspace)
         self._target = result_target(table)
+        self._now_ms = settings.clients.now_ms
         self._writer = create_writer(session, settings.cassandra, settings.sink.max_in_flight)
 
     async def publish(self, changed: Correction, recomputed: Mapping[str, Column], partition: int) -> None:
@@ -94,7 +94,7 @@ class SideTable:
             columns,
             np.flatnonzero(writable_rows(columns, self._plan)),
             stamps,
-            now_ms=int(time.time() * 1000),
+            now_ms=self._now_ms(),
             rows_per_batch=self._rows_per_batch,
             owner=self._owner,
         )

@@ -16,7 +16,7 @@ from fluvial.errors import PipelineError
 from fluvial.operations.audit.options import AuditSelection
 from fluvial.operations.audit.views.comparison import ViewComparison
 from fluvial.serving.api.live_topics import LiveViewEncoder
-from fluvial.settings import WorkerSettings
+from fluvial.settings import DEFAULT_CLIENTS, WorkerSettings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages.result_records import cells_to_records
 from fluvial.testing.memory import Deployment
@@ -90,7 +90,7 @@ def test_audit_accepts_either_outcome_only_near_the_expiry(stored, kinds):
     times = [datetime.now(UTC) - timedelta(days=days) for days in range(3)]
     beats = pa.table({"device": ["current", "expiring", "expired"], "t": times})
     with reference_database().cursor() as cursor:
-        comparison = ViewComparison(cursor, view, AuditSelection())
+        comparison = ViewComparison(cursor, view, AuditSelection(), DEFAULT_CLIENTS.now_ms)
         comparison.reference.add_records("beats", beats)
         comparison.compute_expected()
         comparison.add_actual(beats.rename_columns(["device", "seen"])[:stored])

@@ -8,7 +8,7 @@ from fluvial.base.transport import groups
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.group_members import GroupDescription
 from fluvial.base.transport.groups import GroupPosition, GroupProgress, Patience
-from fluvial.settings import KafkaSettings
+from fluvial.settings import Clients, KafkaSettings
 
 RUNNING = {"member": "host"}
 
@@ -36,7 +36,7 @@ async def test_waiting_ends(monkeypatch, committed, members, patience, lags):
     admin = SimpleNamespace(describe_group=lambda _: GroupDescription("stable", members))
     monkeypatch.setattr(KafkaAdmin, "connect", lambda *_: admin)
     monkeypatch.setattr(GroupProgress, "positions", read_positions)
-    monkeypatch.setattr(groups, "time", SimpleNamespace(monotonic=lambda: len(polls)))
+    kafka = KafkaSettings().with_clients(Clients(clock=lambda: len(polls)))
     monkeypatch.setattr(groups, "POLL_SECONDS", 0)
-    behind = await GroupProgress(KafkaSettings()).wait_for_sink("sinks", ["rows"], patience)
+    behind = await GroupProgress(kafka).wait_for_sink("sinks", ["rows"], patience)
     assert [position.lag for position in behind] == lags

@@ -77,11 +77,10 @@ def test_view_that_has_read_its_log_is_only_stuck_when_its_steps_change_no_rows(
     monkeypatch.setattr(progress, "CheckpointFollower", Mock())
     monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
     clock = Mock(return_value=0.0)
-    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=clock))
     view = Mock(PlannedView, tables={}, route=["readings"])
     view.name = "totals"
     rebuild = RebuildProgress(Settings(), Mock(rebuilds={}), [view])
-    stall = waiting._Stall()
+    stall = waiting._Stall(clock)
 
     for _ in range(3):
         step.changed_rows += 1_000

@@ -9,6 +9,7 @@ from fluvial.base.formats.columnar.columns import longs
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.errors import CheckpointError
 from fluvial.operations.imports.horizon_check import HorizonCheck
+from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.plan.graph import Catalog
 from support.table_rows import records_of
 
@@ -22,7 +23,9 @@ KEYS = records_of([b""] * 8, [b"m%d" % number for number in range(8)]).key
 def check_events(time_ms, *answers, declarations=(TABLE,)):
     """Return the rejected rows and the notes. ``answers`` are the horizons before and after publishing."""
     catalog = Catalog(declarations)
-    check = HorizonCheck(catalog, catalog.tables["readings"], None, mock.Mock(side_effect=answers))
+    check = HorizonCheck(
+        catalog, catalog.tables["readings"], None, mock.Mock(side_effect=answers), DEFAULT_CLIENTS.now_ms
+    )
     rejections = check.rejections(KEYS, KEYS, {"event_time": longs(np.full(len(KEYS), time_ms))})
     return [row for row, _ in rejections], " ".join(check.list_notes())
 

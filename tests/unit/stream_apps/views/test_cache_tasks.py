@@ -25,7 +25,9 @@ def app(monkeypatch):
 
 
 def fetch(app, answers):
-    return file_retries.BatchFileWaiter(app, mock.Mock()).fetch(mock.Mock(fetch=mock.Mock(side_effect=answers)))
+    return file_retries.BatchFileWaiter(app, mock.Mock(), mock.Mock()).fetch(
+        mock.Mock(fetch=mock.Mock(side_effect=answers))
+    )
 
 
 def test_miss_outlasts_an_outage_but_not_a_loss(app):

@@ -10,7 +10,7 @@ from fluvial.base.formats.division import Division
 from fluvial.base.transport import group_kinds
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.errors import TransportError
-from fluvial.settings import Settings
+from fluvial.settings import Clients, Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.views.scheduling import trimming
 
@@ -192,7 +192,7 @@ async def test_worker_trims_only_changing_tables_whose_first_partition_it_has(mo
         )
 
     stages = [new_stage("meters", 0, ["id"]), new_stage("sites", 1, ["id"]), new_stage("readings", 0, [])]
-    context = Mock(stages=dict(enumerate(stages)), clients=Mock(wall_clock=lambda: 5.0))
+    context = Mock(stages=dict(enumerate(stages)), clients=Clients(wall_clock=lambda: 5.0))
     monkeypatch.setattr(trimming, "trim_topics", Mock())
     await trimming.TopicTrimmer(Mock(context=context), Settings())._trim()
     trimming.trim_topics.assert_called_once_with(Settings(), ["meters"], 5_000)

@@ -17,7 +17,6 @@ from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.formats.columnar.records import I64
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.publisher import ProducerRecord
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.views import rewriting
 from fluvial.deployment.changes.views.edits.replay import EditReplay
 from fluvial.deployment.changes.views.former_tables import FormerPartition
@@ -206,24 +205,29 @@ class RoutedRows(TableRows):
         keyed = tables[0].declared if is_keyed_as_declared else self._former.keyed_table
         division = replace(keyed.division, tasks=len(stages))
         packer = Packer(replace(keyed, division=division), inputs.schema, inputs.registry, firsts)
-        await _deliver(packer.pack([]), stages, listeners)  # shows any gap
+        await _deliver(packer.pack([]), stages, listeners, self._inputs.settings.clients.now_ms())  # shows any gap
         if not (total := count_between(firsts, ends)):
             return
         async for merged in inputs.read_origin(firsts, ends):
-            await _deliver(await asyncio.to_thread(packer.pack_merged, merged), stages, listeners)
+            await _deliver(
+                await asyncio.to_thread(packer.pack_merged, merged),
+                stages,
+                listeners,
+                self._inputs.settings.clients.now_ms(),
+            )
             done = count_between(firsts, merged.next_offsets.tolist())
             self._report(ProgressUpdate(self._step.name, f"records of {keyed.topic}", done, total))
 
 
 async def _deliver(
-    packs: Sequence[ProducerRecord], stages: Sequence[PartitionStage], listeners: Sequence[LogListener]
+    packs: Sequence[ProducerRecord], stages: Sequence[PartitionStage], listeners: Sequence[LogListener], now_ms: int
 ) -> None:
     values_by_task = defaultdict(list)
     for pack in packs:
         values_by_task[pack.partition].append(pack.value)
     for stage, listener in zip(stages, listeners, strict=True):
         values = enumerate(values_by_task[stage.partition], stage.next_offset)
-        records = [PlainRecord(offset, now_ms(), None, value) for offset, value in values]
+        records = [PlainRecord(offset, now_ms, None, value) for offset, value in values]
         batch = columns_of(stage.plan.topic, stage.partition, records, stage.next_offset + len(records))
         output = await asyncio.to_thread(stage.process, batch, batch.next_offset)
         if output.dead and listener.publish_letters:

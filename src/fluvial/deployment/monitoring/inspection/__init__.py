@@ -48,7 +48,7 @@ class Inspector:
     def read_latest(self, catalog: Catalog, manifests: Manifests) -> Inspection:
         """Return the last result, and start the next inspection if that is due. Only the first call waits a little."""
         is_first = self._running is None
-        if self._running is None or (self._running.done() and time.monotonic() >= self._due_at):
+        if self._running is None or (self._running.done() and self._settings.clients.clock() >= self._due_at):
             self._running = self._pool.submit(self._repeat, catalog, manifests)
         if is_first:
             wait([self._running], FIRST_WAIT_SECONDS)
@@ -107,7 +107,7 @@ class Inspector:
             self._latest = replace(self._latest, problems=(problem,))
         # The first one also compiles and imports.
         work_seconds = time.thread_time() - started_at if self._due_at else 0.0
-        self._due_at = time.monotonic() + max(MIN_PAUSE_SECONDS, PAUSE_FACTOR * work_seconds)
+        self._due_at = self._settings.clients.clock() + max(MIN_PAUSE_SECONDS, PAUSE_FACTOR * work_seconds)
 
 
 def _run_check(area: str, check: Callable[[], Iterable[Problem]]) -> list[Problem]:

@@ -1,6 +1,5 @@
 """Finds lost rows, split keys, unfinished changes, and alerts that nobody sends. All functions block."""
 
-import time
 from collections.abc import Iterator, Mapping
 
 from fluvial.base.diagnostics.counts import count_of
@@ -88,7 +87,7 @@ def check_notifier(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
     is_used = any(at.committed >= 0 for at in positions) or settings.alerts.secret("webhook_url") is not None
     why = f"the webhook lacks {count_of(sum(at.lag for at in positions), 'alert')}"
     if admin.describe_group(group).members:
-        late_ms = int(1000 * (time.time() - LATE_SECONDS))
+        late_ms = int(1000 * (settings.clients.wall_clock() - LATE_SECONDS))
         waiting = {(at.topic, at.partition): at for at in positions if at.lag}
         recent = admin.first_since(dict.fromkeys(waiting, late_ms)) if waiting else {}
         if any(place not in recent or at.next_offset < recent[place][0] for place, at in waiting.items()):

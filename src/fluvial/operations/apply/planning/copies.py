@@ -20,7 +20,7 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.compare import describe_changes
 from fluvial.deployment.changes.deployed import Deployed
-from fluvial.deployment.changes.reach import Cut, ReachFinder, now_ms
+from fluvial.deployment.changes.reach import Cut, ReachFinder
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.operations.apply.planning.copy_surveys import (
     SECOND_MS,
@@ -286,9 +286,9 @@ class CopyPlanner:
             for name in _SELECTING_OPTIONS
         )
         if selects_others or not self._has_copy:
-            latest_ms = max(in_source.first_times.values(), default=now_ms())
+            latest_ms = max(in_source.first_times.values(), default=self._settings.clients.now_ms())
             for partition in self._shortened_partitions(source):
-                yield min(in_source.first_times.get(partition, latest_ms), now_ms()) - 1
+                yield min(in_source.first_times.get(partition, latest_ms), self._settings.clients.now_ms()) - 1
 
     def _new_converter(self, declaration: CopyDeclaration, privacy: PrivacyRules = NO_PRIVACY_RULES) -> "Converter":
         from fluvial.producers.external.conversion import Converter, record_format  # loads all formats

@@ -6,7 +6,6 @@ from dataclasses import replace
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.query.table_scan import WindowRange
 from fluvial.base.transport.deployment import Horizon, Rebuild
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.stored_rows import ALL_TIMES, numbers
 from fluvial.deployment.changes.views.removals import count_stored_rows
 from fluvial.operations.apply.planning.changes import Change, table_effects
@@ -127,8 +126,8 @@ class ChangeDescriber:
         topic = self._findings.event_topic(step)
         if topic in self._findings.emptied:
             summary = self._findings.summaries.get(step.name)
-            return summary.first_open_start if summary else now_ms()
-        return self._deployed.newest_ms(topic) or now_ms()
+            return summary.first_open_start if summary else self._settings.clients.now_ms()
+        return self._deployed.newest_ms(topic) or self._settings.clients.now_ms()
 
     def _count_irreplaceable(self, step: RebuildUnit, limit: Horizon | None) -> int:
         """Return the number of rows that a table loses if it is dropped."""

@@ -12,7 +12,7 @@ from fluvial.base.transport.deployment import Horizon, Rebuild, Status, read_dep
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.compare import removed_pipelines, rule_notes
-from fluvial.deployment.changes.reach import Cut, horizon_of, now_ms
+from fluvial.deployment.changes.reach import Cut, horizon_of
 from fluvial.deployment.changes.rebuilds import widest
 from fluvial.deployment.changes.stored_rows import KeyspaceReader, TableSummary
 from fluvial.deployment.changes.views.plan_versions import list_fault_notes
@@ -364,7 +364,7 @@ class _ChangePlanner:
 
     def _horizon_of_lost_log(self, pipeline: PlannedPipeline, topic: str, summary: TableSummary) -> Horizon:
         """Return the horizon that protects the rows of a lost log, unless their events were published again."""
-        deleted_until = min(summary.last_end, now_ms(), self._rebuilds.restart_ms(topic)) - 1
+        deleted_until = min(summary.last_end, self._settings.clients.now_ms(), self._rebuilds.restart_ms(topic)) - 1
         horizon = horizon_of(pipeline, Cut(deleted_until, deleted_until, deleted_until))
         open_from = max(summary.first_open_start, deleted_until - pipeline.idle_timeout_ms)
         return replace(horizon, skipped_before=min(horizon.skipped_before, open_from))

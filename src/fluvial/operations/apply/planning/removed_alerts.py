@@ -24,7 +24,6 @@ from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.ranges import read_range
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.operations.apply.planning.changes import Change
 from fluvial.serving.alerts.publishing import publish_alerts
@@ -73,7 +72,7 @@ class RemovedAlerts:
 
     def resolve(self) -> None:
         """Resolve them. No worker may evaluate their rules any more."""
-        alerts, resolved_at = self._find_unresolved(), now_ms()
+        alerts, resolved_at = self._find_unresolved(), self._settings.clients.now_ms()
         resolutions = [_as_resolved(alert, resolved_at) for alert in alerts if alert["state"] == FIRING]
         # Kafka comes first: an alert that fires in neither place is not looked at again.
         if resolutions and has_alerts_topic(self._settings):

@@ -232,7 +232,12 @@ class Restore:
         present = self._survey.present.values()
         intact = [partition for partition in present if TABLE_PREFIX + partition.name not in self._damaged_steps]
         undo = Undo(
-            snapshot, self._catalog, self._survey.deployment, self._schemas, read_deletions(self._settings.kafka)
+            snapshot,
+            self._catalog,
+            self._survey.deployment,
+            self._schemas,
+            read_deletions(self._settings.kafka),
+            self._settings.clients.now_ms(),
         )
         self._restored_rows = self._survey.select_intact_rows(undo.choose_rows())
         return undo.choose_tables(intact)

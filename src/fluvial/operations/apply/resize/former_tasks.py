@@ -1,7 +1,6 @@
 """The tasks that a resize replaces: loads their state, seals their logs, and brings them to one moment."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from itertools import zip_longest
 from typing import NamedTuple
@@ -16,7 +15,6 @@ from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.deployed import read_deployed
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.operations.apply.moving.settling import Settler, Stages
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId
@@ -108,7 +106,7 @@ class FormerTasks:
 
     async def has_recent_erasure(self) -> bool:
         """Return whether one from before this object may still be on its way through the views. It connects the reader."""
-        begins = self._find_offsets(self._table_places, now_ms() - ERASURE_MS)
+        begins = self._find_offsets(self._table_places, self._settings.clients.now_ms() - ERASURE_MS)
         deployed = read_deployed(self._settings, self._factory.plans)
         for topic, partition in self._table_places:
             checkpoint = deployed.checkpoints_of(topic).get(partition)
@@ -149,9 +147,9 @@ class FormerTasks:
         """Return when the workers have committed all records of some topics, or after `LAST_EPOCH_SECONDS`."""
         group = self._settings.worker.group
         progress = GroupProgress(self._settings.kafka, admin=self._admin)
-        deadline = time.monotonic() + LAST_EPOCH_SECONDS
+        deadline = self._settings.clients.clock() + LAST_EPOCH_SECONDS
         while topics and self._admin.describe_group(group).members and progress.lag(group, topics):
-            if time.monotonic() > deadline:
+            if self._settings.clients.clock() > deadline:
                 return
             await asyncio.sleep(POLL_SECONDS)
 
@@ -161,12 +159,12 @@ class FormerTasks:
         partitions = self._admin.partition_counts([store.topic])[store.topic]
         follower = CheckpointFollower(self._settings.kafka, store.topic, partitions, self._state_ids)
         lifted_seal = self._factory.deployment.lifted_seal
-        deadline = time.monotonic() + SEAL_SECONDS
+        deadline = self._settings.clients.clock() + SEAL_SECONDS
         while self._admin.describe_group(self._settings.worker.group).members:
             stopped = {place for place, one in follower.poll().items() if one.values.get(SEAL, 0) > lifted_seal}
             if not (running := [place for place in self._state_ids if place not in stopped]):
                 return
-            if time.monotonic() > deadline:
+            if self._settings.clients.clock() > deadline:
                 raise ChangeError(
                     f"the worker of {running[0]} does not stop for the resize",
                     hint=f"check that it has this release and keeps up, with `fluvial status`; then {AGAIN_HINT}",

@@ -8,7 +8,6 @@ after the commit       switches
 
 import asyncio
 import logging
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -25,7 +24,6 @@ from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.deployment.changes.progress import AwaitedStep, RebuildProgress
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.views.plan_versions import settle_versions
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import find_free_number
@@ -134,9 +132,9 @@ class Resize:
             pass_seconds: list[float] = []
             while is_worth_another_pass(pass_seconds):
                 self._report(ProgressUpdate("resize", f"copying the state, pass {len(pass_seconds) + 1}"))
-                started = time.monotonic()
+                started = self._settings.clients.clock()
                 await move.copy_running_state(publisher)
-                pass_seconds.append(time.monotonic() - started)
+                pass_seconds.append(self._settings.clients.clock() - started)
             self._report(ProgressUpdate("resize", "the views wait while their last changes are copied"))
             self._record(replace(self.deployment, seal=move.seal))
             try:
@@ -192,7 +190,7 @@ class _Move:
         self._store = open_checkpoints_for_writing(settings)
         self._store.segments.concurrent_batches = 1  # workers on the same machine need the other cores
         self._retained_stages: list[Stages] = []
-        self.seal = max(now_ms(), deployment.seal + 1)
+        self.seal = max(settings.clients.now_ms(), deployment.seal + 1)
         plans = catalog.plans_with((), settings.worker.pipelines)
         deployed = read_deployed(settings, plans)
         self._counts = {topic: count_former_partitions(deployed, topic) for topic in plans}

@@ -67,20 +67,22 @@ def plan_continuation(
                 f"any late events and deletions in table {events.table_name} that have come after "
                 f"{iso_from_ms(snapshot.summary.taken_ms)}, and are behind its horizon by now"
             )
-    if gaps and not would_lose_results(view, expired):
+    if gaps and not would_lose_results(view, expired, sources.settings.clients.now_ms()):
         return "its totals of expired events are newer than the snapshot"
-    if not view.matches(source.digests[name]) and not would_lose_results(view, expired):
+    if not view.matches(source.digests[name]) and not would_lose_results(
+        view, expired, sources.settings.clients.now_ms()
+    ):
         return "the snapshot is of another version of DuckDB"
     return Continuation(view, snapshot.summary.id, snapshot.deployment.rebuilds.get(name, Rebuild("", 0)), gaps)
 
 
-def would_lose_results(view: PlannedView, expired: Sequence[ExpiredEvents]) -> bool:
+def would_lose_results(view: PlannedView, expired: Sequence[ExpiredEvents], now_ms: int) -> bool:
     """Return whether some rows of a view would be wrong, or would stop changing, if it were computed again."""
     # A horizon at the very start of a bucket loses nothing, but it may move before the seeds are made.
     later = list(map(copy.copy, expired))
     for events in later:
         events.horizon_ms += bool(events.horizon_ms)
-    return any(ExpiredInput(view, tables).list_losses(TableChange()) for tables in (expired, later))
+    return any(ExpiredInput(view, tables, now_ms).list_losses(TableChange()) for tables in (expired, later))
 
 
 def can_read_on(inputs: TableInputs, replayed: ListedTable, log: Log) -> bool:

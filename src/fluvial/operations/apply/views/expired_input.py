@@ -11,7 +11,6 @@ from functools import cached_property
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import APPLY_HINT, FrozenRows
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.operations.apply.planning.changes import Change
 from fluvial.operations.apply.views.edits.view_losses import RowRange, ViewLosses
@@ -61,6 +60,7 @@ class ExpiredInput:
         self,
         view: PlannedView,
         tables: Sequence[ExpiredEvents],
+        now_ms: int,
         histories: Mapping[str, ViewHistory] = {},
         continued: Collection[str] = (),
     ) -> None:
@@ -68,7 +68,7 @@ class ExpiredInput:
         self._tables = tables = [table for table in tables if table.table_name in view.tables]
         self._history = histories.get(view.name, ViewHistory(TableChange()))
         self._horizons = {table.table_name: table.horizon_ms for table in tables if table.horizon_ms}
-        self._clock_ms = now_ms()
+        self._clock_ms = now_ms
         self._events = " and ".join(f"{name} before {iso_from_ms(time)}" for name, time in self._horizons.items())
         self._need = next(filter(None, (table.describe_missing_partitions() for table in tables)), EXPIRED_EVENTS)
         frontier = Frontiers(view, self._horizons, self._clock_ms).bounds[view.nodes[-1]]
@@ -115,7 +115,7 @@ class ExpiredInput:
         if name in continued:
             self._scan_bounds[scan] = self._bound_stored_rows(scan, history)
             return
-        scanned = ExpiredInput(scan.view, self._tables, histories, continued)
+        scanned = ExpiredInput(scan.view, self._tables, self._clock_ms, histories, continued)
         self.cutoffs |= scanned.cutoffs
         self._outdated_rows |= scanned._outdated_rows
         lacks = dict(scanned.lacks)

@@ -13,7 +13,6 @@ from fluvial.base.results.layout import EXACT
 from fluvial.base.results.rows import find_expired, restore_rows
 from fluvial.base.transport.deployment import DeploymentRecord, FrozenRows
 from fluvial.base.transport.publisher import Publisher, open_publisher
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.stored_rows import KeyspaceReader, numbers
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -43,7 +42,7 @@ async def delete_old_view_rows(
         for rows in stored.scan_view(view.name, layout.cql_types if frozen else ()):
             is_old = numbers(rows, VERSION) <= last_version(generation - 1)
             if frozen is not None:
-                is_kept = is_old & _find_lasting(view, rows, frozen)
+                is_kept = is_old & _find_lasting(view, rows, frozen, kafka.clients.now_ms())
                 await publish_frozen_rows(
                     publisher, encoder, view, rows.filter(is_kept).drop_columns(VERSION), generation
                 )
@@ -65,14 +64,16 @@ async def publish_restored_rows(
     assert frozen is not None
     async with open_publisher(kafka) as publisher:
         for entries in parts:
-            cells = entries.filter(_find_lasting(view, entries, frozen)).select(list(view.layout.cql_types))
+            cells = entries.filter(_find_lasting(view, entries, frozen, kafka.clients.now_ms())).select(
+                list(view.layout.cql_types)
+            )
             await publish_frozen_rows(publisher, encoder, view, cells, deployment.generation(view.name))
 
 
-def _find_lasting(view: PlannedView, cells: pa.Table, frozen: FrozenRows) -> Mask:
+def _find_lasting(view: PlannedView, cells: pa.Table, frozen: FrozenRows, now_ms: int) -> Mask:
     """Return which rows are frozen, and within the view's own retention."""
     times = restore_rows(view.layout, cells.select([frozen.column, EXACT]))
-    return find_frozen(times, frozen) & ~find_expired(view.layout, cells, now_ms())
+    return find_frozen(times, frozen) & ~find_expired(view.layout, cells, now_ms)
 
 
 async def publish_frozen_rows(

@@ -13,7 +13,6 @@ from fluvial.base.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABL
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, Rebuild
 from fluvial.deployment.changes.compare import describe_changes, has_state, view_changes
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.rebuilds import RebuildPlanner
 from fluvial.deployment.changes.views.plan_versions import choose_sharing_version
 from fluvial.deployment.changes.views.removals import list_components
@@ -80,6 +79,7 @@ class ViewPlanner:
 
         self.view = view
         self._sources = sources
+        self._now_ms = sources.settings.clients.now_ms
         self._deployed = sources.deployed
         self._rebuilds = rebuilds
         self._options = options
@@ -170,7 +170,9 @@ class ViewPlanner:
         if self._last.is_awaiting_present_rows:
             return True
         expired = [table.find_expired_events() for table in tables]
-        return any(one.horizon_ms for one in expired) and would_lose_results(self.choose_version(tables, ()), expired)
+        return any(one.horizon_ms for one in expired) and would_lose_results(
+            self.choose_version(tables, ()), expired, self._now_ms()
+        )
 
     def plan_present_state(
         self, states: "PresentStates", damage: Damage, tables: "Sequence[TablePlanner]"
@@ -222,7 +224,7 @@ class ViewPlanner:
     def _find_dropped_time(self) -> int:
         """Return `Rebuild.dropped_before_ms`."""
         retention_ms = self._edit.former.retention_ms if self._edit else 0
-        return max(self._last.dropped_before_ms, retention_ms and now_ms() - retention_ms)
+        return max(self._last.dropped_before_ms, retention_ms and self._now_ms() - retention_ms)
 
     def choose_version(
         self, tables: "Sequence[TablePlanner]", digests: Collection[str], histories: Mapping[str, ViewHistory] = {}
@@ -242,7 +244,12 @@ class ViewPlanner:
         if self._accepts_losses or self.view.variant or not any(table.horizon_ms for table in expired):
             return self.view
         return choose_plan(
-            self.view, None if self._is_new else self._change_of_frozen_rows, expired, histories, digests
+            self.view,
+            None if self._is_new else self._change_of_frozen_rows,
+            expired,
+            histories,
+            digests,
+            self._now_ms(),
         )
 
     def plan(
@@ -297,10 +304,14 @@ class ViewPlanner:
             effects += [f"lack {gap}" for gap in gaps]
         else:
             losses += [f"what follows from {gap}" for gap in gaps]
-        expired = ExpiredInput(self.view, [table.find_expired_events() for table in tables], histories, shared_names)
+        expired = ExpiredInput(
+            self.view, [table.find_expired_events() for table in tables], self._now_ms(), histories, shared_names
+        )
         counts = None
         if self._edit is not None:
-            counts = ViewLosses(self._edit, expired.frozen_rows, expired.counted_ranges, self._sources.rows)
+            counts = ViewLosses(
+                self._edit, expired.frozen_rows, expired.counted_ranges, self._sources.rows, self._now_ms()
+            )
         if self._has_restored_rows:
             effects += expired.list_restored_rows()
         else:

@@ -18,6 +18,7 @@ def choose_plan(
     expired: Sequence[ExpiredEvents],
     histories: ViewHistories,
     digests: Collection[str],
+    now_ms: int,
 ) -> PlannedView:
     """Return the plan that loses the least. Among these, it shares the most of the plans with some digests, and is the newest.
 
@@ -28,7 +29,7 @@ def choose_plan(
     def rank(plan: PlannedView) -> tuple[int, ...]:
         # It can probably continue the running views that it scans.
         shared_names = [part.name for part in plan.parts[:-1] if table is None and any(map(part.matches, digests))]
-        outcome = ExpiredInput(plan, expired, histories, shared_names)
+        outcome = ExpiredInput(plan, expired, now_ms, histories, shared_names)
         if table is None:
             costs = int(outcome.lacks_events), int(outcome.frozen_rows is not None)
         else:

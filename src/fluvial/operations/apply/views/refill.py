@@ -24,7 +24,6 @@ from fluvial.base.results.rows import cells_to_fields
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.provision.alterations import alter_table
 from fluvial.deployment.provision.deployment import provision_keyspace
 from fluvial.deployment.stores.sink_progress import begin_refill, end_refill, has_table
@@ -120,6 +119,7 @@ class _TableWriter:
         keyspace = settings.cassandra.keyspace
         max_in_flight = settings.sink.max_in_flight
         self._layout = layout
+        self._now_ms = settings.clients.now_ms
         self._batch_rows = settings.sink.rows_per_batch
         self._target = declared_target(result)
         self._plan = prepare_insert(session, keyspace, self._target.table, self._target.time)
@@ -135,7 +135,7 @@ class _TableWriter:
         columns, stamps = self._convert(entries)
         rows = np.flatnonzero(writable_rows(columns, plan))
         batches = row_batches(
-            plan, columns, rows, stamps, now_ms=now_ms(), rows_per_batch=self._batch_rows, owner=self._owner
+            plan, columns, rows, stamps, now_ms=self._now_ms(), rows_per_batch=self._batch_rows, owner=self._owner
         )
         self.rejected_count += len(await self._writer.try_write(batches))
         self.row_count += batches.rows

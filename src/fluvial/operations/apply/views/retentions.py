@@ -3,7 +3,6 @@
 from fluvial.base.formats.durations import format_duration
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import DeploymentRecord
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.views.former_tables import FormerTable
 from fluvial.deployment.changes.views.table_rows import TableRows
 from fluvial.operations.apply.planning.changes import Change
@@ -13,7 +12,7 @@ from fluvial.stream_apps.views.storage.changes import numbers_of
 from fluvial.stream_apps.views.tables.history import find_accepted_retention
 
 
-def plan_retention(former: FormerTable, rows: TableRows, deployment: DeploymentRecord) -> Change | None:
+def plan_retention(former: FormerTable, rows: TableRows, deployment: DeploymentRecord, now_ms: int) -> Change | None:
     """Return the change, if there is one. Blocking."""
     table = former.step.table
     histories = [partition.history for partition in former.partitions]
@@ -27,7 +26,7 @@ def plan_retention(former: FormerTable, rows: TableRows, deployment: DeploymentR
         if horizon_ms := max((history.horizon_ms for history in histories), default=0):
             effects.append(f"still lack and refuse the events before {iso_from_ms(horizon_ms)}")
         return Change(table.name, "alter", 0, reasons, tuple(effects))
-    horizon_ms = compute_horizon(now_ms(), table.retention_ms)
+    horizon_ms = compute_horizon(now_ms, table.retention_ms)
     effect = f"drop events {after} after their {table.time}, and make older arrivals dead letters; no view changes"
     loss = f"its events before {iso_from_ms(horizon_ms)}: {_count_rows_before(rows, horizon_ms):,} stored rows"
     return Change(table.name, "alter", 0, reasons, (effect,), losses=(loss,))

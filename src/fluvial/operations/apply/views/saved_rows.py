@@ -11,7 +11,6 @@ from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.stores.view_rows import find_lost_views
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints, open_storage
@@ -82,7 +81,11 @@ def _replace_by_table(settings: Settings, history: RowHistory, layout: ViewLayou
     # The table has all records before these offsets. Later ones that it has too are merely read again.
     positions = GroupProgress(settings.kafka).positions(settings.sink.group, [history.topic])
     offsets = tuple(max(position.committed, position.begin) for position in positions)
-    saved = SavedRows(layout, history.generation, history.log.topic_id, offsets, now_ms(), origin=storage.root)
+    saved = SavedRows(
+        layout, history.generation, history.log.topic_id, offsets, settings.clients.now_ms(), origin=storage.root
+    )
     with cassandra_errors(), connected(settings.cassandra, "write") as session:
         parts = scan_versions(session, settings.cassandra.keyspace, layout, layout.cql_types)
-        replace_rows(history.folder, saved, (convert_scanned_rows(layout, cells) for cells in parts))
+        replace_rows(
+            history.folder, saved, (convert_scanned_rows(layout, cells) for cells in parts), settings.clients.now_ms()
+        )

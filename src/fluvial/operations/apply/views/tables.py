@@ -135,7 +135,9 @@ class TablePlanner:
 
     def plan_retention(self) -> Change | None:
         """Return the change of its retention, if there is one."""
-        return plan_retention(self._former, self._former_rows, self._deployment)
+        return plan_retention(
+            self._former, self._former_rows, self._deployment, self._sources.settings.clients.now_ms()
+        )
 
     def list_edit_losses(self) -> list[str]:
         """Return the stored rows and values that its new declaration removes or alters."""

@@ -9,7 +9,6 @@ of rows is then only left out if later events change it, or if the view publishe
 import asyncio
 import re
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
@@ -138,7 +137,11 @@ class ViewAuditor:
                 return AuditedView(view.name, doubts=(f"its table is not that of this declaration yet; {APPLY_HINT}",))
             try:
                 with watch_memory():
-                    return self._compare(ViewComparison(database, view, self._options.selection), session, registry)
+                    return self._compare(
+                        ViewComparison(database, view, self._options.selection, self._settings.clients.now_ms),
+                        session,
+                        registry,
+                    )
             except (CheckpointError, ViewMemoryError) as error:
                 doubt = f"{error.message}; {error.hint}"
             except duckdb.OutOfMemoryException:
@@ -194,7 +197,7 @@ class ViewAuditor:
         }
         if view.has_frozen_joins:  # even the whole log does not say which matches the expired events have
             horizons = self._read_latest_horizons(horizons)
-        completeness = Completeness(view, horizons, {}, min(self._read_clocks()) or int(1000 * time.time()))
+        completeness = Completeness(view, horizons, {}, min(self._read_clocks()) or self._settings.clients.now_ms())
         self._frozen_rows = comparison.frozen_rows = completeness.find_incomplete_rows()
         if not completeness.is_whole and self._frozen_rows is None:
             note = f"no row is compared, because each may include expired events of {', '.join(horizons)}"
@@ -220,7 +223,7 @@ class ViewAuditor:
         ambiguous = comparison.find_ambiguous_groups()
         if view.has_clock:  # running workers may be ahead of their checkpoints
             is_running = self._admin.describe_group(self._settings.worker.group).members
-            comparison.reference.set_clock(int(1000 * time.time()) if is_running else max(self._read_clocks()))
+            comparison.reference.set_clock(self._settings.clients.now_ms() if is_running else max(self._read_clocks()))
         if sum(table.read_news(comparison.reference) for table in readers) or view.has_clock:
             unsettled |= comparison.find_changed_groups()
             # An event may have undone what the table showed. That is only seen once the workers have published it.
@@ -236,7 +239,7 @@ class ViewAuditor:
             states = filter(None, self._read_states(TABLE_PREFIX + name))
             stored = [TableHistory.from_json(state["history"]).horizon_ms for state in states]
             if horizon_ms := max([known.get(name, 0), *stored]):
-                due_ms = int(1000 * time.time()) - table.retention_ms if table.retention_ms else 0
+                due_ms = self._settings.clients.now_ms() - table.retention_ms if table.retention_ms else 0
                 horizons[name] = max(horizon_ms, due_ms)
         return horizons
 
@@ -297,26 +300,26 @@ class ViewAuditor:
                 return
         ends = {topic: self._read_ends(topic) for topic in self._view.table_topics.values()}
         for topic in self._view.route:
-            deadline = time.monotonic() + self._patience_seconds(self._settings.worker.group)
+            deadline = self._settings.clients.clock() + self._patience_seconds(self._settings.worker.group)
             # The changes of one step are only complete when the step before it has published them.
             own_ends = ends.get(topic) or self._read_ends(topic)
             while not self._has_reached(self._checkpoints.poll(), topic, own_ends):
-                if time.monotonic() >= deadline:
+                if self._settings.clients.clock() >= deadline:
                     yield self._explain_lag(topic)
                     return
                 self._report(ProgressUpdate(self._view.name, f"waiting for the checkpoints of {topic}"))
-                time.sleep(POLL_SECONDS)
+                self._settings.clients.sleep(POLL_SECONDS)
 
     def _wait_for_router(self, table: SqlTable) -> bool:
         """Return whether it has passed the present ends of a table's topic."""
         progress = GroupProgress(self._settings.kafka)
         ends = dict(enumerate(self._read_ends(table.topic)))
-        deadline = time.monotonic() + self._patience_seconds(self._settings.worker.group)
+        deadline = self._settings.clients.clock() + self._patience_seconds(self._settings.worker.group)
         while not has_routed(progress, self._settings, table, ends):
-            if time.monotonic() >= deadline:
+            if self._settings.clients.clock() >= deadline:
                 return False
             self._report(ProgressUpdate(self._view.name, f"waiting for the router of {table.name}"))
-            time.sleep(POLL_SECONDS)
+            self._settings.clients.sleep(POLL_SECONDS)
         return True
 
     def _has_reached(self, manifests: Mapping[StateId, Manifest], topic: str, ends: Sequence[int]) -> bool:

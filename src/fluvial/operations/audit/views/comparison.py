@@ -3,9 +3,8 @@
 Rows with the same key and time form a *group*. A missing and an unexpected row of one group count as one different row.
 """
 
-import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import zip_longest
 from typing import Any
 
@@ -27,7 +26,7 @@ EXPIRY_TOLERANCE_MS = 60_000
 class ViewComparison:
     """Keeps both sides in a database of `open_database`. Methods raise DuckDB's errors, as for an expression that fails."""
 
-    def __init__(self, database: Any, view: PlannedView, selection: AuditSelection) -> None:
+    def __init__(self, database: Any, view: PlannedView, selection: AuditSelection, now_ms: Callable[[], int]) -> None:
         self.reference = ViewReference(database, view.tables.values(), (*view.upstream, view.declared))
         self._database = database
         self._view = view
@@ -40,7 +39,8 @@ class ViewComparison:
         # A row of a top N can get another time without a deletion.
         times = [name for name in view.layout.identifying_columns if name == view.time]
         self._group = self._label([*view.key, *times])
-        self._started_ms = self._compared_ms = int(1000 * time.time())
+        self._now_ms = now_ms
+        self._started_ms = self._compared_ms = self._now_ms()
         self._run(f"CREATE TEMP TABLE __actual AS {self._select(view.name)} LIMIT 0")
 
     def compute_expected(self) -> None:
@@ -92,7 +92,7 @@ class ViewComparison:
 
     def _leave_out_expired(self) -> None:
         """Rows that expire during the audit may be there or not. Older ones must be gone."""
-        self._compared_ms = int(1000 * time.time()) + EXPIRY_TOLERANCE_MS
+        self._compared_ms = self._now_ms() + EXPIRY_TOLERANCE_MS
         may_be_gone = self._has_expired(self._compared_ms)
         must_be_gone = self._has_expired(self._started_ms - EXPIRY_TOLERANCE_MS)
         self._delete("__expected", may_be_gone)

@@ -1,7 +1,6 @@
 """Finds the rows of an id in stored tables, and removes the files that workers have replaced at an `ErasureMark`."""
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -189,11 +188,11 @@ def remove_former_files(
     Raises:
         FluvialError: Kafka or the storage does not answer.
     """
-    deadline = time.monotonic() + REMOVAL_SECONDS
+    deadline = settings.clients.clock() + REMOVAL_SECONDS
     while _has_former_checkpoints(settings, [step.name for step in steps], mark_offsets):
-        if time.monotonic() > deadline:
+        if settings.clients.clock() > deadline:
             return [Remaining("former checkpoints and their files", "workers run, and this command is repeated")]
-        time.sleep(POLL_SECONDS)
+        settings.clients.sleep(POLL_SECONDS)
     tables = [step for step in steps if isinstance(step, TableStep)]
     for table in (step.table for step in tables if step.table.division.is_routed):
         # A worker may have written the last list of a former task after the resize had deleted the others.
@@ -205,10 +204,10 @@ def remove_former_files(
         if topic == step.table.task_topic
     }
     while needed_files := asyncio.run(remove_unused_files(settings, list_offsets)):
-        if time.monotonic() > deadline:
+        if settings.clients.clock() > deadline:
             until = "workers remove them, some minutes after running audits and rebuilds have ended"
             return [Remaining(f"former files, such as {min(needed_files)}", until)]
-        time.sleep(POLL_SECONDS)
+        settings.clients.sleep(POLL_SECONDS)
     return []
 
 

@@ -1,7 +1,6 @@
 """What an erasure can do about the results of expired events. Nothing says any more whose events these were."""
 
 import asyncio
-import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import pyarrow as pa
@@ -40,7 +39,7 @@ def delete_frozen_rows(settings: Settings, view: PlannedView, table: SubjectView
     if not table.can_have_id:
         return
     layout = view.layout
-    frozen = Completeness(view, horizons, {}, int(1000 * time.time())).find_incomplete_rows()
+    frozen = Completeness(view, horizons, {}, settings.clients.now_ms()).find_incomplete_rows()
     with open_registry(settings.registry) as registry:
         schema = view_schema(layout)
         encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
@@ -65,7 +64,7 @@ def delete_frozen_rows(settings: Settings, view: PlannedView, table: SubjectView
 
 
 def list_frozen_remains(
-    view: PlannedView, field: str, horizons: Mapping[str, int], expiring_tables: Collection[str]
+    view: PlannedView, field: str, horizons: Mapping[str, int], expiring_tables: Collection[str], now_ms: int
 ) -> Iterator[Remaining]:
     """Yield what a view may keep of an id's expired events. ``horizons`` has those of its tables; see also `ErasureMark`."""
     first_nodes = {stateful.node: stateful for part in view.parts for stateful in list_first_stateful_nodes(part)}
@@ -74,7 +73,7 @@ def list_frozen_remains(
     ]
     # Kept events are removed like those that have not expired, which corrects all that follows from them.
     kept = dict.fromkeys(stateful.digest for stateful in stateful_nodes if isinstance(stateful.node, KeptEvents))
-    completeness = Completeness(view, horizons, kept, int(1000 * time.time()))
+    completeness = Completeness(view, horizons, kept, now_ms)
     events = " and ".join(f"{name} before {iso_from_ms(horizon_ms)}" for name, horizon_ms in horizons.items())
     possible_id_columns = trace_possible_id_columns(view, field, horizons)
     last = view.nodes[-1]
@@ -86,7 +85,7 @@ def list_frozen_remains(
             "you drop the view. Without these events, it cannot be taken out",
         )
     erased = {stateful.node for stateful in stateful_nodes}
-    frontiers = Frontiers(view, horizons, int(1000 * time.time()))
+    frontiers = Frontiers(view, horizons, now_ms)
     id_columns = trace_id_columns(view, field, expiring_tables)
     for node, bounds in completeness.bounds.items():
         if node not in first_nodes and plan_orphan_removal(node, id_columns, frontiers) is not None:

@@ -224,7 +224,9 @@ class ViewErasure:
         if horizons := self._find_horizons(view):
             from fluvial.operations.erase.views.frozen import list_frozen_remains  # loads DuckDB
 
-            yield from list_frozen_remains(view, self._subject.field, horizons, self._expiring_tables)
+            yield from list_frozen_remains(
+                view, self._subject.field, horizons, self._expiring_tables, self._settings.clients.now_ms()
+            )
         if view.key and set(view.key).isdisjoint(id_columns_of_view(view, self._subject.field)):
             until = (
                 "you delete them from the table {}. They hold keys of the view, which may come from the erased records"

@@ -5,7 +5,6 @@ If the saved rows cannot follow the view, only the rows that have the id itself 
 Optional ones are discarded then.
 """
 
-import time
 from collections.abc import Iterator, Sequence
 from functools import partial
 
@@ -76,11 +75,11 @@ class SavedRowErasure:
         with open_merge(self._settings) as merge:
             history.read_entries(merge.add)
             parts = (self._delete_id(history, entries, columns) for entries in merge.read_newest())
-            replace_rows(history.folder, saved, parts)
+            replace_rows(history.folder, saved, parts, self._settings.clients.now_ms())
         return can_advance
 
     def _delete_id(self, history: RowHistory, entries: pa.Table, columns: Sequence[str]) -> pa.Table:
         layout = history.saved.layout
         own_columns = [name for name in columns if name in dict(layout.columns)]
         has_id = find_rows_with_id(entries, own_columns, self._subject.ids)
-        return delete_entries(layout, entries, has_id, time.time_ns() // 1_000_000)
+        return delete_entries(layout, entries, has_id, self._settings.clients.now_ms())

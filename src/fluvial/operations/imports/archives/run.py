@@ -1,7 +1,6 @@
 """``fluvial import`` of an archive as a process: what the deployment knows about the archived topic, checks, and publishing."""
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
@@ -87,7 +86,7 @@ class ArchiveImport:
     ) -> ArchiveSummary:
         self._refuse_repetition()
         self._refuse_new_private_fields()
-        started = time.monotonic()
+        started = self._settings.clients.clock()
         history = self._read_history()
         reasons = ReasonCounts()
 
@@ -106,7 +105,7 @@ class ArchiveImport:
         notes += self._list_schema_notes(reader)
         if isinstance(destination.check, HorizonCheck):
             notes += destination.check.list_notes()
-        return ArchiveSummary(events, reader.removed, reasons.counts, time.monotonic() - started, notes)
+        return ArchiveSummary(events, reader.removed, reasons.counts, self._settings.clients.clock() - started, notes)
 
     async def _publish(self, batches: Iterator[TimedRecords]) -> int:
         count = 0

@@ -5,6 +5,7 @@ import pyarrow as pa
 from fluvial import Declaration
 from fluvial.operations.audit.options import AuditSelection, WindowStarts
 from fluvial.operations.audit.views.comparison import ViewComparison
+from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.database import open_database
 
@@ -15,7 +16,7 @@ EVERYTHING = AuditSelection()
 
 def comparison_of(select: str, table: dict, selection: AuditSelection = EVERYTHING) -> ViewComparison:
     (view,) = Catalog([Declaration.from_sql(f"{ORDERS} CREATE MATERIALIZED VIEW v AS {select}")]).views
-    comparison = ViewComparison(open_database(1 << 28), view, selection)
+    comparison = ViewComparison(open_database(1 << 28), view, selection, DEFAULT_CLIENTS.now_ms)
     comparison.reference.add_records(
         "orders", pa.table({"id": [1, 2, 3, 4], "key": ["a", "a", "b", None], "amount": [1.0, 1.0, 3.0, 4.0]})
     )

@@ -6,6 +6,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.operations.erase.views.frozen import list_frozen_remains
+from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
@@ -146,5 +147,8 @@ def test_rebuild_is_only_advised_where_the_id_is_mixed_with_others():
     mixed = "SELECT id, count(*) AS a FROM (SELECT shop AS id FROM sales UNION ALL SELECT buyer FROM sales) GROUP BY 1"
     horizons = {"sales": int(1000 * START.timestamp())}
     views = plan_views(SELECTS | {"shared": shared, "mixed": mixed}, "buyer").views
-    remains = {view.name: list(list_frozen_remains(view, "buyer", horizons, ["sales"])) for view in views}
+    remains = {
+        view.name: list(list_frozen_remains(view, "buyer", horizons, ["sales"], DEFAULT_CLIENTS.now_ms()))
+        for view in views
+    }
     assert {name for name in remains if "--incomplete" in str(remains[name])} == {"shared", "mixed"}

@@ -8,10 +8,10 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.deployment.provision.alterations import TableChange
-from fluvial.operations.apply.views import expired_input
 from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.operations.apply.views.edits.view_losses import ViewLosses
 from fluvial.operations.apply.views.expired_input import EXPIRED_EVENTS, ExpiredInput
+from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.plan.graph import Catalog
 
 TABLE = "CREATE TABLE sales (shop VARCHAR, sold TIMESTAMPTZ NOT NULL) WITH (time = 'sold', retention = '7 days');"
@@ -35,10 +35,12 @@ def test_windows_only_stop_following_punctual_events_if_that_is_accepted(window_
     rows = pa.table({"window_start": [datetime(2026, 6, day, tzinfo=UTC) for day in range(1, 21)]})
     stored = mock.Mock(scan_view=lambda *_: [rows[:5], rows[5:]])
     monkeypatch.setattr(ViewEdit, "read_values", lambda _, cells: cells)
-    monkeypatch.setattr(expired_input, "now_ms", lambda: int(1000 * NOW.timestamp()))
+    now_ms = int(1000 * NOW.timestamp())
 
-    expired = ExpiredInput(view, [events])
-    counts = ViewLosses(ViewEdit(view, view.layout), expired.frozen_rows, expired.counted_ranges, stored)
+    expired = ExpiredInput(view, [events], now_ms)
+    counts = ViewLosses(
+        ViewEdit(view, view.layout), expired.frozen_rows, expired.counted_ranges, stored, DEFAULT_CLIENTS.now_ms()
+    )
 
     assert expired.list_effects(TableChange(), counts) == [f"keep {OLD_ROWS} (13 rows) as they are"]
     assert expired.list_losses(TableChange(), counts) == {f"further changes of {OLD_ROWS} {loss}": need}

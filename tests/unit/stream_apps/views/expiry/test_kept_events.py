@@ -7,7 +7,7 @@ import pytest
 
 from fluvial.cli.explain_views import describe_view, format_view
 from fluvial.operations.erase.views.frozen import list_frozen_remains
-from fluvial.settings import WorkerSettings
+from fluvial.settings import DEFAULT_CLIENTS, WorkerSettings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from support.dataflows import (
@@ -126,8 +126,8 @@ def test_explain_lists_the_kept_columns():
 
 def test_erasure_reports_only_the_events_that_it_cannot_find():
     [view] = Catalog([declare_keeping(MEDIANS)]).views
-    assert not list(list_frozen_remains(view, "meter", {"readings": START_MS}, ["readings"]))
-    assert list(list_frozen_remains(view, "tags", {"readings": START_MS}, ["readings"]))
+    assert not list(list_frozen_remains(view, "meter", {"readings": START_MS}, ["readings"], DEFAULT_CLIENTS.now_ms()))
+    assert list(list_frozen_remains(view, "tags", {"readings": START_MS}, ["readings"], DEFAULT_CLIENTS.now_ms()))
 
 
 def test_retention_changes_no_plan_and_the_option_no_table():

@@ -76,6 +76,7 @@ def test_barriers_that_are_due_together_become_one():
 def open_routers(router):
     routers = Routers(Mock(), Settings(), Mock(), None)
     router.route.table.task_topic = "orders.fluvial-tasks.1"
+    routers._context.clients.wall_clock = time.time
     routers._running["task"] = Mock(router=router, plan=Mock(origin_topic="orders"), has_lost_task=False)
     return routers
 

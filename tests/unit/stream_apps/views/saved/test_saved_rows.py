@@ -16,7 +16,7 @@ from fluvial.errors import StorageUnavailableError
 from fluvial.operations.backups.backup import open_backup
 from fluvial.operations.backups.checking import FileChecker, LostFile
 from fluvial.operations.backups.restore import needs_copy
-from fluvial.settings import DEFAULT_CLIENTS, Settings
+from fluvial.settings import DEFAULT_CLIENTS, Clients, Settings
 from fluvial.stream_apps.checkpoints.view_lists import select_saved
 from fluvial.stream_apps.log.bounds import Log
 from fluvial.stream_apps.views.saved import saving
@@ -52,9 +52,8 @@ class ResultTopic:
         self.layout = LAYOUT
         self.day = TODAY
         self._entries = []
-        self._settings = Settings()
+        self._settings = Settings().with_clients(Clients(wall_clock=lambda: self.day * DAY_MS / 1000))
         monkeypatch.setattr(saving, "read_history", lambda *_: self._read_history())
-        monkeypatch.setattr(saving, "_read_clock_ms", lambda: self.day * DAY_MS)
         monkeypatch.setattr(RowHistory, "read_topic", lambda history, add: self._read(history, add))
 
     def publish(self, changes):

@@ -14,7 +14,6 @@ from fluvial.base.results.layout import PARTITION, PLACE, ROW_ID, ViewLayout, ca
 from fluvial.base.results.rows import find_expired, restore_rows, run_query, store_rows
 from fluvial.base.transport.deployment import DeploymentRecord, FrozenRows
 from fluvial.base.transport.publisher import open_publisher
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.edits.casts import cast_values
 from fluvial.deployment.provision.alterations import TableChange
@@ -174,5 +173,5 @@ async def publish_converted_rows(
             if is_frozen is None or not is_frozen.any():
                 continue
             cells = edit.convert_cells(former_cells.filter(is_frozen))
-            cells = cells.filter(~find_expired(view.layout, cells, now_ms()))
+            cells = cells.filter(~find_expired(view.layout, cells, kafka.clients.now_ms()))
             await publish_frozen_rows(publisher, encoder, view, cells, deployment.generation(view.name))

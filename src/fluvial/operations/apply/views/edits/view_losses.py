@@ -14,7 +14,6 @@ from fluvial.base.formats.durations import format_duration
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.results.rows import find_expired
 from fluvial.base.transport.deployment import FrozenRows
-from fluvial.deployment.changes.reach import now_ms
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.stream_apps.declare.sql.renames import format_rename, guess_renames
@@ -46,14 +45,14 @@ class ViewLosses:
     """Blocking: it reads the whole table once, if there is anything to count."""
 
     def __init__(
-        self, edit: ViewEdit, frozen: FrozenRows | None, ranges: Set[RowRange], stored: KeyspaceReader
+        self, edit: ViewEdit, frozen: FrozenRows | None, ranges: Set[RowRange], stored: KeyspaceReader, now_ms: int
     ) -> None:
         self._edit = edit
         self._layout = edit.view.layout
         self._frozen = frozen
         self._ranges = ranges
         self._stored = stored
-        self._now_ms = now_ms()
+        self._now_ms = now_ms
 
     def describe_frozen_rows(self) -> str:
         """Return how many rows the rebuild does not compute."""
