@@ -502,7 +502,10 @@ class Sink:
     async def _create_dead_letters(
         self, first_batch: FetchedBatch, records: RecordColumns, errors: Sequence[RowError]
     ) -> Sequence[ProducerRecord] | None:
-        """Return those of the records from a batch on; None if their partition is paused. Their good rows stay written."""
+        """Return the dead letters of the records from a batch on; None if their partition is paused.
+
+        Their good rows stay written.
+        """
         create_letters = partial(self._topics[records.topic].dead_letters, records, errors)
         async with self._judging:
             if not self.pauses.admit(first_batch):  # the other lane has met a bad range meanwhile

@@ -25,7 +25,7 @@ TAKEN_RECORDS, TAKEN_BYTES = 220_000, 16 << 20
 SMALL_RECORDS, SMALL_BYTES = 1_024, 256 << 10
 # How long batches may wait although a lane is free, if more are expected.
 MAX_WAIT_SECONDS = 30.0
-# A topic has a *burst* while it gets so many records in so long. Its batches wait for a full write, but only briefly.
+# While a topic gets so many records in so long, it has a burst: its batches wait for a full write, but only briefly.
 BURST_RECORDS = 10_000
 BURST_SECONDS = 0.5
 MAX_BURST_WAIT_SECONDS = 3.0

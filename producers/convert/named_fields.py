@@ -1,7 +1,7 @@
 """What a device has reported for one time → a row of a table. Pure.
 
 Line protocol, SenML, Sparkplug B and payload mappings have no fixed columns. A table with the columns ``metric`` and ``value``
-takes one *reading* for each of their fields. Any other table takes one row, whose columns are matched with the fields by name.
+takes one reading for each of their fields. Any other table takes one row, whose columns are matched with the fields by name.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

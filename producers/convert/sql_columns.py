@@ -249,7 +249,7 @@ class _Conversion:
         return containers
 
     def _drop_unknown_members(self, structs: list[Any]) -> None:
-        """Remove them, and mark their rows unless the table ignores them."""
+        """Remove the unknown members of structs, and mark their rows unless the table ignores them."""
         names = dict(self.sql_type.members).keys()
         for row, struct in enumerate(structs):
             if struct is None or struct.keys() <= names:

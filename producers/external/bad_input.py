@@ -73,7 +73,7 @@ class SourceLimit:
             await asyncio.to_thread(limit.note, batch)
 
     def find_bad_range(self, partition: int) -> BadRange | None:
-        """Return that of a partition."""
+        """Return the bad range of a partition."""
         return self._list_bad_ranges().get(partition)
 
     async def wait_for_retry(self, error: BadRangeError) -> None:

@@ -17,7 +17,7 @@ RETIRED_DIGESTS = 20
 
 @dataclass(frozen=True, slots=True)
 class CopyDeclaration:
-    """All that decides which events the records of a source become, as plain data.
+    """The options, key, time and schema that decide which events the records of a source become, as plain data.
 
     ``options`` are the arguments of `External` that differ from their defaults, so a new option changes no declaration.
     """

@@ -103,7 +103,7 @@ class InferredField:
         return self.exact_type or _SQL_TYPES[self.kind]
 
     def as_sampled_column(self) -> SampledColumn:
-        """Return it in the form from which keys and views are chosen."""
+        """Return the field in the form from which keys and views are chosen."""
         return encode_values(
             self.name, self.name if self.path.startswith("$") else self.path, self.sql_type, self.texts
         )
@@ -132,7 +132,7 @@ class Suggestion:
     primary_key: tuple[str, ...] = ()
 
     def as_table(self, name: str) -> SqlTable:
-        """Return it as a SQL table. Records that are versions of their keys make a changing one."""
+        """Return the suggestion as a SQL table. Records that are versions of their keys make a changing one."""
         topic = self.topic
         columns = tuple(
             SqlColumn(f.name, TIMESTAMPTZ, is_nullable=False)

@@ -70,7 +70,7 @@ class EncodedTime(int):
         return encoded
 
     def isoformat(self) -> str:
-        """Return it as ISO 8601, rounded down to microseconds. Only an instant has a zone."""
+        """Return the time as ISO 8601, rounded down to microseconds. Only an instant has a zone."""
         micros = self * self.unit_ns // _MICROSECOND_NS
         if self.kind == "time of day":
             # MySQL's TIME can be negative, or longer than a day.
@@ -88,7 +88,7 @@ class EncodedTime(int):
 
 @dataclass(frozen=True, slots=True)
 class LogicalType:
-    """One of `DECLARED_NAMES`. ``scale`` is that of a decimal, as its schema has it."""
+    """A logical type, named by one of `DECLARED_NAMES`. ``scale`` is that of a decimal, as its schema has it."""
 
     name: str
     scale: object = None

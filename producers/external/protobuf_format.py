@@ -73,7 +73,7 @@ class ProtobufFormat:
     """A `RecordFormat` for messages of any type in the registry. Enums become their names, timestamps times."""
 
     def __init__(self, schemas: ProtobufSchemas) -> None:
-        """Create it.
+        """Check that the compiler of Protobuf is installed.
 
         Raises:
             SettingsError: ``protoc`` is not installed.

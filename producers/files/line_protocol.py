@@ -40,7 +40,7 @@ def text_field_notes(beginning: bytes) -> list[str]:
 def read_line_protocol(
     file: InputFile, encoding: str | None, rows: RowBuilder | None, size: int
 ) -> Iterator[RecordBatch]:
-    """Yield one of the ``rows`` for each point; without these, a sensor reading for each numeric field."""
+    """Yield a table's row for each point, as ``rows`` builds it; without that, a sensor reading for each numeric field."""
     blocks = TextBlockReader(file, size, encoding)
     rest, lines_before = b"", 0
     for block in blocks:

@@ -259,7 +259,7 @@ def events_of_message(
 
 
 def format_event(event: Mapping[str, Any]) -> str:
-    """Return one of `events_of_message` as JSON."""
+    """Return an event of `events_of_message` as JSON."""
     return json.dumps(event, default=_format_value, ensure_ascii=False)
 
 

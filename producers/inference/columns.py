@@ -78,7 +78,7 @@ class SampledColumn:
         return np.where(np.isfinite(row_numbers), row_numbers, np.nan)
 
     def select(self, rows: Mask) -> "SampledColumn":
-        """Return it with only some rows."""
+        """Return the column with only some rows."""
         return replace(self, codes=self.codes[rows])
 
 

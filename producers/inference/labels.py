@@ -1,6 +1,6 @@
 """Which columns name the source of the rows, divide them into groups, or make a good record key.
 
-A *label* is a column of names or codes. The *source* is the label of what sends a series of rows, such as a sensor.
+A label is a column of names or codes. The source is the label of what sends a series of rows, such as a sensor.
 """
 
 from collections.abc import Sequence

@@ -75,17 +75,17 @@ class StoredGroup:
         return np.frombuffer(b"\n".join([self.name.encode(), self.folder.encode(), self.content]), np.uint8)
 
     def with_segments(self, keep: Callable[[StoredFile], Immutable]) -> SegmentGroup:
-        """Return it as a part of a state."""
+        """Return the group as a part of a state."""
         return SegmentGroup(tuple(map(keep, self.files)), self.details, self)
 
     @cached_property
     def checksum(self) -> int:
-        """That of the document."""
+        """The CRC-32 of the document."""
         return zlib.crc32(self.content)
 
     @cached_property
     def file_names(self) -> list[str]:
-        """Those of its files, without their folders."""
+        """The names of its files, without their folders."""
         return [file.name.rpartition("/")[2] for file in self.files]
 
     @property

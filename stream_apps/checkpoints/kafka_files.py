@@ -1,6 +1,6 @@
 """Files in Kafka: those of deployments without ``storage.url``, and those of 0.3.
 
-A file is called ``<writer>-<number>-<bytes>``. Its compressed pieces are in a topic of their own. An *entry* in the checkpoint
+A file is called ``<writer>-<number>-<bytes>``. Its compressed pieces are in a topic of their own. An entry in the checkpoint
 topic says that pieces may exist, so that they can be removed without reading them.
 """
 

@@ -1,7 +1,7 @@
 """Removes the files that have no link and are in no list of a table or view.
 
 Checkpoints never depend on a clock: no writer adopts such a file. But a statement may still read one, and a fenced owner may
-have to copy one that it has evicted. So a file must be unused for a *grace period* first. Longer readers hold a lease.
+have to copy one that it has evicted. So a file must be unused for a grace period first. Longer readers hold a lease.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """The segments of checkpoints: large parts of a state that never change, and so are uploaded once, as files.
 
-In a stored snapshot, a *directory* takes their place. That is an ordinary array, so the manifest does not grow with each file.
+In a stored snapshot, a directory takes their place. That is an ordinary array, so the manifest does not grow with each file.
 A load downloads none of them. Most segments of a large state are in `groups`, each with an array and a link of its own.
 
 Writers share files, so that a rebalance repeats no upload. A file exists as long as it has a link (`links`), or is in the list
@@ -73,7 +73,7 @@ class FileNames:
 
     @classmethod
     def of(cls, parts: Collection[StoredFile | StoredGroup]) -> "FileNames":
-        """Return those of the stored parts of a snapshot."""
+        """Return the file names of the stored parts of a snapshot."""
         singles = frozenset(part.name for part in parts if isinstance(part, StoredFile))
         return cls(singles, tuple(part for part in parts if isinstance(part, StoredGroup)))
 
@@ -295,7 +295,7 @@ class SegmentStore:
         return folders
 
     def _can_link(self, uploads: Uploads, file: StoredFile) -> bool:
-        """Return whether those who would remove a file read the links of this state."""
+        """Return whether the processes who would remove a file read the links of this state."""
         # The last test collects the names of all groups.
         return file.name in uploads.names.singles or self._is_in_partition(uploads, file) or file.name in uploads.names
 

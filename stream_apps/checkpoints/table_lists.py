@@ -1,4 +1,4 @@
-"""The *list* of a table's partition: a JSON file beside its files, with all that a checkpoint has about it.
+"""The *table list* of a partition: a JSON file beside its files, with all that a checkpoint has about it.
 
 Other tools read the table by it, backups copy what it names, and it outlives the checkpoints. The few rows that have no file
 yet are in it twice: as the arrays of the checkpoint, and as a Parquet file for other tools.
@@ -116,7 +116,7 @@ class ListedTable:
         return {f"{folder}/{locate_group(group.name)}": group for group in self.groups.values()}
 
     def with_segments(self, keep: Callable[[StoredFile], Immutable]) -> Self:
-        """Return it with a component that an operator can restore."""
+        """Return the table with a component that an operator can restore."""
         return replace(self, component=with_segments(self.component, keep))
 
 

@@ -42,7 +42,7 @@ def locate_view_list(folder: str, version: int) -> str:
 
 
 def list_versions(storage: FileStorage, folder: str) -> list[int]:
-    """Return those of the lists in the folder of a view. Blocking."""
+    """Return the versions of the lists in the folder of a view. Blocking."""
     return [int(name["version"]) for name in _parse_names(storage.list_sizes(folder)) if name["suffix"] == ".json"]
 
 

@@ -22,7 +22,7 @@ class Log:
 
 
 def read_logs(settings: Settings, topics: Iterable[str]) -> dict[str, Log]:
-    """Return those of the topics that exist. Blocking.
+    """Return the logs of the topics that exist. Blocking.
 
     Raises:
         TransportError: Kafka does not answer.

@@ -185,7 +185,7 @@ class Catalog:
         return [notice for notice, subjects in self._notice_subjects.items() if not subjects.isdisjoint(names)]
 
     def select_results(self, names: str = "") -> tuple[ResultTable, ...]:
-        """Return all that has a table and a result topic: the pipelines of `select`, and then the views."""
+        """Return the producers of tables and result topics: the pipelines of `select`, and then the views."""
         selected = [one.name for one in self.select(names)] + [view.name for view in self.select_views(names)]
         return tuple(self.results[name] for name in selected)
 

@@ -246,7 +246,7 @@ class Assignment:
         ]
 
     def drop_outdated(self) -> None:
-        """Drop those, after their hand-over."""
+        """Drop the partitions of `list_outdated`, after their hand-over."""
         for state in self.list_outdated():
             self._drop(state.tp)
 

@@ -92,7 +92,7 @@ class Graph(ABC):
 
     @abstractmethod
     def join(self, branches: Sequence[Branch], report_progress: Callable[[], None]) -> None:
-        """Let them give up their copies of what others compute too."""
+        """Let the branches give up their copies of what others compute too."""
 
     @abstractmethod
     def process(self, branches: Sequence[Branch], flows: Mapping[str, Flow], stopwatch: Stopwatch | None) -> None:

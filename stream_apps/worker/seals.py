@@ -1,7 +1,7 @@
 """A *seal* is a mark at which the workers of one group stop reading a partition, because a resize takes over its state.
 
 No worker processes a batch that has one, so it also fences workers that have lost their partitions without noticing. Checkpoints
-and commits stay before it. Therefore a resize is undone by *lifting* its seals, in the record of the deployment.
+and commits stay before it. Therefore a resize is undone by lifting its seals, in the record of the deployment.
 """
 
 from typing import NamedTuple

@@ -18,7 +18,7 @@ RECENT_SECONDS = 60.0
 
 @dataclass(slots=True)
 class Usage:
-    """That of a view, or of one of its steps. An update counts as two changed rows."""
+    """The CPU time, changed rows and state of a view, or of one of its steps. An update counts as two changed rows."""
 
     cpu_seconds: float = 0.0
     changed_rows: int = 0

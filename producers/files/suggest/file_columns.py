@@ -45,7 +45,7 @@ class FileColumn:
         return self.distinct.filter(~mask_of(pc.is_in(self.distinct, pa.array(["", *nulls], self.distinct.type))))
 
     def find_texts(self, texts: Sequence[str]) -> set[str]:
-        """Return those of some texts that the column has."""
+        """Return the texts that the column has, among some."""
         return set(self.distinct.filter(pc.is_in(self.distinct, pa.array(texts, self.distinct.type))).to_pylist())
 
     @property

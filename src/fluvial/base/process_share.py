@@ -30,7 +30,7 @@ class ProcessShare(NamedTuple):
 
 
 def read_process_share() -> ProcessShare:
-    """Return that of this process."""
+    """Return the `ProcessShare` of this process."""
     text = os.environ.get(SHARE_VARIABLE)
     return ProcessShare(*map(int, text.split("/"))) if text else ProcessShare()
 

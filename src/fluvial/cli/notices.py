@@ -19,7 +19,7 @@ _LOCATION = re.compile(r"^.*?:\d+:\d+: ")
 
 
 def print_notices(notices: Iterable[str]) -> None:
-    """Print them on stderr."""
+    """Print notices on stderr."""
     for notice in notices:
         typer.secho("Warning: ", fg="yellow", bold=True, nl=False, err=True)
         typer.echo(notice, err=True)

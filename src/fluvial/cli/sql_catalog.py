@@ -36,7 +36,7 @@ class SqlCatalogs:
 
     @property
     def view_names(self) -> list[str]:
-        """Those of the materialized views."""
+        """The names of the materialized views."""
         return [view.name for one in self._declarations.values() for view in one.views if view.is_materialized]
 
     def choose(self, text: str) -> Catalog:

@@ -71,7 +71,7 @@ class SqlStatus:
 
     @classmethod
     def from_overview(cls, view: "PipelineView") -> "SqlStatus":
-        """Take it from an observation of the whole deployment."""
+        """Take the status from an observation of the whole deployment."""
         return cls(view.incomplete_views, view.stored_tables, view.freshness, view.paused_views, view.view_costs)
 
 

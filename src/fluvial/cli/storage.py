@@ -187,7 +187,7 @@ def _format_time(time_ms: int | None) -> str:
 
 
 def _restore_registry(settings: "Settings", ask: Callable[[str], None] | None) -> None:
-    """Do that first, because the search for other losses decodes records."""
+    """Restore the registry first, because the search for other losses decodes records."""
     from fluvial.operations.backups.lost_registry import LostRegistry
 
     registry = LostRegistry(settings)

@@ -64,7 +64,7 @@ class EventRecords:
     times: I64
 
     def sort_by_time(self) -> "EventRecords":
-        """Return them in the order of their times; equal times keep their order."""
+        """Return the records in the order of their times; equal times keep their order."""
         order = np.argsort(self.times, kind="stable")
         return EventRecords(self.keys.take(order), self.values.take(order), self.times[order])
 

@@ -27,7 +27,7 @@ MAX_POSTPONED_SECONDS = 3_600.0
 
 
 def remove_expired_snapshots(settings: Settings) -> None:
-    """Do that after a bounded run, which may end before the first poll. Blocking; a failure is only logged."""
+    """Remove expired snapshots after a bounded run, which may end before the first poll. Blocking; a failure is only logged."""
     with Housekeeping(log, "expired snapshots stay for now").attempt():
         if keeper := open_keeper(settings):
             keeper.remove_expired()

@@ -270,7 +270,7 @@ async def _caught_up(
 def _read_worker_positions(
     settings: Settings, progress: GroupProgress, worker: Worker, topics: set[str]
 ) -> list[GroupPosition]:
-    """Those of a router have its group in the place of the topic, which pipelines may read too."""
+    """Return the positions of a worker. A router's have its group in the place of the topic, which pipelines may read too."""
     positions = []
     for table in (plan.tables[0].table for plan in worker.context.factory.plans.values() if plan.is_routed):
         group = router_group(settings, table)

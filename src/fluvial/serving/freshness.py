@@ -33,7 +33,7 @@ TIMEOUT_SECONDS = 4.0
 
 
 class FreshnessObserver:
-    """It connects at the first `observe`. Only one thread at a time may call that; any may read the results.
+    """Measures the freshness of views, from the first `observe` on. One thread at a time may call that; any may read the results.
 
     ``copies`` are some entries of `list_copies`.
     """

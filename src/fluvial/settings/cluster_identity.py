@@ -73,7 +73,7 @@ def _read_processes(cluster: Mapping[str, Any]) -> dict[str, ProcessId]:
 
 
 def _list_addresses(settings: Settings, published_settings: Mapping[str, Any]) -> Iterator[_Address]:
-    """Yield those that come from the cluster, and the defaults, which apply while it is down."""
+    """Yield the addresses that come from the cluster, and the defaults, which apply while it is down."""
 
     def is_local(section_name: str, name: str) -> bool:
         section = getattr(settings, section_name)

@@ -311,7 +311,7 @@ class MacroForm:
 
 @dataclass(frozen=True, slots=True)
 class Macro:
-    """One of DuckDB's macros. ``definition`` is what follows its name in ``CREATE MACRO``."""
+    """A macro of DuckDB. ``definition`` is what follows its name in ``CREATE MACRO``."""
 
     name: str
     forms: tuple[MacroForm, ...]

@@ -66,7 +66,7 @@ def _is_at_index(cursor: Cursor, table: TableDraft) -> bool:
 
 
 def accept_column_attribute(cursor: Cursor, column: ColumnDraft) -> bool:
-    """Read one of `COLUMN_ATTRIBUTES` if it comes next, and return whether it did."""
+    """Read an attribute among `COLUMN_ATTRIBUTES` if it comes next, and return whether it did."""
     keyword = cursor.peek()
     if cursor.accept("AUTO_INCREMENT"):
         column.sequence = keyword

@@ -38,7 +38,7 @@ class TableStatements:
 
     @property
     def named_types(self) -> NamedTypes:
-        """Those that it has read so far."""
+        """The named types that it has read so far."""
         return self._types
 
     def read_next(self) -> bool:

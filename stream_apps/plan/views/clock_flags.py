@@ -1,4 +1,4 @@
-"""Plans the comparisons with the clock inside of expressions. Each becomes a *flag*: a column that a `ClockFilter` updates.
+"""Plans the comparisons with the clock inside of expressions. Each becomes a flag: a column that a `ClockFilter` updates.
 
 sum(x) FILTER (t >= current_date)       becomes     ClockFilter(f = t >= bound) → sum(x) FILTER (f)
 """

@@ -1,6 +1,6 @@
 """Plans joins, and subqueries in expressions. The scope is what both sides must have in common.
 
-One side is the *anchor*: an output row has the position of its row there. A change of the anchor costs its own matches.
+One side is the anchor: an output row has the position of its row there. A change of the anchor costs its own matches.
 
     a JOIN b ON a.k = b.k                                      scope k; all rows of b
     … AND b.t BETWEEN a.t AND a.t + INTERVAL 1 MINUTE          scope k, position t; the next minute of b

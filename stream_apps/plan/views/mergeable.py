@@ -124,7 +124,10 @@ class MergeablePlanner(TotalPlanner):
         return centre
 
     def _add_deviations(self, centre: str, count: str) -> str:
-        """This is the corrected two-pass algorithm. Plain sums of squares would lose a small spread of large values."""
+        """Add the deviations by the corrected two-pass algorithm.
+
+        Plain sums of squares would lose a small spread of large values.
+        """
         shift = f"({centre} - {centre}_merged)"
         deviations = self._add_partial("DOUBLE", "0", f"sum({{}} + {count} * {shift})")
         squares = self._add_partial("DOUBLE", "0", f"sum({{}} + {shift} * (2 * {deviations} + {count} * {shift}))")

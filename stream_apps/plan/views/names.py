@@ -55,7 +55,7 @@ class Relation:
         return [one.column for one in self.fields]
 
     def with_alias(self, table: str, names: Sequence[str] = ()) -> "Relation":
-        """Return it as ``AS table(names)`` does."""
+        """Return the relation as ``AS table(names)`` does."""
         names = [*names, *(one.name for one in self.fields[len(names) :])]
         return Relation(
             self.node,

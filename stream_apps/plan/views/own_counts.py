@@ -6,7 +6,7 @@ It must not divide its sum by their count.
 avg(power)        becomes        avg(power) FILTER (WHERE 'own count of avg' IS NOT NULL OR power IS NULL)
 
 A plan with early totals does the same for each aggregate that combines several of them, like ``sum(paid - fee)``, or that needs
-further groups, like ``count(DISTINCT visitor)``. Its filter also names these *own groups*. Expired events may have null there.
+further groups, like ``count(DISTINCT visitor)``. Its filter also names these own groups. Expired events may have null there.
 """
 
 from collections.abc import Iterable

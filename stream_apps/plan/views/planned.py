@@ -275,7 +275,7 @@ class PlannedView:
 
     @property
     def shuffle_schema(self) -> dict[str, Any]:
-        """That of `shuffle_topic`."""
+        """The Avro schema of `shuffle_topic`."""
         if self.sends_bundles:
             return BUNDLE_SCHEMA
         return SHARED_SHUFFLE_SCHEMA if self.has_shared_shuffle else SHUFFLE_SCHEMA
@@ -288,7 +288,7 @@ class PlannedView:
 
     @cached_property
     def exchanges(self) -> dict[int, Exchange]:
-        """Those among its nodes, by their numbers, with the keys and columns that senders use."""
+        """The exchanges among its nodes, by their numbers, with the keys and columns that senders use."""
         numbered = enumerate(self.nodes)
         return {number: adapt_exchange(self, node) for number, node in numbered if isinstance(node, Exchange)}
 
@@ -309,7 +309,7 @@ class PlannedView:
 
     @cached_property
     def stored_function_names(self) -> list[str]:
-        """Those of the Python functions that it calls, also through the views that it scans."""
+        """The stored names of the Python functions that it calls, also through the views that it scans."""
         return sorted({name for part in self.parts for node in part.nodes for name in find_functions(node)})
 
     @property

@@ -368,7 +368,7 @@ def _read_table(builder: Builder, table: SqlTable) -> Relation:
 
 
 def find_upstream(view: View, earlier: Sequence[View]) -> tuple[View, ...]:
-    """Return those of the earlier views that a view reads, also through others."""
+    """Return the earlier views that a view reads, also through others."""
     names = set(tables_in(parse_query(view.select)))
     upstream = []
     for other in reversed(earlier):

@@ -176,7 +176,7 @@ class QueryPlanner:
         return Relation(node, tuple(Field("", column) for column in columns))
 
     def _plan_whole(self, query: Tree, described: Described, fallback: Fallback | None) -> Relation:
-        """Return one node for a query. ``fallback`` is None if the query reads no table."""
+        """Return a single node for a query. ``fallback`` is None if the query reads no table."""
         inputs = {name: self.plan_table(name) for name in self._inputs_of(query)}
         tables = {
             name: f"SELECT {_listed(f'{one.column} AS {quote_name(one.name)}' for one in relation.fields)} FROM __input{number}"

@@ -13,7 +13,7 @@ Outcome = TypeVar("Outcome")
 
 
 class ViewTooLargeError(PipelineError):
-    """It ends the planning: the views that such a view reads may be just within the limits, and take long to plan."""
+    """An error that ends the planning: the views that such a view reads may be just within the limits, and take long to plan."""
 
 
 class RefusedViews:
@@ -60,6 +60,6 @@ class RefusedViews:
 
 
 def _list_words(view: View) -> set[str]:
-    """Return all that could be the name of another view. An invalid view may have no syntax tree."""
+    """Return the words that could be the name of another view. An invalid view may have no syntax tree."""
     tokens = tokenize(view.select, Location())
     return {token.name.lower().strip("'") for before, token in pairwise(tokens) if before.word != "AS"}

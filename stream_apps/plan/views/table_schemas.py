@@ -148,7 +148,7 @@ def find_event_time(table: SqlTable) -> str | None:
 
 
 def describe_routing(table: SqlTable) -> dict[str, str]:
-    """Return all that decides the task of a record: the columns of its record key, and their types. Integers hash alike."""
+    """Return what decides the task of a record: the columns of its record key, and their types. Integers hash alike."""
     types = {column.name: _describe_hashed_type(column) for column in table.columns}
     return {name: types[name] for name in list_record_key_columns(table)}
 

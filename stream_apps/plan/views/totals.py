@@ -1,6 +1,6 @@
 """Plans counts, sums, means and extremes, whose cost does not grow with their group. See `Total`.
 
-Each aggregate keeps a few *partial* columns. A changed row is turned into partials too, negative ones if it is removed, and is
+Each aggregate keeps a few partial columns. A changed row is turned into partials too, negative ones if it is removed, and is
 merged with the group's previous row: ``avg(x)`` keeps ``sum`` and ``count``, and removing x = 3 merges (−3, −1).
 """
 

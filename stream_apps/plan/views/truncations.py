@@ -36,7 +36,7 @@ class _Truncation:
 
 
 class Truncations:
-    """Those among the columns of some nodes."""
+    """The truncated times among the columns of some nodes."""
 
     def __init__(self, nodes: Sequence[Node], types: Mapping[str, str]) -> None:
         self._types = types

@@ -74,7 +74,7 @@ class PendingErasure:
                 self.unsent.add(number)
 
     def _list_inputs_with_id(self, node: Node) -> list[Node]:
-        """Return those in this partition."""
+        """Return the inputs with a column for the id that are in this partition."""
         return [] if isinstance(node, Exchange) else [source for source in node.inputs if self.id_columns[source]]
 
     # --- turns

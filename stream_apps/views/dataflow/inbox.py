@@ -23,7 +23,7 @@ TABLE = -1
 
 
 class Inbox:
-    """Holds the changes since the last refresh by channel, and a *backfill*: the rows that the table had when the view began.
+    """Holds the changes since the last refresh by channel, and the backfill: the rows that the table had when the view began.
 
     Changes wait for the end of the backfill, because they may remove rows that the nodes have not seen yet. All workers
     restore the same fork of the table, from the view's first checkpoint. So its files may decide where a portion ends.

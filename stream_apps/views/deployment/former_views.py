@@ -17,7 +17,7 @@ from fluvial.stream_apps.worker.stage_factory import StageFactory
 
 @dataclass(frozen=True)
 class FormerViewStep(ViewStep):
-    """It only runs in partitions that have its state."""
+    """The step of a view as it was before its rebuild. It only runs in partitions that have its state."""
 
     is_former = True
 

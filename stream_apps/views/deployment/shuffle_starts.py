@@ -30,7 +30,7 @@ class ShuffleStart(NamedTuple):
 
     @property
     def shape(self) -> TopicShape:
-        """That of the topic when the view began."""
+        """The id and the number of partitions of the topic when the view began."""
         return TopicShape(self.topic_id, len(self.offsets))
 
 

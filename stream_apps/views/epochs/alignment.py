@@ -5,10 +5,10 @@ Each sender of each input has a queue. What precedes its first barrier goes to t
     sender 0:  |10  b  |20  c
     sender 1:  |20  d
 
-Sender 1 has left out epoch 10, so nobody can finish it. The *goal* is 20: b goes to the nodes, and c and d wait for its end.
+Sender 1 has left out epoch 10, so nobody can finish it. The goal is 20: b goes to the nodes, and c and d wait for its end.
 Therefore a lost, repeated or overtaken barrier does no harm, and any worker may write the next one.
 
-A scanned view is a *passive* sender. It also has the barriers of that view and its other readers, which start no epoch here.
+A scanned view is a passive sender. It also has the barriers of that view and its other readers, which start no epoch here.
 """
 
 from collections import Counter, deque

@@ -1,6 +1,6 @@
 """Follows the records that a view's tables have at one moment, until their rows are in Cassandra.
 
-Such a *probe* notes the ends of the first topics, and waits until their readers have passed these. Only then does it note
+Such a probe notes the ends of the first topics, and waits until their readers have passed these. Only then does it note
 the ends of the next topics. It compares offsets, so a reader who waits for it depends on no clock but their own.
 """
 
@@ -70,7 +70,7 @@ class ViewFreshness:
 
 
 class _Wait(NamedTuple):
-    """These fields of a `ViewFreshness`."""
+    """The fields of a `ViewFreshness` that say what it waits for, and why."""
 
     waiting_for: str
     cause: str

@@ -26,7 +26,7 @@ _PIECE_HEADER = struct.Struct(">HhI?I")
 
 @dataclass(slots=True)
 class _Bundle:
-    """A record that is being filled. An *address* is a part and its recipients; ``lines`` numbers them."""
+    """A record that is being filled. An address is a part and its recipients; ``lines`` numbers them."""
 
     first: Sending
     partition: int
@@ -58,7 +58,7 @@ class BundledRecords(ShuffledRecords):
         }
 
     def _fill_bundles(self) -> Iterator[_Bundle]:
-        """Yield them in the order of their offsets, which keeps that of each runner's pieces."""
+        """Yield the bundles in the order of their offsets, which keeps that of each runner's pieces."""
         groups = defaultdict[tuple[int, int], list[_Bundle]](list)
         for sending, piece in self._records:
             bundles = groups[sending.sender_offset, piece.partition]

@@ -1,7 +1,7 @@
 """The messages of exchanges, and how a shuffle topic carries them exactly once.
 
 What a sender publishes is a function of its log, and its publisher leaves no gaps. So after a crash, or beside a worker that has
-lost the partition, messages are only ever repeated. They travel in *pieces*, and a piece is new if it follows the last one of its
+lost the partition, messages are only ever repeated. They travel in pieces, and a piece is new if it follows the last one of its
 sender. In division 0, each piece is a record; for later divisions, see `bundles`.
 """
 

@@ -37,7 +37,7 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 LOOK_AHEAD_MS = (0, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)
 # Before the first epoch. No row passes, so a backlog does not pass on its history only to remove it again.
 _NO_TIME = 0
-# The *outcome* of a row: the value of its condition as a number, or that the row is not passed on.
+# The outcome of a row: the value of its condition as a number, or that the row is not passed on.
 _TRUE = 1
 _NULL = 2
 _ABSENT = -1

@@ -1,4 +1,4 @@
-"""Stores the optional side of an outer join, with one row of each key at the position `FIRST`: its *first match*.
+"""Stores the optional side of an outer join, with the first match of each key at the position `FIRST`.
 
 So one lookup tells whether a key has any row, however many it has. The other rows are ordered by their ids. If the first match is
 removed, the last of them takes its place: among events, that is the newest, which a sliding window removes last.

@@ -138,7 +138,7 @@ class FailureIsolator:
         return rows
 
     def _report_by_arguments(self, rows: pa.Table, subquery: str, message: str) -> list[Failure]:
-        """Report one of the rows that give a subquery the same values."""
+        """Report a single row among those that give a subquery the same values."""
         columns = self._node.inputs[0].columns
         arguments = sorted(columns_in(subquery).intersection(columns))
         groups = group_equal_rows(rows.select(arguments), hash_rows(rows, arguments), np.zeros(len(rows), np.int64))

@@ -1,4 +1,4 @@
-"""Runs an `OuterJoin` as an inner join, in which a key without rows on an optional side has a *missing row* of nulls there.
+"""Runs an `OuterJoin` as an inner join, in which a key without rows on an optional side has a missing row of nulls there.
 
 Missing rows are not stored. One is removed when its key gets a first match (see `first_matches`), and added when that goes.
 Both give their pairs the same ids, so the first like of a post updates the post's row, and leaves no tombstone:

@@ -1,7 +1,7 @@
 """Nodes whose next output follows from their previous output and the changes, so that they store no input.
 
 A maximum or a top N cannot take a row back. The planner therefore only uses them for rows that only an erasure or DELETE removes,
-and that can be read again from an earlier store in the same partition. A removal makes its scope *stale* until then.
+and that can be read again from an earlier store in the same partition. A removal makes its scope stale until then.
 """
 
 from abc import abstractmethod

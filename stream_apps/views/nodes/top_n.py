@@ -1,4 +1,4 @@
-"""Runs a `TopN`: like any `Recompute`, but from a *shortlist* where the first rows of a scope are expensive to find.
+"""Runs a `TopN`: like any `Recompute`, but from a shortlist where the first rows of a scope are expensive to find.
 
 Positions follow only the first column of the order, and only a number or time. So finding the first rows reads all that tie in
 it, and the stored removals before them. A shortlist is a copy of the first rows in the complete order, with some to spare.

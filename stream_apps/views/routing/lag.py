@@ -18,7 +18,10 @@ POLL_SECONDS = 10.0
 
 
 class TaskPosition(NamedTuple):
-    """One of ``tasks`` has processed its records before ``origin_offsets`` of a table's own topic, by partition."""
+    """How far a task has read a table's own topic: up to ``origin_offsets``, by partition.
+
+    ``tasks`` is the number of all tasks.
+    """
 
     task_topic: str
     origin_topic: str

@@ -37,7 +37,7 @@ class MarkQueue:
 
     @property
     def first_offset(self) -> int:
-        """That of the oldest mark. There must be one."""
+        """The offset of the oldest mark. There must be one."""
         return self._marks[0].offset
 
     def extend(self, marks: Iterable[ForwardedMark]) -> None:

@@ -160,7 +160,10 @@ class RecordMerge:
         return sum(max(queue.end_offset - queue.fetched_offset, 0) for queue in self._queues)
 
     def list_needed_partitions(self) -> list[int]:
-        """Return those to fetch before the next `take`. That keeps at most `BUFFER_BYTES`, and one batch for each partition."""
+        """Return the partitions to fetch before the next `take`.
+
+        That keeps at most `BUFFER_BYTES`, and one batch for each partition.
+        """
         share = BUFFER_BYTES / max(len(self._queues), 1)
         return [
             partition

@@ -1,4 +1,4 @@
-"""The router of one table. In each *round*, it reads the topic's ends, fetches, merges, and publishes a pack for every task."""
+"""The router of one table. In a loop, it reads the topic's ends, fetches, merges, and publishes a pack for every task."""
 
 import asyncio
 import logging
@@ -183,7 +183,10 @@ class Router:
         await reader.fill()
 
     def _read_ends(self) -> list[int]:
-        """They include open transactions, whose records may be earlier than those that can be read."""
+        """Read the ends of the topic.
+
+        They include open transactions, whose records may be earlier than those that can be read.
+        """
         if (shape := self._admin.topic_shapes([self._topic]).get(self._topic)) is None:
             raise ProvisioningError(f"topic {self._topic} was deleted", hint=APPLY_HINT)
         before = TopicShape(self._packer.origin_id, shape.partitions)

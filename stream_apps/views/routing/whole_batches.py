@@ -3,7 +3,7 @@
 If the number of tasks divides that of the partitions, producers have already sorted their records by task. Such a batch needs
 no copy of each record, and no second compression. Its keys are still checked, because a producer may use any partition.
 
-In the merge, one *stand-in* takes the place of its records. It has the offset and time of the first, and the batch as its value.
+In the merge, one stand-in takes the place of its records. It has the offset and time of the first, and the batch as its value.
 """
 
 from dataclasses import replace

@@ -107,7 +107,7 @@ class AlertRows:
 
 
 def _select_newest(numbers: Sequence[int], identities: Sequence[Identity]) -> list[int]:
-    """Return those rows that are among the last `ROWS_PER_ALERT` of their alert. The others need no JSON."""
+    """Return the rows that are among the last `ROWS_PER_ALERT` of their alert. The others need no JSON."""
     counts = Counter[Identity]()
     newest = []
     for number in reversed(numbers):

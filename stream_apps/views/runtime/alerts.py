@@ -2,7 +2,7 @@
 
 That happens at the end of each epoch, so all workers publish the same alerts with the same versions. It begins after an
 `AlertMark`, because a rebuilt view first has to get the alerts of its predecessor. Any number of epochs can end before a
-slow worker reads that mark. Their rows are *deferred*: they fire afterwards, and resolve at once if they are gone by then.
+slow worker reads that mark. Their rows are deferred: they fire afterwards, and resolve at once if they are gone by then.
 """
 
 import json
@@ -96,7 +96,7 @@ class ViewAlerts:
         self._observed_before = offset + 1
 
     def hand_over(self, heirs: Sequence["ViewAlerts"], choose_heirs: Callable[[Sequence[str]], I64]) -> None:
-        """Add all that it knows of each key to the alerts of another partition."""
+        """Add the rows and alerts of each key to the alerts of another partition."""
         identities = [
             identity for entries in (self._rows, self._active, self._deferred) for identity, _ in entries.items()
         ]

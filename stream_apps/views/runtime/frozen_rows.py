@@ -79,7 +79,7 @@ class ScanCutoffs:
             times[column] = max(times.get(column, before_ms), before_ms)
 
     def extend(self, other: "ScanCutoffs") -> None:
-        """Add those of another partition."""
+        """Add the cutoffs of another partition."""
         for name in other._times:
             self.add(name, other._list(name))
 

@@ -1,7 +1,7 @@
 """Runs the table and all views of one partition in one loop.
 
 A view that is not at the offset of the others has *copies* of the table and of the views that it reads. A copy reads the same log
-as its original, and so has the same state at the same offset. There, the view *joins* the others, and its copies are dropped.
+as its original, and so has the same state at the same offset. There, the view joins the others, and its copies are dropped.
 Its output is the same either way, so workers need not agree on that moment.
 
 A shuffled record names its recipients. A runner that has replaced another sends for both from then on, and so do all its later

@@ -201,7 +201,7 @@ class ViewRunner:
 
     @property
     def logical_partitions(self) -> LogicalPartitions | None:
-        """Those of its rows; None in division 0."""
+        """The logical partitions of its rows; None in division 0."""
         return self.dataflow.logical_partitions
 
     def set_logical_partitions(self, logical_partitions: LogicalPartitions | None) -> None:
@@ -506,7 +506,7 @@ class ViewRunner:
         refresh.messages = self._list_messages(computed, barriers, refresh.horizons.get(self._place, 0))
 
     def _find_frontiers(self) -> Frontiers:
-        """Return those of the last finished epoch. If that was given up, the nodes may not have reached its time."""
+        """Return the frontiers of the last finished epoch. If that was given up, the nodes may not have reached its time."""
         runners = self.dataflow.runners.values()
         clocks = [runner.time_ms for runner in runners if isinstance(runner, ClockFilterRunner)]
         return Frontiers(self.view, self.expiry.horizons, min([time_of(self.input.finished_epoch), *clocks]))
@@ -543,7 +543,7 @@ class ViewRunner:
     def _update_alerts(
         self, alerts: ViewAlerts, refresh: Refresh, mark: AlertMark | None
     ) -> Iterator[Mapping[str, Column]]:
-        """Yield those that fire or resolve."""
+        """Yield the alerts that fire or resolve."""
 
         def update_through(offset: int) -> Iterator[Mapping[str, Column]]:
             if refresh.ends_purge:

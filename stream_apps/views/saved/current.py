@@ -49,7 +49,10 @@ class SavedFiles:
         return entries.select(names).cast(pa.schema(fields))
 
     def _list_repetitive_numbers(self, metadata: pq.FileMetaData) -> list[str]:
-        """Return those that Parquet has mostly as indices of a dictionary. Then only their distinct texts must be parsed."""
+        """Return the columns of numbers that Parquet has mostly as indices of a dictionary.
+
+        Then only their distinct texts must be parsed.
+        """
         chunks = map(metadata.row_group(0).column, range(metadata.num_columns))
         return [
             chunk.path_in_schema

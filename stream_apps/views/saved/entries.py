@@ -1,6 +1,6 @@
-"""An *entry* is one version of a row of a view: the cells of its table, and the columns below.
+"""An entry is one version of a row of a view: the cells of its table, and the columns below.
 
-A deletion is a *tombstone*: all its cells are null, so that nothing of an erased row is stored again.
+A deletion is a tombstone: all its cells are null, so that nothing of an erased row is stored again.
 """
 
 from decimal import MAX_PREC, Context, Decimal

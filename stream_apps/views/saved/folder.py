@@ -53,7 +53,7 @@ class SavedFile:
     rows: int
 
     def locate(self, storage: FileStorage, folder: str) -> StoredFile:
-        """Return it as a file of a storage."""
+        """Return the file as a file of a storage."""
         return StoredFile(f"{folder}/{self.name}", self.checksum, self.size_bytes, self.size_bytes, None, storage)
 
 
@@ -84,7 +84,7 @@ class SavedRows:
 
     @property
     def files(self) -> list[SavedFile]:
-        """Those of all runs."""
+        """The files of all runs."""
         return [file for run in self.runs for file in run]
 
     def is_continued_by(self, log: Log) -> bool:

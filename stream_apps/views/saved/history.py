@@ -213,7 +213,7 @@ class _VersionReader:
 
 
 def _read_newest_layout(settings: Settings, view: str, log: Log, generation: int) -> ViewLayout | None:
-    """Return that of the topic's last records, if they are of a generation. The declarations may not be deployed."""
+    """Return the layout of the topic's last records, if they are of a generation. The declarations may not be deployed."""
     topic = _name_topic(settings, view)
     bounds = enumerate(zip(log.first_offsets, log.end_offsets, strict=True))
     last_offsets = {(topic, partition): end - 1 for partition, (first, end) in bounds if first < end}

@@ -28,7 +28,7 @@ class Ranks:
 
     @classmethod
     def of(cls, entries: pa.Table) -> Self:
-        """Return those of entries with the `RANK_COLUMNS`."""
+        """Return the ranks of entries with the `RANK_COLUMNS`."""
         digests = entries[KEY_DIGEST].combine_chunks().cast(pa.binary(16))
         halves = np.frombuffer(digests.buffers()[1] or b"", np.uint64, 2 * len(digests), 16 * digests.offset)
         versions = entries[VERSION].to_numpy().astype(np.uint64)
@@ -36,7 +36,7 @@ class Ranks:
 
     @classmethod
     def join(cls, parts: Iterable["Ranks"]) -> Self:
-        """Return those of several parts, in their order."""
+        """Return the ranks of several parts, in their order."""
         columns = [(np.zeros(0, np.uint64),) * 3, *((part.high, part.low, part.rank) for part in parts)]
         return cls(*map(np.concatenate, zip(*columns, strict=True)))
 

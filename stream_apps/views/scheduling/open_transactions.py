@@ -2,7 +2,7 @@
 
 Kafka hides all records behind the first one of an open transaction, marks too. A mark that is written only when the committed
 events have been read is therefore hidden by the next transaction, and the events would appear one commit late. So workers write
-marks *in advance*, while a transaction is open. These become readable together with its events.
+marks in advance, while a transaction is open. These become readable together with its events.
 """
 
 import logging

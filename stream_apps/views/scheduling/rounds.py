@@ -1,4 +1,4 @@
-"""Lets the views of a worker begin their epochs together, in *rounds*.
+"""Lets the views of a worker begin their epochs together.
 
 Otherwise, the quickest views would keep a busy worker's queue full, and the others would wait in it at each repartition. A view
 that others read would also be refreshed for each of them.

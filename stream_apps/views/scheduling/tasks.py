@@ -273,7 +273,7 @@ class ViewTasks(WorkerExtension):
         return self._pacer.list_advance_barriers(progresses, now, self._broker_clock.read_ms(), wall_ms)
 
     def _list_local_marks(self, places: Collection[PartitionId]) -> Iterator[EncodedRecords]:
-        """Yield those for the views without barriers. In a task topic, no transaction hides their marks."""
+        """Yield the refresh marks for the views without barriers. In a task topic, no transaction hides their marks."""
         from fluvial.stream_apps.views.messages.marks import refresh_mark  # loads Arrow
 
         for stage in self._context.stages.values():

@@ -1,7 +1,7 @@
 """Drops expired rows from runs that are not sorted by time, without rewriting these at each step of the horizon.
 
 If keys are hashes, every page of a run has some of its oldest rows. So a step that must rewrite two neighbouring pages divides
-their rows by time instead of by key. The run then has two *layers*, and the next steps leave the newer one alone:
+their rows by time instead of by key. The run then has two layers, and the next steps leave the newer one alone:
 
     keys a-m, days 1-100                 keys a-z, days 2-50
     keys n-z, days 1-100     become      keys a-z, days 51-100

@@ -7,7 +7,7 @@ Each copy is in one of four tiers, which evict the least recently used one when 
     unsent      compressed, not uploaded. These cannot be evicted: the worker limits them by checkpoints and backpressure
     uploaded    compressed; it has the rest of the limit
 
-A *cold* segment, which no batch will read, gets no decoded file. It waits in memory until it is compressed.
+A segment that no batch will read is cold, and gets no decoded file. It waits in memory until it is compressed.
 
 The indexes of compressed files (`block_index`) are cached in memory, whether these files are on the disk or not. So are the
 blocks that were last read of each file, because a step often counts the rows of its keys, and then reads them.

@@ -1,4 +1,4 @@
-"""The two forms of stored rows: an Arrow stream, which is read without a copy, and a *compressed* file, which is small.
+"""The two forms of stored rows: an Arrow stream, which is read without a copy, and a compressed file, which is small.
 
 A compressed file is Parquet. Declared columns have their values, so other tools can read the files of a table. Internal columns,
 whose names begin with two underscores, may be reduced to what the file's metadata cannot say:

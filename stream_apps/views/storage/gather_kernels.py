@@ -1,6 +1,6 @@
 """The compiled loops of `gathering`.
 
-Numba cannot take any number of arrays cheaply, so these get the addresses of the chunks of a column. The *origin* of a chunk is
+Numba cannot take any number of arrays cheaply, so these get the addresses of the chunks of a column. The origin of a chunk is
 where row 0 of the whole column would be, if the chunk reached back that far. ``chunks`` has the chunk of each of ``rows``.
 """
 

@@ -84,7 +84,7 @@ def sort_net_changes(keys: Keys, is_removal: Mask) -> I64:
 
 
 def _sort_series(scopes: I64, positions: I64, ids: I64) -> I64 | None:
-    """Return the order of distinct keys by sorting *series*: consecutive rows of one scope. None if these are short or overlap.
+    """Return the order of distinct keys by sorting series: consecutive rows of one scope. None if these are short or overlap.
 
     The runs of a store of events usually have a series for each scope, and a later run has later positions.
     """
@@ -404,7 +404,7 @@ def _find_hits(scopes: I64, positions: I64, regions: I64, limits: tuple[int, int
 
 @brief_kernel
 def find_few_hits(scopes: I64, positions: I64, regions: I64, limits: tuple[int, int, int, int], hits: I64) -> int:
-    """Write a *hit* for each region that has some of the sorted keys: its number, begin and end. Return how many there are.
+    """Write a hit for each region that has some of the sorted keys: its number, begin and end. Return how many there are.
 
     ``limits`` are the result of `narrow_regions`, and the least and greatest of the positions.
     """

@@ -19,7 +19,7 @@ class Bounds:
 
     @classmethod
     def of_pages(cls, pages: Sequence[Page]) -> "Bounds":
-        """Return those of single pages."""
+        """Return the bounds of single pages."""
         return cls(
             [(page.first_key[0], page.last_key[0], page.least_position, page.greatest_position) for page in pages]
         )

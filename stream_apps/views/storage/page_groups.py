@@ -38,7 +38,7 @@ class PageGroup:
 
     @cached_property
     def bounds(self) -> Bounds:
-        """Those of its pages."""
+        """The bounds of its pages."""
         return Bounds.of_pages(self.pages)
 
     def state(self) -> SegmentGroup:

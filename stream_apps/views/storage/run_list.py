@@ -1,6 +1,6 @@
 """Which runs and pages a store has, and their form in a checkpoint.
 
-The *recent* runs are a plain list, and a checkpoint has each of their pages by itself. Most stores have no others. Beyond a few
+The recent runs are a plain list, and a checkpoint has each of their pages by itself. Most stores have no others. Beyond a few
 hundred pages, the older runs move into `sections`. No list is ever changed in place, so forks share all of them.
 """
 

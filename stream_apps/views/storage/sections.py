@@ -32,7 +32,7 @@ class Run:
 
     @cached_property
     def bounds(self) -> Bounds:
-        """Those of its pages."""
+        """The bounds of its pages."""
         return Bounds.of_pages(self.pages)
 
 

@@ -150,7 +150,7 @@ class Store:
 
     @property
     def workspace(self) -> Workspace:
-        """The one that has its segments."""
+        """The workspace that has its segments."""
         return self._workspace
 
     @property

@@ -1,6 +1,6 @@
 """As much of Thrift's compact protocol as the metadata of Parquet needs.
 
-A struct is a sequence of fields that ends with a zero. Each field begins with a byte that has its type, and the *step* from the
+A struct is a sequence of fields that ends with a zero. Each field begins with a byte that has its type, and the delta from the
 previous field's id to its own. Integers are zigzag varints.
 """
 

@@ -1,4 +1,4 @@
-"""The input of a `Fold`: single events since version 6 of the planner, and *nested rows* before.
+"""The input of a `Fold`: single events since version 6 of the planner, and nested rows before.
 
 A nested row is one row for the events of a batch that share a key and a period of up to a minute.
 
@@ -113,7 +113,7 @@ class FoldProjection(Projection):
         self._width_us = fold.width_us
 
     def derive_schema(self, workspace: Workspace) -> pa.Schema:
-        """Return that of single events."""
+        """Return the schema of single events."""
         return workspace.schema_of([ID, SIGN, *self.fields], self._types)
 
     def select_groups(self, events: pa.Table) -> pa.Table:

@@ -1,6 +1,6 @@
 """Combines the columns of several copies of a table's partition, a segment at a time.
 
-One copy, the *base*, decides which rows there are. It is left-joined with each copy that has further columns: by id, or else
+One copy is the base, and decides which rows there are. It is left-joined with each copy that has further columns: by id, or else
 the n-th event of a key and time with the n-th. A row without a certain partner gets nulls, and the history says so.
 """
 

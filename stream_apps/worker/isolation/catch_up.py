@@ -165,7 +165,7 @@ class RecentBatches:
         return self._size_bytes > MAX_LANE_BYTES or len(self._batches) > MAX_LANE_BATCHES
 
     def clear(self) -> None:
-        """Drop all."""
+        """Drop all batches."""
         self._batches.clear()
         self._size_bytes = 0
 

@@ -30,7 +30,7 @@ class DecayingSum:
     _added_at: float = -math.inf
 
     def add(self, amount: float, now: float) -> None:
-        """Raise it, up to its limit."""
+        """Raise the sum, up to its limit."""
         self._value = min(self.read(now) + amount, self.limit)
         self._added_at = now
 
@@ -42,7 +42,7 @@ class DecayingSum:
 class SlowViews:
     """Tracks which views of a topic are slow, and until when.
 
-    A *group* is a slow view with those that read it or share its slow statement. It has the name of that view.
+    A group is a slow view with those that read it or share its slow statement. It has the name of that view.
     """
 
     def __init__(self, topic: str, clock: Callable[[], float]) -> None:

@@ -1,4 +1,4 @@
-"""Measures how long a view keeps its thread between two reports of progress, which is about one refresh: a *lap*.
+"""Measures lap times: how long a view keeps its thread between two reports of progress, which is about one refresh.
 
 Only what the view itself causes counts: the CPU time of its thread, and the waits of its Python functions. A cold cache and
 a busy machine delay all views, and lanes would repeat shared work just when time is short.

@@ -13,7 +13,7 @@ They may use the processor for as long
 as a batch needs, but must not wait for a server: a rebalance waits for them. An exception stops the worker, and the partition
 continues from its checkpoint. There is no call at the end, because a process can be killed at any time.
 
-**State and output must be a function of the log up to an offset.** Clocks and the boundaries of batches may decide *when* a row
+**State and output must be a function of the log up to an offset.** Clocks and the boundaries of batches may decide when a row
 is published, but never what a row with a given version contains. That is why output may be repeated after a crash, and why two
 workers may briefly run the same partition.
 """

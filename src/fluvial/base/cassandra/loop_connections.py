@@ -34,7 +34,7 @@ _by_cluster: "WeakKeyDictionary[Any, LoopConnections]" = WeakKeyDictionary()
 
 
 class _LoopConnection(WholeSegments, Connection):  # type: ignore[misc]
-    """It connects in a thread. Afterwards, only its loop uses it."""
+    """A connection for one event loop. It connects in a thread. Afterwards, only its loop uses it."""
 
     is_closed: bool
 
@@ -51,7 +51,7 @@ class _LoopConnection(WholeSegments, Connection):  # type: ignore[misc]
         self._send_options_message()
 
     def require_handshake(self) -> None:
-        """Close it unless the handshake has ended."""
+        """Close the connection unless the handshake has ended."""
         if not self.connected_event.is_set():
             self.close()
 
@@ -178,11 +178,11 @@ def _close_from_any_thread(connection: _LoopConnection) -> None:
 
 
 def find_loop_connections(session: Any) -> LoopConnections:
-    """Return those of a session, which are closed with it."""
+    """Return the `LoopConnections` of a session, which are closed with it."""
     return _by_cluster.setdefault(session.cluster, LoopConnections())
 
 
 def close_loop_connections(session: Any) -> None:
-    """Close those of a session, if it has any."""
+    """Close the `LoopConnections` of a session, if it has any."""
     if isinstance(session.cluster, Cluster) and (connections := _by_cluster.pop(session.cluster, None)):
         connections.close()

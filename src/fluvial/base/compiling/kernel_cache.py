@@ -1,6 +1,6 @@
 """The cache of compiled kernels, which is invalidated when any kernel changes.
 
-numba's own cache only checks the file of the compiled function. After a change in a *called* function of another file it
+numba's own cache only checks the file of the compiled function. After a change in a called function of another file it
 keeps using the old machine code, which gives wrong results or crashes the process. So the cache folder is named by a digest
 of all kernel sources. It is chosen when the first kernel is called, so that importing a kernel performs no I/O.
 

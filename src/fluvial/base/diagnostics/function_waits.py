@@ -23,7 +23,7 @@ def read_run_queue_seconds() -> float:
 
 
 class FunctionWaits:
-    """Those of one thread. ``seconds`` covers the calls that have returned."""
+    """The time that one thread waits in user functions. ``seconds`` covers the calls that have returned."""
 
     def __init__(self) -> None:
         self.seconds = 0.0

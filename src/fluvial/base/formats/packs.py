@@ -40,7 +40,7 @@ _MAX_VARINT_BYTES = 5
 class Pack:
     """All records for one task between two offsets of each partition. See `PACK_SCHEMA`.
 
-    Once it is *opened*, it has an entry for each record of its record batches. Its contents stay as they are stored.
+    After `open_packs`, it has an entry for each record of its record batches. Its contents stay as they are stored.
     """
 
     generation: int

@@ -121,7 +121,7 @@ def reader_type(sql_type: str) -> str:
 
 @dataclass(frozen=True)
 class ViewLayout:
-    """All that is needed to write and read the rows of a view. The comment of its table has a copy.
+    """The columns, key and options with which the rows of a view are written and read. The comment of its table has a copy.
 
     Attributes:
         columns: the name and SQL type of each column of the view.

@@ -293,7 +293,7 @@ class KafkaAdmin:
             return request_share_offsets(self.kafka, group, places, self.timeout_seconds)
 
     def delete_groups(self, groups: Collection[str]) -> None:
-        """Delete those of some consumer groups that exist. They must have no members."""
+        """Delete some consumer groups, as far as they exist. They must have no members."""
         deletions = self.client.delete_consumer_groups(sorted(groups), request_timeout=self.timeout_seconds)
         for group, deletion in deletions.items():
             with kafka_errors(f"delete group {group}", KafkaError.GROUP_ID_NOT_FOUND):

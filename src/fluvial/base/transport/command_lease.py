@@ -41,7 +41,7 @@ WRITE_ATTEMPTS = 3
 
 
 def name_transactional_id(settings: Settings) -> str:
-    """Return the one that all commands of a worker group share."""
+    """Return the transactional id that all commands of a worker group share."""
     return settings.kafka.id(f"{settings.worker.group}.lease")
 
 
@@ -118,7 +118,7 @@ class CommandLease:
         return producer
 
     def renew(self) -> None:
-        """Make one attempt.
+        """Try once to renew the lease.
 
         Raises:
             LeaseLostError: another command has taken the lease, or its topic is lost.

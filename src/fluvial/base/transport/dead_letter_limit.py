@@ -59,7 +59,7 @@ class CheckedRecords:
         return entries["partition"].astype(np.int64), entries["offset"].astype(np.int64), timestamps
 
     def find_place(self, row: int) -> RecordPlace:
-        """Return that of one record."""
+        """Return the partition and offset of one record."""
         return RecordPlace(*(int(part[0]) for part in self.locate(np.array([row]))))
 
 
@@ -246,7 +246,7 @@ class DeadLetterLimits:
         return self._limits[topic, partition]
 
     def find_bad_range(self, topic: str, partition: int) -> BadRange | None:
-        """Return that of a partition."""
+        """Return the bad range of a partition."""
         limit = self._limits.get((topic, partition))
         return None if limit is None else limit.bad_range
 

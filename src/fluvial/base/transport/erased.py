@@ -305,7 +305,7 @@ def announce_deletions(kafka: KafkaSettings, topic: str, deletion: AnnouncedDele
 
 
 def read_deletions(kafka: KafkaSettings) -> list[AnnouncedDeletion]:
-    """Return those of all tables. Blocking.
+    """Return the announced deletions of all tables. Blocking.
 
     Raises:
         TransportError: Kafka does not answer.

@@ -37,7 +37,7 @@ MISSING_GROUP = GroupDescription("missing", {})
 
 
 def request_description(kafka: KafkaSettings, group: str, timeout_seconds: float) -> GroupDescription:
-    """Make one attempt, through any broker. Blocking.
+    """Ask once for the description of a consumer group, through any broker. Blocking.
 
     Raises:
         KafkaException: a broker refuses, or does not answer a request in time.
@@ -64,6 +64,6 @@ def _read_mark_format(metadata: bytes | None) -> int | None:
 
 
 def _decode_assignment(encoded: bytes | None) -> set[PartitionId]:
-    """It is empty during a rebalance."""
+    """Return the partitions of a member. Its assignment is empty during a rebalance."""
     topics = ConsumerProtocolMemberAssignment.decode(encoded).assignment if encoded else ()
     return {(topic, partition) for topic, partitions in topics for partition in partitions}

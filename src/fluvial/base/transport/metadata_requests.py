@@ -22,7 +22,7 @@ BURST_REQUESTS = 8
 
 
 def correct_metadata_requests(consumer: AIOKafkaConsumer) -> None:
-    """Change those of a consumer that has no topics yet. Other clients of the process stay as they are."""
+    """Change the metadata requests of a consumer that has no topics yet. Other clients of the process stay as they are."""
     method = AIOKafkaClient._metadata_update
     names = {**method.__globals__, "MetadataRequest": partial(MetadataRequest, allow_auto_topic_creation=False)}
     update = MethodType(FunctionType(method.__code__, names), consumer._client)

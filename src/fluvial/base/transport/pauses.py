@@ -65,13 +65,13 @@ class Pauses:
                 self.limits.open(*tp).restore(bad_range)
 
     def find_bad_range(self, tp: TP) -> BadRange | None:
-        """Return that of an assigned partition, also during a retry. Any thread may call this."""
+        """Return the bad range of an assigned partition, also during a retry. Any thread may call this."""
         bad_range = self.limits.find_bad_range(*tp)
         prefix = self._app.consumer.prefixes.get(tp) if bad_range else None
         return bad_range if bad_range and prefix is not None and prefix.position <= bad_range.read_offset else None
 
     def list_bad_ranges(self) -> dict[TP, BadRange]:
-        """Return those of all assigned partitions. Any thread may call this."""
+        """Return the bad ranges of all assigned partitions. Any thread may call this."""
         places = (TP(*place) for place in self.limits.list_paused())
         return {tp: bad_range for tp in places if (bad_range := self.find_bad_range(tp))}
 

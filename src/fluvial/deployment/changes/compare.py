@@ -69,7 +69,7 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
 
 
 def list_deployed_digests(view: PlannedView, deployed: Deployed) -> set[str]:
-    """Return those of a view's states and of its last rebuild."""
+    """Return the digests of a view's states and of its last rebuild."""
     digests = {state.fingerprint for state in deployed.current(view.name, view.name)}
     rebuild = deployed.deployment.rebuilds.get(view.name)
     if rebuild is not None and rebuild.status != "removed":

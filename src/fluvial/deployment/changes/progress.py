@@ -243,7 +243,7 @@ class RebuildProgress:
 
 
 def list_awaited_steps(catalog: Catalog, names: str) -> list[AwaitedStep]:
-    """Return all that a worker runs for the names of `Catalog.select`, in the order that `RebuildProgress` needs."""
+    """Return the steps that a worker runs for the names of `Catalog.select`, in the order that `RebuildProgress` needs."""
     pipelines = plan_steps(catalog.select(names)).values()
     return [*pipelines, *map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
 

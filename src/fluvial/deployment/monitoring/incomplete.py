@@ -42,7 +42,7 @@ class IncompleteView:
 
     @property
     def problem(self) -> str:
-        """All of that as a sentence."""
+        """A sentence that says what the view lacks."""
         return f"view {self.view} is incomplete: it lacks {'; and '.join(self.lacks)}"
 
     @property
@@ -59,7 +59,7 @@ class IncompleteView:
 def find_incomplete_views(
     settings: Settings, views: Sequence[PlannedView], manifests: Mapping[StateId, Manifest] | None = None
 ) -> tuple[IncompleteView, ...]:
-    """Return those of some views that are incomplete. The newest checkpoints are read unless they are given. Blocking.
+    """Return the views that are incomplete, among some. The newest checkpoints are read unless they are given. Blocking.
 
     Raises:
         FluvialError: Kafka does not answer.

@@ -221,7 +221,7 @@ class PipelineView:
         return self.adds_up and all(s.ok for s in self.servers)
 
     def as_dict(self) -> dict[str, Any]:
-        """Convert it to plain data for JSON, with times in RFC 3339."""
+        """Convert the observation to plain data for JSON, with times in RFC 3339."""
         values = {"ok": self.ok, "adds_up": self.adds_up, **_plain(asdict(replace(self, inspection=Inspection())))}
         return values | {"inspection": asdict(self.inspection)}  # its keys may be the names of any topics
 

@@ -44,7 +44,7 @@ def adopt_division(
 
 
 def _store_first(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
-    """It precedes the other topics, without which no worker starts."""
+    """Store the first deployment record. It precedes the other topics, without which no worker starts."""
     name = settings.kafka.topic(deployment_topic(settings.worker.group))
     specs = [spec for spec in topic_specs(catalog, settings.kafka, settings.worker.group) if spec.name == name]
     ensure_topics(KafkaAdmin.connect(settings.kafka).client, specs)
@@ -52,7 +52,7 @@ def _store_first(settings: Settings, catalog: Catalog, deployment: DeploymentRec
 
 
 def _find_lost_division(settings: Settings) -> Division | None:
-    """Return that of the checkpoints, if the deployment topic is lost.
+    """Return the division of the checkpoints, if the deployment topic is lost.
 
     Its ``version_base`` is lost too. But a resize raises the generations of the tables, so that all views are rebuilt then.
     """

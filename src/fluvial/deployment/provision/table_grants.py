@@ -28,7 +28,7 @@ _NO_AUTHORIZER = re.compile(r"anonymous|not supported by|unsupported", re.IGNORE
 
 
 def list_permissions(session: CqlSession, keyspace: str, table: str | None, role: str) -> set[str]:
-    """Return those of a role on a table, or on the keyspace, also inherited ones. Raises like `list_grants`."""
+    """Return the permissions of a role on a table, or on the keyspace, also inherited ones. Raises like `list_grants`."""
     resource = f"KEYSPACE {keyspace}" if table is None else f"TABLE {keyspace}.{protect_name(table)}"
     rows = session.execute(f"LIST ALL PERMISSIONS ON {resource} OF {quote_name(role)}", timeout=DDL_SECONDS)
     return {row.permission for row in rows}

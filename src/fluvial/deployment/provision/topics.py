@@ -78,7 +78,7 @@ class TopicSpec:
     accepts_any_partitions: bool = False
 
     def with_retention(self, required: RequiredRetention) -> "TopicSpec":
-        """Return it with a required retention."""
+        """Return the topic's specification with a required retention."""
         return replace(self, config={**self.config, **required.config}, required_retention=required)
 
 
@@ -212,7 +212,7 @@ def create_missing_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeou
 
 
 def delete_topics(admin: AdminClient, names: Sequence[str], timeout_seconds: float = 30.0) -> None:
-    """Delete those of the topics that exist, and wait until the brokers no longer list them.
+    """Delete some topics, as far as they exist, and wait until the brokers no longer list them.
 
     Raises:
         ProvisioningError: Kafka is unavailable, or refuses it.

@@ -60,7 +60,7 @@ class SnapshotFolder:
         return sorted({match["id"] for match in matches if match})
 
     def list_summaries(self) -> list[SnapshotSummary]:
-        """Return those of the finished snapshots, the oldest first. Damaged ones are logged."""
+        """Return the summaries of the finished snapshots, the oldest first. Damaged ones are logged."""
         summaries = []
         for snapshot_id in self.list_ids():
             try:

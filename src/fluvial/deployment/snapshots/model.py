@@ -67,7 +67,7 @@ class SnapshotSummary:
     tail_gap: str = "they were not recorded"
 
     def describe_unsaved_views(self) -> str:
-        """Return them with their reasons."""
+        """Return the views without saved rows, with their reasons."""
         return ", ".join(f"{view} ({gap})" for view, gap in self.unsaved_views.items())
 
     def compute_expiry_ms(self, snapshot_days: float) -> int:

@@ -89,6 +89,6 @@ def read_pending_restore(settings: Settings) -> str:
 
 
 def record_pending_restore(settings: Settings, backup: str) -> None:
-    """Replace it."""
+    """Replace the record of the backup whose restore is pending."""
     if settings.storage.url and backup != read_pending_restore(settings):
         open_worker_records(settings).write_fenced({_RESTORE_KEY: {"backup": backup}})

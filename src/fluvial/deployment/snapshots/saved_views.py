@@ -27,7 +27,7 @@ def capture_rows(
     checkpoints: Sequence[SavedCheckpoint],
     deployment: DeploymentRecord,
 ) -> CapturedRows:
-    """Bring them up to date, and return them. Blocking."""
+    """Bring the saved rows of the views up to date, and return them. Blocking."""
     captured = CapturedRows()
     if storage is None:
         return captured

@@ -53,7 +53,7 @@ class TopicSchemas:
 
 
 def read_recorded_schemas(settings: Settings) -> dict[str, TopicSchemas]:
-    """Return those of the topics that still exist."""
+    """Return the recorded schemas of the topics that still exist."""
     record = open_worker_records(settings).read_newest(_KEY)
     if not record:
         return {}

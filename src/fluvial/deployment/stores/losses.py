@@ -91,7 +91,7 @@ def find_losses(settings: Settings, catalog: Catalog, trusted_names: Collection[
 
 
 def find_topic_losses(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> list[Loss]:
-    """Return those of `find_losses` that stop services. It needs no access to result topics and tables."""
+    """Return the results of `find_losses` that stop services. It needs no access to result topics and tables."""
     with _new_check(settings, catalog, deployment) as check:
         return check.find_source_losses()
 

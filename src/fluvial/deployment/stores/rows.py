@@ -106,7 +106,7 @@ class RowSampler:
         return list({row.primary_key: row for row in rows}.values())
 
     def _deleted_keys(self, records: RecordColumns) -> set[str]:
-        """Return them as texts, because a NaN in a key does not equal itself."""
+        """Return the deleted keys as texts, because a NaN in a key does not equal itself."""
         events = self.decoder.decode(records)
         return {repr(row.primary_key) for row in self._rows(events, np.flatnonzero(events.ok & is_deletion(records)))}
 

@@ -12,7 +12,7 @@ from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, r
 
 
 class SavedViews:
-    """Those of some views that need saved rows. Blocking; raises `FluvialError`. Manifests are read unless they are given."""
+    """The saved rows of the views that need them. Blocking; raises `FluvialError`. Manifests are read unless they are given."""
 
     def __init__(
         self, settings: Settings, views: Sequence[PlannedView], manifests: Iterable[Manifest] | None = None

@@ -70,7 +70,7 @@ class _Note:
         return row.written.offsets if row and row.written else None
 
     def write(self, session: Any, keyspace: str, numbers: tuple[int, ...]) -> None:
-        """Set it. Without numbers, it is stored as a loss."""
+        """Set the note. Without numbers, it is stored as a loss."""
         stored = WrittenOffsets(topic_id="", offsets=numbers, partition=0, is_lost=not numbers)
         write_sink_progress(session, keyspace, self.name, SinkProgress(0, {}, stored))
 
@@ -151,7 +151,7 @@ def begin_refill(session: Any, keyspace: str, view: str, generation: int) -> Non
 
 
 def end_refill(session: Any, keyspace: str, view: str) -> None:
-    """End that loss, also as sinks have noted it. Blocking."""
+    """Record that the table of a view is complete again, also where sinks have noted its loss. Blocking."""
     if progress := read_sink_progress(session, keyspace, view):
         write_sink_progress(session, keyspace, view, dataclasses.replace(progress, written=None))
     _refill_note(view).clear(session, keyspace)

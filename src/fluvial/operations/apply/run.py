@@ -450,7 +450,7 @@ class Application:
             yield rows, encoder
 
     def _restore_frozen_rows(self, view: PlannedView) -> None:
-        """Publish those of a snapshot. Only then may the end of the rebuild delete those of the table."""
+        """Publish the frozen rows of a snapshot. Only then may the end of the rebuild delete those of the table."""
         rebuilds = self._deployment.rebuilds
         saved = self._plan.restored_rows.get(view.name)
         if saved is None or rebuilds[view.name].frozen_rows is None:
@@ -655,7 +655,7 @@ class Application:
             self._applied.deleted_rows[view.name] = asyncio.run(deletion)
 
     def _resolve_removed_alerts(self) -> None:
-        """It looks again, because rules may have fired between the plan and their end."""
+        """Resolve the alerts of removed rules. It looks again, because rules may have fired between the plan and their end."""
         s = self._settings
         actions = {change.action for change in self._plan.changes}
         if "resolve" not in actions and not ((actions or self._plan.notes) and has_alerts_topic(s)):

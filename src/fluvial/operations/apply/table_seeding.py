@@ -328,7 +328,7 @@ class TableSeeding:
         self._rows.read_log(partition, end, LogListener(observe))
 
     async def _publish_letters(self, read_offsets: Mapping[int, int], letters: Sequence[DeadLetter]) -> None:
-        """Publish those of the records that no worker has read."""
+        """Publish the dead letters of the records that no worker has read."""
         new_letters = [
             letter for letter in letters if letter.fields["offset"] >= read_offsets.get(letter.fields["partition"], 0)
         ]

@@ -4,7 +4,7 @@ Events do not name their records, and several records may give the same event. S
 which DuckDB compares on disk.
 
 Retention and compaction remove records from either side, so a difference only counts where the other side is known to be
-complete. *Anchors* show where that is: events that occur once on each side, and so tell when an offset of the source was copied.
+complete. Anchors show where that is: events that occur once on each side, and so tell when an offset of the source was copied.
 Transactions follow the source's offsets. So later offsets were copied after that time, and earlier ones before it, give or take
 the duration of one transaction.
 """

@@ -1,7 +1,7 @@
 """Gives a new registry the schemas of a lost one, under their former ids.
 
 The schemas are imported with their ids. A registry that cannot do that numbers new schemas in turn, so it also gets
-*placeholders* for the ids between them. So do the ids of schemas that were never recorded, in any registry. A record with the id
+placeholders for the ids between them. So do the ids of schemas that were never recorded, in any registry. A record with the id
 of a placeholder becomes a dead letter, and is not misread.
 """
 

@@ -118,7 +118,7 @@ class Survey:
 
     @cached_property
     def erasure_number(self) -> int:
-        """That of the last erasure that any system knows."""
+        """The number of the last erasure that any system knows."""
         numbers = [self._kafka_erasure, read_cassandra_erasure(self._settings), *self._folder_erasures.values()]
         return max(numbers + [snapshot.summary.erasure_number for _, snapshot in self.snapshots])
 
@@ -218,7 +218,7 @@ class Survey:
 
     @cached_property
     def unerased_views(self) -> list[str]:
-        """Those whose saved rows were set back to before an erasure that Kafka cannot repeat."""
+        """The views whose saved rows were set back to before an erasure that Kafka cannot repeat."""
         if self._folder_erasures.get(self.storage, self.erasure_number) >= self.erasure_number:
             return []
         saved_rows = filter(None, (ViewFolder(self.storage, view.name).saved for view in self._catalog.views))

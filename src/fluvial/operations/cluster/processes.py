@@ -1,6 +1,6 @@
 """Child processes that outlive their parent, and the relevant lines of their logs.
 
-A process is identified by pid *and* start time, so a reused pid is never signalled.
+A process is identified by pid and start time, so a reused pid is never signalled.
 """
 
 import os

@@ -78,7 +78,7 @@ class Erasure:
         archives: Sequence[Place] = (),
         former_types: Iterable[str] = (),
     ) -> None:
-        """Prepare it. ``archives`` are rewritten in addition to those of the settings.
+        """Prepare the erasure. ``archives`` are rewritten in addition to those of the settings.
 
         ``former_types`` are those that the field has in snapshots.
 
@@ -185,7 +185,7 @@ class Erasure:
 
     @property
     def awaited_steps(self) -> Sequence[TableStep | PlannedView]:
-        """The same, after the stored tables that workers must rewrite."""
+        """The names of the awaited views, after those of the stored tables that workers must rewrite."""
         return [*self._views.awaited_tables, *self._views.awaited]
 
     def remove_former_files(self) -> list[Remaining]:
@@ -209,7 +209,7 @@ class Erasure:
         return self._views.finish()
 
     def _erase_alerts_and_reports(self) -> None:
-        """Erase those that views have published since `find`, and the alerts that only now turn out to be the id's."""
+        """Erase the alerts and reports that views have published since `find`, and the alerts that only now turn out to be the id's."""
         self._subject = replace(self._subject, computed_alerts=self._views.find_computed_alerts())
         has_alerts = any(view.declared.alert for view in self._views.awaited)
         names = {topic.name for topic in self._topics if topic.has_reports or (topic.is_alerts and has_alerts)}
@@ -278,7 +278,7 @@ class Erasure:
         ]
 
     def _list_checkpoints_of_pipelines(self) -> list[Remaining]:
-        """They keep the names of keys after all records have expired, so nothing shows that they do not have the id."""
+        """List the checkpoints of pipelines, which keep the names of keys after all records have expired, and so may have the id."""
         topic = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
         if self._catalog.pipelines:
             return [Remaining(topic, UNTIL_REPROCESSING)]

@@ -1,6 +1,6 @@
 """Which windows or keys are dirty, and since when.
 
-Each has a *revision*, a positive number that grows with its events. It is dirty while that exceeds the published one.
+Each has a revision, a positive number that grows with its events. It is dirty while that exceeds the published one.
 Flags only decide when a row is published, never its values, so no checkpoint has them: after a restart, all rows are due.
 """
 

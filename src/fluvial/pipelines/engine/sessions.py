@@ -3,7 +3,7 @@
 Events are kept until their session is final, then written to the tape, in offset order: a session that merges two others has to
 give the result that it would have given as one session from the beginning.
 
-A long session *settles* its oldest events instead: it writes them to the tape and drops them. Their repetitions would be late,
+A long session settles its oldest events instead: it writes them to the tape and drops them. Their repetitions would be late,
 and they precede all other open events of their key in the log, so no merge can change their order. They are more than the gap
 before the key's watermark, which only its first open session can be. So of two sessions that merge, at most one has settled any.
 """

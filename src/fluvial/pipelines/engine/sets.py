@@ -1,6 +1,6 @@
 """The identities of open windows: regions of 2^class places in one arena, which are freed with their window.
 
-They are an open-addressing table, or an *identity log*, which takes about 4 instead of 30 bytes for each reading of a device.
+They are an open-addressing table, or an identity log, which takes about 4 instead of 30 bytes for each reading of a device.
 
 A log is for identities that consist of the event time and the same numeric field. Its first place is the identity added last.
 Then follow the differences of time and number between consecutive ones, 1 to 8 bytes each (little-endian), and a byte with

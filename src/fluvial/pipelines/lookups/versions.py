@@ -69,7 +69,7 @@ def effective_versions(lookup: Lookup, history: pa.Table) -> pa.Table:
 
 
 def valid_at(versions: pa.Table, time_ms: int) -> pa.Table:
-    """Return those of the `effective_versions` that an event of this time gets."""
+    """Return the `effective_versions` that an event of this time gets."""
     time = pa.scalar(time_ms, TIME)
     has_begun, has_ended = pc.field(VALID_FROM) <= time, pc.field(VALID_TO).is_valid() & (pc.field(VALID_TO) <= time)
     return versions.filter(has_begun & ~has_ended & ~pc.field(DELETED))

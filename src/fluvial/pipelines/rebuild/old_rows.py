@@ -85,7 +85,7 @@ class OldRows:
         return deleted
 
     def withdraw_alerts(self) -> int:
-        """Withdraw those of the rebuild's alert rules, and return their number, with those that workers have withdrawn.
+        """Withdraw the alerts of the rebuild's alert rules, and return their number, with those that workers have withdrawn.
 
         Raises:
             QueryError, PublishError: a server does not answer.

@@ -41,7 +41,7 @@ class Seeding:
     def __init__(
         self, settings: Settings, catalog: Catalog, registry: Registry, deployed: Deployed, topic: str
     ) -> None:
-        """Prepare it; this contacts Kafka and the registry."""
+        """Prepare the seeding; this contacts Kafka and the registry."""
         rebuilds = {
             name: part
             for name, rebuild in deployed.deployment.rebuilds.items()

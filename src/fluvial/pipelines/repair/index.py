@@ -1,6 +1,6 @@
 """The index of a partition: which offsets have events of which times. It lets a repair read only parts of the log.
 
-A *slice* is a range of offsets and a range of event time. It may cover more of both than it has events, but never fewer. If the
+A slice is a range of offsets and a range of event time. It may cover more of both than it has events, but never fewer. If the
 offsets 0 to 99 have events from 12:00 to 12:01 and a late one of 09:00, they get two slices, and a repair of 10:00 skips them.
 """
 

@@ -1,6 +1,6 @@
 """What an operator offers as its ``repairs``, so that results are corrected after it has published them.
 
-The operator *invalidates* results by noting *entries*: a key and a range of event time. A *driver* does the rest, in a worker
+The operator invalidates results by noting entries: a key and a range of event time. A driver does the rest, in a worker
 `service.RepairService` and elsewhere `offline.run_repairs`. For an event of 10:05 that arrives after its hour has closed:
 
 1. The operator notes the entry (key, 10:05, 10:05). It is now `Repairs.due`.

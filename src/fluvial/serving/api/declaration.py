@@ -41,7 +41,7 @@ class DeclarationAnswer(BaseModel):
     rules: list[str] = Field([], description="the alert rules whose alerts the caller may read")
 
     def visible_to(self, access: ReadAccess) -> "DeclarationAnswer":
-        """Return it without anything that names a table which the caller may not read."""
+        """Return the answer without anything that names a table which the caller may not read."""
 
         def readable(name: str | None) -> str | None:
             return name if name is not None and access.may_read(name) else None

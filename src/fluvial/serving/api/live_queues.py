@@ -1,6 +1,6 @@
 """The bounded queue of one live client, and how a client catches up when its rows do not fit.
 
-The shared reader waits for no client. So after a burst, or a reconnection, a client is *behind* that reader. A separate reader
+The shared reader waits for no client. So after a burst, or a reconnection, a client is behind that reader. A separate reader
 then fills its queue from the log, at the client's pace, until it has reached the shared one.
 """
 

@@ -37,7 +37,10 @@ class SnapshotTooLargeError(FluvialError):
 
 
 class RowVersions:
-    """Use it in this order: `merge`, `take_page` until its end, `admit`. These raise `sqlite3.Error` if the disk is full."""
+    """The newest version of each row.
+
+    Call `merge`, `take_page` until its end, then `admit`. A full disk raises `sqlite3.Error`.
+    """
 
     def __init__(self) -> None:
         self._database = sqlite3.connect("", check_same_thread=False)

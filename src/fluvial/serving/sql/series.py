@@ -72,7 +72,7 @@ def series_filter(table: QueryTable, condition: Condition, prefix: str) -> Serie
 def listed_series(
     table: QueryTable, keys: Sequence[tuple[Any, ...]], condition: Condition, prefix: str
 ) -> DistinctSeries:
-    """Return those of some keys that pass, without knowing whether they have rows."""
+    """Return the series of some keys that pass, without knowing whether they have rows."""
     columns = {name: pa.array([key[i] for key in keys], arrow_type(kind)) for i, (name, kind) in enumerate(table.key)}
     return _select(pa.table(columns), np.full(len(keys), MIN_MS), np.full(len(keys), MAX_MS), condition, prefix)
 

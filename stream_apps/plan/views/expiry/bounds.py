@@ -121,7 +121,7 @@ def find_source_bounds(rows: Node, buckets: Bounds, types: Mapping[str, str]) ->
 
 
 def find_exact_source_bounds(rows: Node, bucket: str, bound: int, types: Mapping[str, str]) -> Bounds:
-    """Return those of `find_source_bounds` that select the same rows as the bound of one bucket."""
+    """Return the results of `find_source_bounds` that select the same rows as the bound of one bucket."""
     expression = _find_definition(rows, bucket)
     starts = _list_bucket_starts(rows, bucket, bound, types)
     return {one: time for one, time in starts if find_least_value(expression, one, types[one], time) == bound}

@@ -5,7 +5,7 @@ So an edited view can take from it what it needs.
     SELECT meter, avg(power) … WHERE ok        totals of the events with field('ok'), by field('meter'):
                                                count(1), count(field('power')), sum(field('power'))
 
-A *meaning* is the text of an expression in which columns are replaced by the table's fields. Checkpoints store these texts.
+A meaning is the text of an expression in which columns are replaced by the table's fields. Checkpoints store these texts.
 """
 
 import json

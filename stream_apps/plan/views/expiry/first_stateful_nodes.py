@@ -78,7 +78,7 @@ class FirstStatefulNode:
 
 
 def list_first_stateful_nodes(part: PlannedView) -> list[FirstStatefulNode]:
-    """Return those among a view's own nodes."""
+    """Return the first stateful nodes among a view's own nodes."""
     return [
         FirstStatefulNode(part, scan, node)
         for node in part.nodes

@@ -41,7 +41,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 class Frontiers:
-    """Those of all parts of a view, at the end of an epoch. ``horizons`` is by table, and lacks those without one."""
+    """The frontiers of all nodes of a view, at the end of an epoch. ``horizons`` is by table, and lacks tables without one."""
 
     def __init__(self, view: PlannedView, horizons: Mapping[str, int], clock_ms: int) -> None:
         self._horizons = horizons

@@ -19,7 +19,7 @@ _SAMPLE_UTC_OFFSETS_MS = (0, 14 * 3_600_000, -12 * 3_600_000)
 
 
 class Lifetimes:
-    """Those of all parts of a view.
+    """How long each node of a view, and of the views that it reads, keeps its rows.
 
     Attributes:
         derived: the nodes whose rows follow from a table with a retention.
@@ -45,7 +45,7 @@ class Lifetimes:
         return next(filter(self._needs_expired_events, stateful), None)
 
     def list_frozen_joins(self) -> list[Node]:
-        """Return those of the view's own nodes in which expired events keep their matches."""
+        """Return the view's own joins in which expired events keep their matches."""
         cutoffs = self.frontiers.cutoffs
         return [node for node in self._view.nodes if node in cutoffs and cutoffs[node].frozen]
 

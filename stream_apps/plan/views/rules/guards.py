@@ -6,7 +6,7 @@ becomes
 
     Map(amount = text::INT WHERE kind = 'number' AND active) → Map(WHERE kind = 'number')
 
-The *guard* is a copy of the condition. It also sees rows that the subquery drops, so it lets those pass for which it fails.
+The guard is a copy of the condition. It also sees rows that the subquery drops, so it lets those pass for which it fails.
 """
 
 from dataclasses import replace

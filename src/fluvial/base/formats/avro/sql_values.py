@@ -1,6 +1,6 @@
 """The values of SQL types in the columns of the codecs.
 
-A *stored value* is what Avro has without logical types: a date is an integer, a decimal is its two's complement. The column of
+Values are stored as Avro has them without logical types: a date is an integer, a decimal is its two's complement. The column of
 a list, struct or map has spans with the Avro encoding of each value, so the rest of fluvial passes it on like any bytes.
 """
 

@@ -1,6 +1,6 @@
 """Compiled loops over record batches in Arrow's IPC format. `flat_rows` is their interface.
 
-A *message* is a marker, the size of its metadata, that metadata as a flatbuffer, and a body with the buffers of all columns.
+A message is a marker, the size of its metadata, that metadata as a flatbuffer, and a body with the buffers of all columns.
 Arrow's files ``Message.fbs`` and ``Schema.fbs`` define the metadata. The functions share these arguments:
 
     content     uint8: consecutive messages, each of which has a batch with at least one row

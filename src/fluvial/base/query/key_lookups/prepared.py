@@ -64,7 +64,7 @@ class _KeyRows:
 
 
 class PreparedLookup:
-    """All that follows from a view and the shape of a query."""
+    """A lookup by key, prepared once for a view and the shape of a query."""
 
     def __init__(self, session: BlockingSession, query: Query, find_hours: FindHours) -> None:
         """Prepare for queries like this one.

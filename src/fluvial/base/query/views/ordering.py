@@ -3,7 +3,7 @@
     the query names no order     the view's own order; without one, its time
     newest or oldest first       the time, and among equal times the view's own order
 
-Cassandra returns the rows of a key in *groups*, such as all those of one millisecond or one bucket. If the groups arrive in the
+Cassandra returns the rows of a key in groups, such as all those of one millisecond or one bucket. If the groups arrive in the
 wanted order, only each group must be sorted, and a query with a limit stops early. Otherwise all rows of a key are one group.
 """
 

@@ -39,7 +39,7 @@ class DirectedSlice:
 
     @classmethod
     def of(cls, query: Query, is_ascending: bool | None = None) -> "DirectedSlice":
-        """Return that of a query's range, by default in its order."""
+        """Return the slice of a query's range, by default in its order."""
         end = LAST_MS + 1 if query.range.end == ALL_TIME.end else ms_from_datetime(query.range.end)
         return cls(
             ms_from_datetime(query.range.begin), end, query.order == "oldest" if is_ascending is None else is_ascending

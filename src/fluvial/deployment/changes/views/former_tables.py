@@ -253,7 +253,7 @@ class FormerTable:
         return replace(table, key=next((column.name for column in table.columns if name in column.names), None))
 
     def discard_rows(self) -> None:
-        """Let it begin empty. Call it before anything else."""
+        """Let the table begin empty. Call it before anything else."""
         self.snapshots = {}
 
     @property
@@ -289,7 +289,7 @@ class FormerTable:
 
     @property
     def record_key(self) -> str:
-        """The one in `description`, with the present names of its columns; empty if it is not known."""
+        """The record key in `description`, with the present names of its columns; empty if it is not known."""
         return rename_words(self.description.get("record key", ""), self.step.table.new_names)
 
     @cached_property
@@ -344,7 +344,7 @@ class FormerTable:
                     yield number, name, self._add_fork(number, component)
 
     def load_components(self, name: str) -> dict[int, Mapping[str, Any]]:
-        """Return these states of one step with their arrays, by partition."""
+        """Return the states of one step with their arrays, by partition."""
         snapshots = self._checkpoints.load_component(self._plan.topic, name)
         return {number: self._add_fork(number, snapshot["components"][name]) for number, snapshot in snapshots.items()}
 

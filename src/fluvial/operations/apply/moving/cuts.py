@@ -1,4 +1,4 @@
-"""Shortens in-flight records whose ends were read one after another, until they are causally closed: a *consistent cut*."""
+"""Shortens in-flight records whose ends were read one after another, until they are causally closed: a consistent cut."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,7 @@
 """Moves all tables and views into the tasks of another division. It knows nothing of servers, and publishes nothing.
 
-Like the live migration of a virtual machine, it *pre-copies*: the first pass copies the state of running workers into a *draft*,
-and each further pass applies what has changed since. Only the last one needs settled stages, and so pauses the views.
+Like the live migration of a virtual machine, it copies in advance: the first pass copies the state of running workers into a
+draft, and each further pass applies what has changed since. Only the last one needs settled stages, and so pauses the views.
 """
 
 import logging
@@ -51,7 +51,7 @@ class _Operators:
         return self._views[name, self.plans[name].topics[place]]
 
     def list_parts(self, name: str) -> list[Part]:
-        """Return those of a view, each after those that it reads."""
+        """Return the parts of a view, each after those that it reads."""
         tables = {table: [operator.table for operator in operators] for table, operators in self.tables.items()}
         parts: dict[str, Part] = {}
         for plan in self.plans[name].parts:
@@ -226,7 +226,7 @@ class StateMover:
 
 
 def _list_horizons(operators: _Operators, name: str) -> Hashable:
-    """Return all that a view has applied anywhere."""
+    """Return the horizons that a view has applied anywhere."""
     plan = operators.plans[name]
     views = [view for place in plan.topics for view in operators.list_views(name, place)]
     tables = [view.table for view in views if view.table is not None]

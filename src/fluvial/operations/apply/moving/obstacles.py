@@ -12,7 +12,7 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 
 
 def list_stage_obstacles(stage: PartitionStage) -> Iterator[str]:
-    """Yield those of one partition, whose views have had the chance to join."""
+    """Yield the obstacles to moving the state of one partition, whose views have had the chance to join."""
     rebuilds = stage.rebuilds.deployment.rebuilds
     for name, component in stage.codec.left_out.items():
         is_removed = name in rebuilds and rebuilds[name].status == "removed"
@@ -29,7 +29,7 @@ def list_stage_obstacles(stage: PartitionStage) -> Iterator[str]:
 
 
 def list_part_obstacles(part: Part) -> Iterator[str]:
-    """Yield those of one plan."""
+    """Yield the obstacles to moving the state of one plan."""
     view = part.view
     if reason := explain_unsafe_ids(view):
         yield reason

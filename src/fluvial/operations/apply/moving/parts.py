@@ -92,13 +92,13 @@ class Part:
 
     @cached_property
     def horizons(self) -> dict[str, int]:
-        """Those of the tables of which events have expired."""
+        """The horizons of the tables of which events have expired."""
         horizons = {name: max(table.history.horizon_ms for table in self.tables[name]) for name in self.view.tables}
         return {name: horizon_ms for name, horizon_ms in horizons.items() if horizon_ms}
 
     @cached_property
     def frontiers(self) -> Frontiers:
-        """Those at the last epoch that all partitions have finished."""
+        """The bounds that each node's future changes will meet, as of the last epoch that all partitions have finished."""
         epoch = min(runner.input.finished_epoch for runners in self.runners.values() for runner in runners)
         return Frontiers(self.view, self.horizons, time_of(epoch))
 

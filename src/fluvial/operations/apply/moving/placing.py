@@ -30,7 +30,7 @@ class KeyPlacement:
 
     @property
     def partitioner(self) -> str:
-        """One that explains the former partitions of all keys so far."""
+        """A partitioner that explains the former partitions of all keys so far."""
         return max(self._partitioners or [MURMUR2])
 
     def choose_tasks(self, rows: pa.Table, partition: int) -> I64:

@@ -1,6 +1,6 @@
 """Brings independent checkpoints to one state in which nothing is in flight.
 
-The stages first *replay* the in-flight records of their logs, and so repeat what workers have published. Then they *drain*: the
+The stages first replay the in-flight records of their logs, and so repeat what workers have published. Then they drain: the
 logs continue in memory, with what the stages send each other and with marks, until every view has finished one last epoch. No
 clock takes part.
 

@@ -154,7 +154,7 @@ class ChangePlan:
 
     @property
     def undone_tables(self) -> list[str]:
-        """Those that return to a snapshot."""
+        """The names of the tables that return to a snapshot."""
         return [one.step.table.name for one in self.recipes if one.restored and one.restored.rebuild]
 
     @property

@@ -1,4 +1,4 @@
-"""Replaces *early tasks*: those that `fluvial init` has created on new servers, before the restore of a backup with others.
+"""Replaces the tasks that `fluvial init` has created on new servers, before the restore of a backup with others.
 
 Views can only continue in the tasks of their snapshot. The early state follows from the tables' own topics, so it is discarded.
 Tables and views are first recorded as removed. So no worker runs them, and any later plan gives them new generations.
@@ -92,7 +92,7 @@ def stop_early_tasks(settings: Settings, catalog: Catalog, deployment: Deploymen
 
 
 def replace_early_tasks(settings: Settings, catalog: Catalog, deployment: DeploymentRecord, division: Division) -> None:
-    """Delete all that the stopped tasks have left, which would count as newer. Then record another division."""
+    """Delete the topics and checkpoints of the stopped tasks, which would count as newer. Then record another division."""
     early = catalog.with_division(deployment.division)
     delete_division_topics(settings, early, [early.division.number])
     delete_router_groups(settings, early, [early.division.number])

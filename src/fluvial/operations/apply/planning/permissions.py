@@ -41,7 +41,7 @@ def require_service_permissions(settings: Settings, catalog: Catalog, plan: Chan
 
 
 def warn_of_missing_permissions(missing: Sequence[MissingPermission]) -> None:
-    """Log them with the remedy."""
+    """Log the missing permissions with the remedy."""
     if missing:
         log.warning("%s; %s", _describe(missing), _REMEDY)
 

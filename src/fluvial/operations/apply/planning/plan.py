@@ -410,7 +410,7 @@ class _ChangePlanner:
         return [name for name in names if self._rows.has_table(name)] if self._options.drop_removed else []
 
     def _list_task_topics(self, steps: Sequence[str]) -> list[str]:
-        """Return those that only some dropped tables have used. No erasure would reach their records any more."""
+        """Return the task topics that only some dropped tables have used. No erasure would reach their records any more."""
         if not self._catalog.division.is_routed:
             return []
         states = (state for name in steps if name.startswith(TABLE_PREFIX) for state in self._deployed.stored(name))

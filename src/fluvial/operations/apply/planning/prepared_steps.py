@@ -17,7 +17,7 @@ _KEY = "prepared-steps"
 
 
 def note_prepared_steps(settings: Settings, catalog: Catalog, report: ProvisioningReport) -> None:
-    """Add those for which provisioning has created something."""
+    """Record the tables and views for which provisioning has created something."""
     created = {(finding.kind, finding.name) for finding in report.findings if finding.state == "created"}
     names = {name for name, table in catalog.tables.items() if ("subject", f"{table.topic}-value") in created}
     names |= {view.name for view in catalog.views if ("table", view.name) in created}

@@ -154,7 +154,7 @@ class _PresentViews:
     # --- rows
 
     def _read_rows(self, view: PlannedView) -> RowHistory:
-        """Read them from the storage and the result topic if these have all, because Cassandra may have lost some."""
+        """Read a view's rows from the storage and the result topic if these have all, because Cassandra may have lost some."""
         self._report(ProgressUpdate(_TITLE, f"reading the rows of {view.name}"))
         self._rows.clear(view.name)
         add = partial(self._rows.add, view.name)

@@ -97,7 +97,7 @@ class Findings:
 
     @cached_property
     def checkpoints(self) -> "FormerCheckpoints":
-        """Those that the workers have written."""
+        """The checkpoints that the workers have written."""
         from fluvial.deployment.changes.views.former_tables import FormerCheckpoints  # loads DuckDB
 
         return FormerCheckpoints(self.settings, self.deployment)
@@ -107,7 +107,7 @@ class Findings:
         return view in self._reasons or view in self.added_views
 
     def add_readers(self, readers: Collection[str]) -> None:
-        """Rebuild those of some views that the workers run."""
+        """Rebuild some views, as far as the workers run them."""
         for name in sorted(readers):
             if not any(state.is_left_out for state in self.deployed.current(name, name)):
                 self._add_reason(name, "it shares the work of a view that --rebuild names")
@@ -334,7 +334,7 @@ class Findings:
         return self.rows.compare_table(spec, generation)
 
     def summary(self, pipeline: PlannedPipeline) -> TableSummary | None:
-        """Return that of a pipeline's table, and keep it in ``summaries``."""
+        """Return the summary of a pipeline's table, and keep it in ``summaries``."""
         if pipeline.name not in self.summaries:
             ends = self.deployed.log(pipeline.source).end_offsets
             self.summaries[pipeline.name] = self.rows.summarise(pipeline.name, ends)

@@ -71,7 +71,7 @@ class RemovedAlerts:
         ]
 
     def resolve(self) -> None:
-        """Resolve them. No worker may evaluate their rules any more."""
+        """Resolve the alerts. No worker may evaluate their rules any more."""
         alerts, resolved_at = self._find_unresolved(), self._settings.clients.now_ms()
         resolutions = [_as_resolved(alert, resolved_at) for alert in alerts if alert["state"] == FIRING]
         # Kafka comes first: an alert that fires in neither place is not looked at again.

@@ -252,7 +252,7 @@ class Restore:
         return {tables[one.name].topic: count_origin_partitions(one.as_checkpoint()) for one in self._list_partitions()}
 
     def _list_partitions(self) -> list[ListedTable]:
-        """Return those with which the declared tables go on."""
+        """Return the partitions with which the declared tables go on."""
         present = (partition for partition in self._survey.present.values() if partition.name not in self.tables)
         restored = (partition for table in self.tables.values() for partition in table.partitions)
         return [partition for partition in (*present, *restored) if partition.name in self._catalog.tables]

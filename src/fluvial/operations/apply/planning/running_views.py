@@ -47,7 +47,7 @@ class _ObstacleError(Exception):
 
 
 class _ExpiryObstacleError(_ObstacleError):
-    """One that a rebuild does not remove, because that would continue the view's state."""
+    """An obstacle that a rebuild does not remove, because that would continue the view's state."""
 
 
 class RunningViews:
@@ -75,7 +75,7 @@ class RunningViews:
 
     @property
     def topics(self) -> set[str]:
-        """Those in which the new views need seeds."""
+        """The topics in which the new views need seeds."""
         return {topic for topic, _ in self.starts}
 
     def select_states(self, reader: str, place: PartitionId) -> Mapping[str, Arrays]:

@@ -43,7 +43,7 @@ class SnapshotViews(ReplayedViews):
         self._exclude(self._find_obstacles)
 
     def count_partitions(self) -> dict[str, int]:
-        """Return those that the topics of its views have had."""
+        """Return the numbers of partitions that the topics of its views have had."""
         topics = {topic for view in self.views.values() for topic in view.topics.values()}
         return {topic: len(self.snapshot.logs[topic].end_offsets) for topic in topics}
 

@@ -174,7 +174,7 @@ class FormerTasks:
     # --- the last records
 
     async def settle(self, publisher: Publisher, grown_at_ms: int | None) -> Settled:
-        """Publish all that a worker could still publish, and finish the rest in memory.
+        """Publish the records that a worker could still publish, and finish the rest in memory.
 
         The tables get the records up to the last seal, or those before ``grown_at_ms``; see `find_growth_time`.
         """

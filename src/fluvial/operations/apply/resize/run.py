@@ -201,7 +201,7 @@ class _Move:
         self.former = FormerTasks(settings, factory, topic_encoders(plans, set(), catalog, registry), registry)
 
     def create_topics(self, deployment: DeploymentRecord, registry: Registry, tasks: int) -> None:
-        """Create those of the next free division."""
+        """Create the topics of the next free division."""
         settings = self._settings
         catalog = self._catalog
         self._division = Division(find_free_number(self._admin, catalog, deployment.division.number), tasks)

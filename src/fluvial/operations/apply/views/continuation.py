@@ -1,4 +1,4 @@
-"""Decides which of the views that a restore rebuilds *continue* their state in a snapshot, instead of computing it."""
+"""Decides which of the views that a restore rebuilds continue their state in a snapshot, instead of computing it."""
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence

@@ -212,7 +212,7 @@ class ExpiredInput:
 
     @cached_property
     def _reached_rows(self) -> FrozenRows | None:
-        """Those that can have expired events, if a time tells them from the others."""
+        """A description of the rows that can have expired events, if a time tells them from the others."""
         completeness = Completeness(self._view, self._horizons, {}, self._clock_ms)
         return name_old_rows(self._view, completeness.bounds[self._view.nodes[-1]] or {})
 

@@ -1,6 +1,6 @@
 """What `fluvial apply` does for a view whose events expire, if Cassandra has lost its rows.
 
-It *refills* the table from the view's history, before anything else. If that is complete, the view needs no rebuild.
+A *refill* writes the table from the view's history, before anything else. If that is complete, the view needs no rebuild.
 """
 
 from collections.abc import Sequence
@@ -79,7 +79,7 @@ class LostTable:
         return {f"any of {rows} {CASSANDRA_LOSS}, because {self._gap}": _BACKUP}
 
     def list_lasting_losses(self, frozen: FrozenRows | None) -> list[AcceptedLoss]:
-        """Return those after which the view counts as incomplete."""
+        """Return the losses after which the view counts as incomplete."""
         losses = self.list_losses(frozen)
         return [AcceptedLoss("frozen", self._history.topic, loss) for loss, need in losses.items() if need]
 

@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 def discard_optional_rows(settings: Settings, names: Collection[str]) -> None:
-    """Discard those of rebuilt views. After a set-back of Kafka, even their offsets would be wrong."""
+    """Discard the optional saved rows of rebuilt views. After a set-back of Kafka, even their offsets would be wrong."""
     storage = _open_storage(settings) if names else None
     if storage is None:
         return

@@ -9,7 +9,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 
 
 def delete_own_shuffles(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
-    """Delete those of all finished rebuilds, with their checkpoints. Blocking.
+    """Delete the views' own shuffle topics of all finished rebuilds, with their checkpoints. Blocking.
 
     Raises:
         FluvialError: Kafka does not answer, or refuses it.

@@ -431,7 +431,7 @@ class ViewPlanner:
         return is_removed or any(PAUSED in component or component.get(IS_LEFT_OUT) for component in components)
 
     def _choose_generation(self, damage: Damage) -> int:
-        """Return one above all of its rows and states. Workers may have begun a new view without a checkpoint."""
+        """Return a generation above all of its rows and states. Workers may have begun a new view without a checkpoint."""
         name = self.view.name
         used = [damage.generations.get(name, 0), self._generation_of_rows or 0]
         used += [self._lost_table.refill.generation] if self._lost_table else []

@@ -33,7 +33,7 @@ def plan_retention(former: FormerTable, rows: TableRows, deployment: DeploymentR
 
 
 def _count_rows_before(rows: TableRows, horizon_ms: int) -> int:
-    """It only reads the files that the horizon divides."""
+    """Count the rows before a horizon. It only reads the files that the horizon divides."""
     horizon = 1000 * horizon_ms
     runs = (run for table in rows.unedited for run in table.store.runs)
     count = 0

@@ -65,7 +65,7 @@ def save_optional_table(settings: Settings, storage: FileStorage, layout: ViewLa
 
 
 def drop_saved_rows(settings: Settings, names: Iterable[str]) -> None:
-    """Delete those of dropped views."""
+    """Delete the saved rows of dropped views."""
     if (storage := open_storage(settings, KafkaAdmin.connect(settings.kafka))) is not None:
         for name in names:
             ViewFolder(storage, name).drop()

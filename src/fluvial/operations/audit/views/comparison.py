@@ -1,6 +1,6 @@
 """Compares the rows of a view's table with its `ViewReference`. No server is contacted.
 
-Rows with the same key and time form a *group*. A missing and an unexpected row of one group count as one different row.
+A missing and an unexpected row with the same key and time count as one different row.
 """
 
 from collections import defaultdict

@@ -17,7 +17,7 @@ class ViewDifference:
 
     @property
     def kind(self) -> str:
-        """One of `KINDS`."""
+        """The kind of the difference, which is one of `KINDS`."""
         if self.actual is None:
             return "missing"
         return "not expected" if self.expected is None else "different"

@@ -1,7 +1,7 @@
 """Erases the history of a view from its result topic and its archives.
 
 An expression can turn a person's data into any value, so no search would find all of it. But once workers have published an
-erasure, the current rows are free of it. So every other record is *outdated*, and goes:
+erasure, the current rows are free of it. So every other record is outdated, and goes:
 
     an upsert     unless it is the newest version of its row, in the newest generation
     a deletion    unless a current row has its record key; otherwise that key could be all that is left of the person

@@ -60,7 +60,7 @@ class SubjectView:
             yield self.select_rows(cells)
 
     def select_rows(self, cells: pa.Table) -> pa.Table:
-        """Return those of some rows that have the id."""
+        """Return the rows that have the id."""
         return cells.filter(find_rows_with_id(cells, self._columns, self._ids))
 
     def delete_rows(self, rows: Iterable[Mapping[str, Any]]) -> None:

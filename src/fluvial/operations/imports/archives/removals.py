@@ -30,7 +30,7 @@ _ORIGIN = re.compile(rb"(?P<topic>.+)\[(?P<partition>\d+)\]@(?P<offset>\d{1,18})
 
 
 class Removals:
-    """Those of one archived topic, for an import into ``table``.
+    """The erasures and deletions of one archived topic, for an import into ``table``.
 
     Attributes:
         statements: the ids of the ``DELETE`` statements whose marks it has seen.

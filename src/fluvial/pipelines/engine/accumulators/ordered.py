@@ -3,7 +3,7 @@
 Any event of an open window can be followed by an older one, so a key keeps its readings, sorted by time, until their last
 window closes. Then they pass through the key's state, which is the baseline of later windows.
 
-In long windows, events that are much older than the newest one are late (R64). Readings from before that limit are *settled*:
+In long windows, events that are much older than the newest one are late (R64). Readings from before that limit are settled:
 they pass through the baseline and through a second state, from which the rows of their window continue.
 """
 

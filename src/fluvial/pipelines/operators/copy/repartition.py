@@ -277,7 +277,7 @@ class RowRepartition(_Repartition, Follower):
         return np.where(rows.offset > forgets_from, rows.events.longs(UPSTREAM_ROW).values, key_ids)
 
     def watches(self, key_ids: I64) -> Mask:
-        """Return that it waits for the rows of all keys: any open window holds back the announced time."""
+        """Return True for every key: any open window holds back the announced time."""
         return np.ones(len(key_ids), np.bool_)
 
     def start_after(self, windows_state: Arrays) -> bool:

@@ -1,6 +1,6 @@
 """All versions of a lookup in memory, and the search for the one that is valid at an event's time (R100).
 
-A *position* is an offset of the lookup's topic: the versions before it are known. A *row* numbers a version in that order.
+A position is an offset of the lookup's topic: the versions before it are known. A row numbers a version in that order.
 """
 
 import threading

@@ -104,7 +104,7 @@ def _estimate_rows(session: Any, table: QueryTable) -> float:
 
 
 def _select_existing(session: Any, table: QueryTable, keys: Sequence[str]) -> list[str]:
-    """Return those that have rows in Cassandra."""
+    """Return the keys that have rows in Cassandra."""
     cells = [
         [parse_cell(part, kind, name) for part, (name, kind) in zip(parse_key(key), table.key, strict=True)]
         for key in keys

@@ -52,13 +52,13 @@ class TableEdit:
 
     @property
     def dropped_columns(self) -> list[SqlColumn]:
-        """Those that only the former declaration has."""
+        """The columns that only the former declaration has."""
         remaining = [old for old, _ in self.column_pairs]
         return [column for column in self.former.columns if column not in remaining]
 
     @property
     def added_columns(self) -> list[SqlColumn]:
-        """Those that only the new declaration has."""
+        """The columns that only the new declaration has."""
         remaining = [new for _, new in self.column_pairs]
         return [column for column in self.declared.columns if column not in remaining]
 

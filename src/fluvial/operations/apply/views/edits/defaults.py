@@ -36,7 +36,7 @@ class ReplacedDefaults:
 
 
 def list_replaced_defaults(edit: TableEdit, earlier_edits: Sequence[RecordedEdit]) -> list[ReplacedDefaults]:
-    """Return those of an edit, and of the earlier ones since the last new copy."""
+    """Return the replaced defaults of an edit, and of the earlier ones since the last new copy."""
     replaced_defaults = []
     for stored, declared in edit.column_pairs:
         definitions = accumulate(reversed(earlier_edits), undo_column_edit, initial=stored)

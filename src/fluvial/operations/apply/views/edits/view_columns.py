@@ -66,12 +66,12 @@ class ViewEdit:
 
     @property
     def dropped_types(self) -> dict[str, str]:
-        """Those of the columns that the view no longer has."""
+        """The types of the columns that the view no longer has."""
         return {name: kind for name, kind in self.renamed.columns if name not in dict(self.view.layout.columns)}
 
     @property
     def added_types(self) -> dict[str, str]:
-        """Those of its new columns."""
+        """The types of its new columns."""
         return {name: kind for name, kind in self.view.layout.columns if name not in dict(self.renamed.columns)}
 
     @cached_property

@@ -69,7 +69,7 @@ class PendingCorrections:
         self._slots_by_hash[key_hash] = slot
 
     def record(self, rows: FinalRows, alerts: AlertRows) -> None:
-        """Record those of some evaluated rows, and of their alerts, that belong to pending keys."""
+        """Record the evaluated rows, and their alerts, that belong to pending keys."""
         if not self.keys:
             return
         for row in zip(*(column.tolist() for column in rows), strict=True):

@@ -41,7 +41,7 @@ def alert_operators(stage: PartitionStage) -> Iterator[tuple[Branch, AlertOperat
 
 
 def correctable_operators(stage: PartitionStage) -> Iterator[tuple[Branch, AlertOperator]]:
-    """Yield those with pending keys, unless a rebuild keeps the rows out of their table."""
+    """Yield the alert operators with pending keys, unless a rebuild keeps the rows out of their table."""
     for branch, operator in alert_operators(stage):
         if operator.pending_keys and not stage.rebuilds.deployment.is_held(operator.pipeline):
             yield branch, operator
