@@ -93,7 +93,8 @@ def mark_violations(table: TableRules, columns: Mapping[str, Column], invalid: I
         from fluvial.base.formats.avro.table_checks import find_violations  # loads DuckDB
 
         for check, is_violated in find_violations(table, columns, invalid.good):
-            invalid.mark(is_violated, f"{check.columns[0]}: fails {check}")
+            with invalid.of_field(check.columns[0]):
+                invalid.mark(is_violated, f"{check.columns[0]}: fails {check}")
 
 
 def select_nulls(nulls: Sequence[str], field: EventField, table: TableRules | None) -> Sequence[str]:

@@ -42,7 +42,7 @@ from fluvial.producers.convert.time_parser import (
     parse_times,
     plausible_epochs,
 )
-from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.files.rejections import Cause, InvalidRows
 
 EpochUnit = Literal["auto", "s", "ms", "us", "ns"]
 POWERS: dict[str, int] = {"auto": BY_SIZE, "s": SECONDS, "ms": MILLIS, "us": MICROS, "ns": NANOS}
@@ -132,7 +132,7 @@ def _parse_other_times(
     values[rows] = np.where(accepted, parsed.micros // (1_000_000 // per_second), 0)
     status[rows] = np.where(accepted, np.where(parsed.local, LOCAL, INSTANT), status[rows])
     for row in rows[~accepted & mask_of(pc.match_substring_regex(column, AMBIGUOUS_DATE))].tolist():
-        invalid.mark_row(row, f"{where}: {UNCLEAR_DATE}", DATE_HINT)
+        invalid.mark_row(row, f"{where}: {UNCLEAR_DATE}", DATE_HINT, cause=Cause.UNCLEAR_DATE)
     for row in rows[~accepted & mask_of(pc.match_substring_regex(column, _SPREADSHEET_NOTATION))].tolist():
         epoch = _exact_epoch((texts.bytes_at(row) or b"").decode())
         if epoch is None:
@@ -282,7 +282,7 @@ def _format_hint(number: str) -> str:
 def _located(values: I64, local: Mask, per_second: int, rules: TimeRules, invalid: InvalidRows, where: str) -> I64:
     """Return the values with local times converted to UTC."""
     if rules.zone is None:
-        invalid.mark(local, f"{where}: {NO_ZONE}")
+        invalid.mark(local, f"{where}: {NO_ZONE}", cause=Cause.NO_ZONE)
         return values
     seconds = values // per_second
     odd = local & ((seconds < _SECONDS_LOW) | (seconds > _SECONDS_HIGH))

@@ -33,7 +33,7 @@ from fluvial.base.formats.columnar.records import (
 )
 from fluvial.producers.convert.times import TimeRules, times_from_arrow, times_from_text
 from fluvial.producers.event_topics import EventField
-from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.files.rejections import Cause, InvalidRows
 from fluvial.producers.files.source_files import ENCODING_HINT, NOT_UTF8
 
 DecimalSeparator = Literal[".", ","]
@@ -229,8 +229,7 @@ def mark_lists(offsets: I64, items: InvalidRows, invalid: InvalidRows) -> None:
     bad = items.bad_rows()
     rows = np.searchsorted(offsets, bad, side="right") - 1
     for row, item in zip(rows.tolist(), bad.tolist(), strict=True):
-        fault = items.row(item)
-        invalid.mark_row(row, fault.reason, fault.hint, fault.kind)
+        invalid.mark_as(row, items.row(item))
 
 
 def fill_nulls(column: Column, field: EventField, invalid: InvalidRows, where: str) -> Column:
@@ -238,7 +237,7 @@ def fill_nulls(column: Column, field: EventField, invalid: InvalidRows, where: s
     if field.nullable or not np.count_nonzero(null := is_null(column)):
         return column
     if not field.has_default:
-        invalid.mark(null, f"{where}: missing")
+        invalid.mark(null, f"{where}: missing", cause=Cause.MISSING)
         return column
     if isinstance(column, Spans):
         both = concat_spans([column, spans_from_strings([str(field.default)])])
@@ -473,7 +472,7 @@ def to_utf8(array: pa.Array, invalid: InvalidRows, where: str) -> pa.Array:
         except UnicodeDecodeError:
             bad[row] = True
             out.append(None)
-    invalid.mark(bad, f"{where}: {NOT_UTF8}", ENCODING_HINT)
+    invalid.mark(bad, f"{where}: {NOT_UTF8}", ENCODING_HINT, cause=Cause.NOT_UTF8)
     return pa.array(out, pa.large_string())
 
 

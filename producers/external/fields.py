@@ -26,7 +26,7 @@ from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.external.cells import Cells, TypedTime, cell_text, find_value
 from fluvial.producers.external.envelopes import DELETING_OPERATIONS, WRITING_OPERATIONS
 from fluvial.producers.external.logical_types import DECIMAL, DECLARED_NAMES, EncodedTime, LogicalType
-from fluvial.producers.files.rejections import InvalidRows, quoted
+from fluvial.producers.files.rejections import Cause, InvalidRow, InvalidRows, quoted
 from fluvial.producers.gateway.validation import MAX_KEY_BYTES, check_table_rows
 from fluvial.stream_apps.declare.external import (
     HEADERS,
@@ -155,7 +155,7 @@ class FieldMapping:
             for document in np.flatnonzero(~invalid.good & is_selected).tolist():
                 if (row := int(documents.row[document])) not in errors:
                     cell = None if isinstance(cells, list) else cells[document].as_py()
-                    errors[row] = _describe_error(row, source, invalid.reason(document), cell)
+                    errors[row] = _describe_error(row, source, invalid.row(document), cell)
         if self.table is not None:
             errors = self._check_table(self.table, documents, columns, is_selected) | errors
             columns = self.table.split_time(columns) | {RECORD_TIME: longs(documents.records.timestamp[documents.row])}
@@ -219,8 +219,8 @@ class FieldMapping:
         errors = {}
         for document in np.flatnonzero(~invalid.good & is_selected).tolist():
             row = int(documents.row[document])
-            reason = invalid.reason(document)
-            errors[row] = _describe_error(row, sources[reason.partition(":")[0]], reason, None)
+            fault = invalid.row(document)
+            errors[row] = _describe_error(row, sources[fault.field], fault, None)
         return errors
 
     def _check_option_paths(self) -> None:
@@ -282,7 +282,7 @@ class FieldMapping:
             times.values[is_chosen] = part.values[is_chosen]
             times.valid[is_chosen] = part.valid[is_chosen]
             for row in np.flatnonzero(is_chosen & ~faults.good).tolist():
-                invalid.mark_row(row, faults.reason(row))
+                invalid.mark_as(row, faults.row(row))
         return times
 
     def _time_rules(self) -> TimeRules:
@@ -369,7 +369,7 @@ class FieldMapping:
         if self.table is not None:
             return column
         if field.name in (self._topic.key, self._topic.event_time):
-            invalid.mark(is_null(column), f"{field.name}: missing")
+            invalid.mark(is_null(column), f"{field.name}: missing", cause=Cause.MISSING)
         if field.name == self._topic.key and isinstance(column, Spans):
             invalid.mark(column.length == 0, f"{field.name}: empty")
             invalid.mark(column.length > MAX_KEY_BYTES, f"{field.name}: more than {MAX_KEY_BYTES:,} bytes")
@@ -406,11 +406,13 @@ def _timestamps(documents: Documents) -> pa.Array:
     return pa.array(timestamps, mask=timestamps < 0)
 
 
-def _describe_error(row: int, source: _Source, reason: str, cell: object) -> RowError:
-    reason = reason.removeprefix(f"{source.field.name}: ").replace(NO_ZONE, "a time without a zone (set time_zone)")
-    reason = reason.replace(ISO_ADVICE, "declare its unit with logical_types or time_unit")
-    if reason == "missing":
+def _describe_error(row: int, source: _Source, fault: InvalidRow, cell: object) -> RowError:
+    if fault.cause is Cause.MISSING:
         return RowError(row, VALIDATE, MISSING_FIELD, f"field {source.label} is missing or null")
+    reason = fault.reason.removeprefix(f"{source.field.name}: ").replace(
+        NO_ZONE, "a time without a zone (set time_zone)"
+    )
+    reason = reason.replace(ISO_ADVICE, "declare its unit with logical_types or time_unit")
     # Texts may be long or private, and their reasons need no example.
     if isinstance(cell, bytes) and '"' not in reason and (source.field.kind != "text" or source.field.symbols):
         reason += f": {quoted(cell.decode(errors='replace'))}"

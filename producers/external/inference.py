@@ -17,7 +17,7 @@ from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.time_parser import SIZES
-from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, parse_zone, times_from_text
+from fluvial.producers.convert.times import TimeRules, parse_zone, times_from_text
 from fluvial.producers.convert.values import hold_numbers
 from fluvial.producers.external.cells import RecordFormat, cell_text, is_object
 from fluvial.producers.external.conversion import Converter
@@ -29,7 +29,7 @@ from fluvial.producers.external.sampling import InferenceError
 from fluvial.producers.external.tombstones import read_keys
 from fluvial.producers.external.topic_kinds import COMPACTED, EVENTS, WITH_TOMBSTONES, TopicKind, find_change_format
 from fluvial.producers.files.column_names import new_field_name, split_words
-from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.files.rejections import Cause, InvalidRows
 from fluvial.producers.files.value_changes import find_merged_versions
 from fluvial.producers.inference.columns import SampledColumn, encode_values
 from fluvial.producers.inference.event_times import may_be_epochs, names_time, rank_time_name
@@ -372,7 +372,7 @@ def _is_time(path: str, values: Sequence[Any], texts: Sequence[bytes], notes: li
     if all(isinstance(value, date) for value in values):
         return True
     invalid = _parse_times(texts, TimeRules(UTC, time_format=AUTO))
-    if any(UNCLEAR_DATE in invalid.reason(row) for row in invalid.bad_rows().tolist()):
+    if invalid.has_cause(Cause.UNCLEAR_DATE):
         notes.append(f'{path!r} may be a date: make it a timestamp, with time_format="day-first" or "month-first"')
         return False
     return _most(invalid.good.tolist())
@@ -380,7 +380,7 @@ def _is_time(path: str, values: Sequence[Any], texts: Sequence[bytes], notes: li
 
 def _is_local(texts: Sequence[bytes | None]) -> bool:
     invalid = _parse_times(texts, TimeRules(time_format=AUTO))
-    return any(NO_ZONE in invalid.reason(row) for row in invalid.bad_rows().tolist())
+    return invalid.has_cause(Cause.NO_ZONE)
 
 
 def _parse_times(texts: Sequence[bytes | None], rules: TimeRules) -> InvalidRows:

@@ -16,7 +16,7 @@ from fluvial.producers.files.derived_columns import time_column_range
 from fluvial.producers.files.event_order import is_ordered
 from fluvial.producers.files.events import EventRows, build_events
 from fluvial.producers.files.import_plan import ImportPlan
-from fluvial.producers.files.rejections import RejectedLine
+from fluvial.producers.files.rejections import Cause, RejectedLine
 from fluvial.producers.files.source_files import NOT_UTF8, Chunk, ImportFileError, SourceFile, list_names
 from fluvial.producers.files.text_files import encoding_hint
 
@@ -52,12 +52,12 @@ def _check_reasons(source: SourceFile, rejected: Sequence[RejectedLine], lines: 
     path = source.file.path
     # Single typos and damaged lines are only rejected.
     many = max(1, lines // 100)
-    undecodable = [r for r in rejected if NOT_UTF8 in r.reason]
+    undecodable = [r for r in rejected if r.fault.cause is Cause.NOT_UTF8]
     if len(undecodable) >= min(max(many, 2), lines) > 0:
         raise ImportFileError(
             f"{path}, line {undecodable[0].line}: the text is {NOT_UTF8}", hint=encoding_hint(source.file)
         )
-    if local := next((r for r in rejected if NO_ZONE in r.reason), None):
+    if local := next((r for r in rejected if r.fault.cause is Cause.NO_ZONE), None):
         clock = find_clock([source], [c for f in plan.fields if f.kind == "time" for c in plan.columns_of(f.name)])
         advice = f" with --timezone. {clock.advice}" if clock else ", e.g. --timezone Europe/Berlin or --timezone UTC"
         raise ImportFileError(
@@ -65,11 +65,9 @@ def _check_reasons(source: SourceFile, rejected: Sequence[RejectedLine], lines: 
             hint=f"set the zone of the file's times{advice}",
         )
     # Otherwise the file's other numbers could be misread: 1.234 may mean 1234 there.
-    separated = [r for r in rejected if DECIMAL_HINT in r.reason]
+    separated = [r for r in rejected if r.fault.hint == DECIMAL_HINT]
     if len(separated) >= many:
-        raise ImportFileError(
-            f"{path}, line {separated[0].line}: {separated[0].reason.partition(';')[0]}", hint=DECIMAL_HINT
-        )
+        raise ImportFileError(f"{path}, line {separated[0].line}: {separated[0].fault.reason}", hint=DECIMAL_HINT)
 
 
 def _check_formats(source: SourceFile, chunks: Iterable[Chunk], plan: ImportPlan) -> None:

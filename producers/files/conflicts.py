@@ -63,10 +63,12 @@ class SharedTimes:
     Attributes:
         notes: for the user.
         starts_again: many values differ, and the lines are far apart, as in a file with one block per sensor.
+        first_conflict: the description of two such lines with different values.
     """
 
     notes: tuple[str, ...] = ()
     starts_again: bool = False
+    first_conflict: str = ""
 
 
 def identity_fields(plan: ImportPlan) -> tuple[str, ...]:
@@ -135,14 +137,16 @@ class ConflictFinder:
         if conflicts and (columns := self._distinguishing_columns(conflicts)):
             raise self._error(columns)
         notes = []
-        if numbered := next((group for group in conflicts if group[0].has_sequence), None):
+        numbered = next((group for group in conflicts if group[0].has_sequence), None)
+        first_conflict = self._describe(numbered or conflicts[0], "different") if conflicts else ""
+        if numbered:
             notes.append(
-                f"{self._describe(numbered, 'different')}. No column tells them apart, and their {SEQUENCE} is equal, so "
+                f"{first_conflict}. No column tells them apart, and their {SEQUENCE} is equal, so "
                 f"the second is dropped as a duplicate; if they are separate readings, use {SEPARATE_READINGS}"
             )
         elif conflicts:
             notes.append(
-                f"{self._describe(conflicts[0], 'different')}. No column tells them apart, so both are imported. "
+                f"{first_conflict}. No column tells them apart, so both are imported. "
                 f"Equal values in such lines count once, unless you add {SEPARATE_READINGS}"
             )
         if equal := next((group for group in groups if _first_pair(group, "equal")), None):
@@ -151,7 +155,7 @@ class ConflictFinder:
                 f"if they are separate readings, add {SEPARATE_READINGS}"
             )
         apart = sum(a.source != b.source or b.row - a.row > 1 for a, b, *_ in conflicts)
-        return SharedTimes(tuple(notes), 4 * len(repeats) >= len(hashes) and 2 * apart > len(groups))
+        return SharedTimes(tuple(notes), 4 * len(repeats) >= len(hashes) and 2 * apart > len(groups), first_conflict)
 
     def _line_hashes(self, events: EventRows) -> tuple[Hashes, I64]:
         """Return a hash of each line's identity, and the position of the line's first event."""

@@ -48,7 +48,7 @@ from fluvial.producers.convert.values import (
 )
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.import_plan import METRIC, UNIT, VALUE, ImportPlan, default_column
-from fluvial.producers.files.rejections import InvalidRows, RejectedLine
+from fluvial.producers.files.rejections import Cause, InvalidRows, RejectedLine
 from fluvial.producers.files.source_files import Chunk, MeasureColumn
 from fluvial.producers.files.table_columns import remove_symbol
 from fluvial.producers.files.written_cells import choose_exactness, read_cells
@@ -93,7 +93,8 @@ def build_events(chunk: Chunk, plan: ImportPlan) -> EventRows:
         source = plan.columns.get(f.name)
         if source is not None and (f.name in plan.joined or source in chunk.columns):
             convert = _convert_cells if f.sql_default is None else _convert_cells_with_default
-            columns[f.name] = convert(chunk, f, plan, times, invalid)
+            with invalid.of_field(f.name):
+                columns[f.name] = convert(chunk, f, plan, times, invalid)
         elif f.name in plan.hashes:
             columns[f.name] = hash_rows([chunk.columns[c] for c in plan.hashes[f.name]])
         elif not (plan.melt and f.name in (METRIC, VALUE)):
@@ -151,7 +152,7 @@ def _convert_cells_with_default(
     if chunk.find_absent is not None and is_null(column).any():
         column = fill_default(column, f, np.all([chunk.find_absent(name) for name in plan.columns_of(f.name)], axis=0))
     if not f.nullable:
-        invalid.mark(is_null(column), f"{f.name}: missing")
+        invalid.mark(is_null(column), f"{f.name}: missing", cause=Cause.MISSING)
     return column
 
 
@@ -319,8 +320,7 @@ def _sort_faults(
     some = np.logical_or.reduce([m.valid & f.good for m, f in zip(measures, faults, strict=True)])
     for f in wrong:
         for i in np.flatnonzero(~f.good & ~some).tolist():
-            fault = f.row(i)
-            invalid.mark_row(i, fault.reason, fault.hint, fault.kind)
+            invalid.mark_as(i, f.row(i))
     kept = some & invalid.good
     return sorted(((i, f) for f in wrong for i in np.flatnonzero(~f.good & kept).tolist()), key=lambda pair: pair[0])
 

@@ -15,7 +15,7 @@ from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.json_objects import split_objects
 from fluvial.producers.files.record_file import RecordBatch, truncated_batch
 from fluvial.producers.files.record_paths import Record
-from fluvial.producers.files.rejections import RejectedLine
+from fluvial.producers.files.rejections import Cause, InvalidRow, RejectedLine
 from fluvial.producers.files.source_files import NOT_UTF8
 from fluvial.producers.files.text_files import TextBlockReader, TextBlocks
 from fluvial.producers.files.typed_json import TYPED_VALUE, plain_value
@@ -83,12 +83,12 @@ class JsonRecords:
         origins: list[int] = []
         rejected: list[RejectedLine] = []
         for i, raw in enumerate(texts):
-            record, reason = self._parse(raw)
-            if record is not None:
-                records.append(record)
+            parsed = self._parse(raw)
+            if not isinstance(parsed, InvalidRow):
+                records.append(parsed)
                 origins.append(i)
             elif raw.strip() and not (self._prefix and _SCRIPT_END.fullmatch(raw)):
-                rejected.append(RejectedLine(lines[i], reason, _text(raw)))
+                rejected.append(RejectedLine(lines[i], parsed.reason, _text(raw), fault=parsed))
         return RecordBatch(
             records,
             [lines[i] for i in origins],
@@ -106,17 +106,17 @@ class JsonRecords:
             return record
         return load_json(raw, _EXACT_TYPED_DECODER) if self._typed else load_json(raw)
 
-    def _parse(self, raw: bytes) -> tuple[Record | None, str]:
-        """Return a record, or None and the reason."""
+    def _parse(self, raw: bytes) -> Record | InvalidRow:
+        """Return a record, or why the text is none."""
         try:
             record = load_json(raw, _TYPED_DECODER) if self._typed else _load_json(raw)
         except UnicodeDecodeError:
-            return None, NOT_UTF8
+            return InvalidRow(NOT_UTF8, cause=Cause.NOT_UTF8)
         except ValueError as e:
-            return None, f"not JSON: {getattr(e, 'msg', e)}"
+            return InvalidRow(f"not JSON: {getattr(e, 'msg', e)}")
         except RecursionError:
-            return None, "not JSON: nested too deeply"
-        return (record, "") if isinstance(record, dict) else (None, "not a JSON object")
+            return InvalidRow("not JSON: nested too deeply")
+        return record if isinstance(record, dict) else InvalidRow("not a JSON object")
 
 
 _PLAIN_DECODER = json.JSONDecoder()

@@ -12,7 +12,7 @@ from fluvial.producers.convert.written_values import EpochMs, EpochUs, UnparsedE
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.record_file import RecordBatch, truncated_batch
 from fluvial.producers.files.record_paths import Record
-from fluvial.producers.files.rejections import RejectedLine
+from fluvial.producers.files.rejections import Cause, InvalidRow, RejectedLine
 from fluvial.producers.files.source_files import NOT_UTF8
 from fluvial.producers.files.text_files import TextBlockReader
 from fluvial.producers.gateway.line_protocol import ParsedLine, Point, parse_points, to_readings, to_rows
@@ -67,7 +67,8 @@ def _parse_batch(text: bytes, rows: RowBuilder | None, lines_before: int, positi
             reason = event.reason.partition(": check the parameter")[0]
             rejected.append(RejectedLine(lines_before + line, reason, texts[line - 1], reason.partition("'")[0]))
         elif "\\x" in texts[line - 1] and not _is_utf8(event):
-            rejected.append(RejectedLine(lines_before + line, NOT_UTF8, texts[line - 1]))
+            fault = InvalidRow(NOT_UTF8, cause=Cause.NOT_UTF8)
+            rejected.append(RejectedLine(lines_before + line, fault.reason, texts[line - 1], fault=fault))
         else:
             records.append(event)
             lines.append(lines_before + line)

@@ -2,8 +2,10 @@
 
 import json
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from enum import Enum, auto
 from io import TextIOWrapper
 from pathlib import Path
 
@@ -14,26 +16,48 @@ from fluvial.base.formats.columnar.records import I64, Mask
 MAX_QUOTED = 60
 
 
+class Cause(Enum):
+    """The reasons for an invalid row that programs react to."""
+
+    OTHER = auto()
+    MISSING = auto()
+    NO_ZONE = auto()
+    UNCLEAR_DATE = auto()
+    NOT_UTF8 = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class InvalidRow:
+    """Why a row is invalid.
+
+    Attributes:
+        reason: the explanation for people.
+        hint: an import option that helps.
+        kind: see `RejectedLine`.
+        cause: the explanation for programs.
+        field: the name of the invalid field, if it is known.
+    """
+
+    reason: str
+    hint: str = ""
+    kind: str = ""
+    cause: Cause = Cause.OTHER
+    field: str = ""
+
+
 @dataclass(frozen=True, slots=True)
 class RejectedLine:
     """A rejected line: its number (from 1; the row number in Parquet), the reason, and the original text.
 
     Lines with the same ``kind`` are counted together, even if their reasons quote different values.
+    ``fault`` has the parts of the reason, as far as they are known.
     """
 
     line: int
     reason: str
     raw: str
     kind: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class InvalidRow:
-    """Why a row is invalid. ``hint`` names an import option that helps; for ``kind`` see `RejectedLine`."""
-
-    reason: str
-    hint: str = ""
-    kind: str = ""
+    fault: InvalidRow = InvalidRow("")
 
 
 def quoted(text: str) -> str:
@@ -48,30 +72,45 @@ class InvalidRows:
         self._code = np.full(rows, -1, np.int32)
         self._rows: list[InvalidRow] = []
 
-    def mark(self, bad: Mask, reason: str, hint: str = "", kind: str = "") -> None:
+    def mark(self, bad: Mask, reason: str, hint: str = "", kind: str = "", cause: Cause = Cause.OTHER) -> None:
         """Mark rows as invalid. Rows that are already marked keep their reason. See `InvalidRow`."""
         if np.count_nonzero(bad) and (fresh := bad & (self._code < 0)).any():
             self._code[fresh] = len(self._rows)
-            self._rows.append(InvalidRow(reason, hint, kind))
+            self._rows.append(InvalidRow(reason, hint, kind, cause))
 
-    def mark_row(self, row: int, reason: str, hint: str = "", kind: str = "") -> None:
+    def mark_row(self, row: int, reason: str, hint: str = "", kind: str = "", cause: Cause = Cause.OTHER) -> None:
         """Mark one row as invalid: like `mark`, but without a mask of all rows."""
+        self.mark_as(row, InvalidRow(reason, hint, kind, cause))
+
+    def mark_as(self, row: int, fault: InvalidRow) -> None:
+        """Mark one row with the fault of another one."""
         if self._code[row] < 0:
             self._code[row] = len(self._rows)
-            self._rows.append(InvalidRow(reason, hint, kind))
+            self._rows.append(fault)
 
     def mark_from(self, part: "InvalidRows", rows: I64) -> None:
         """Mark the invalid rows of a part, which has these ``rows``."""
         for position in part.bad_rows().tolist():
-            fault = part.row(position)
-            self.mark_row(int(rows[position]), fault.reason, fault.hint, fault.kind)
+            self.mark_as(int(rows[position]), part.row(position))
+
+    @contextmanager
+    def of_field(self, name: str) -> Iterator[None]:
+        """Attribute the rows that a block marks to a field."""
+        first = len(self._rows)
+        yield
+        self._rows[first:] = [replace(fault, field=name) for fault in self._rows[first:]]
 
     def quote(self, row: int, text: str, hint: str) -> None:
         """Add the text of the invalid cell to the reason of a row, and a hint, unless it has these already."""
         fault = self.row(row)
         if text and not fault.kind and not fault.reason.endswith('"'):
             self._code[row] = len(self._rows)
-            self._rows.append(InvalidRow(f"{fault.reason}: {quoted(text)}", fault.hint or hint, fault.reason))
+            reason = f"{fault.reason}: {quoted(text)}"
+            self._rows.append(replace(fault, reason=reason, hint=fault.hint or hint, kind=fault.reason))
+
+    def has_cause(self, cause: Cause) -> bool:
+        """Return whether any row is invalid for a cause."""
+        return any(fault.cause is cause for fault in self._rows)
 
     @property
     def good(self) -> Mask:
@@ -93,7 +132,9 @@ class InvalidRows:
     def rejected(self, row: int, line: int, raw: str) -> RejectedLine:
         """Return an invalid row of an import as a rejected line."""
         fault = self.row(row)
-        return RejectedLine(line, f"{fault.reason}; {fault.hint}" if fault.hint else fault.reason, raw, fault.kind)
+        return RejectedLine(
+            line, f"{fault.reason}; {fault.hint}" if fault.hint else fault.reason, raw, fault.kind, fault
+        )
 
 
 class ReasonCounts:

@@ -45,7 +45,7 @@ from fluvial.producers.convert.sql_columns import mark_violations
 from fluvial.producers.convert.times import NO_ZONE
 from fluvial.producers.convert.usual_values import warm_up_usual_values
 from fluvial.producers.event_topics import EventTopic, event_fields, event_topic, ignores_unknown_fields
-from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.files.rejections import Cause, InvalidRows
 from fluvial.producers.gateway.json_lines import JsonLinesReader
 from fluvial.producers.gateway.notices import DroppedFieldLog
 from fluvial.producers.gateway.writer_schemas import CachedSchemas, FurtherFieldReporter
@@ -299,11 +299,13 @@ class EventValidator:
 def check_table_rows(table: TableRules, columns: Mapping[str, Column], invalid: InvalidRows) -> None:
     """Mark the rows of a SQL table that lack a value or fail a check, or whose record key is too long."""
     for name, is_missing in table.find_missing(columns):
-        invalid.mark(is_missing, f"{name}: missing")
+        with invalid.of_field(name):
+            invalid.mark(is_missing, f"{name}: missing", cause=Cause.MISSING)
     mark_violations(table, columns, invalid)
     for name in table.record_key:
         if isinstance(column := columns[name], Spans):
-            invalid.mark(column.length > MAX_KEY_BYTES, f"{name}: more than {MAX_KEY_BYTES:,} bytes")
+            with invalid.of_field(name):
+                invalid.mark(column.length > MAX_KEY_BYTES, f"{name}: more than {MAX_KEY_BYTES:,} bytes")
 
 
 def frame_head(schema_id: int) -> bytes:

@@ -29,7 +29,7 @@ def collect_tables(graph: GraphDraft) -> None:
                 f"table {table.name} would be copied into the topic that it is read from",
                 f"a table has a topic of its own name: call it {table.name}_copy, or set kafka.topic_prefix",
             )
-        graph.add_notices([table.name], table.warnings)
+        graph.add_notices([table.name], map(str, table.warnings))
         graph.schemas[table.topic] = table_schema(table)
         try:
             graph.event_topics[table.topic] = table_topic(table)

@@ -21,7 +21,7 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.sql.definitions import Location
 from fluvial.stream_apps.declare.sql.functions import list_functions
-from fluvial.stream_apps.declare.sql.problems import Problems
+from fluvial.stream_apps.declare.sql.problems import Problems, find_location
 from fluvial.stream_apps.declare.topics import REPARTITION_SUFFIX
 from fluvial.stream_apps.plan.deployed_subjects import DeployedSubjects, HasSubject
 from fluvial.stream_apps.plan.graph import Catalog
@@ -223,9 +223,9 @@ def _load_declaration(name: str) -> Declaration:
         raise SettingsError(f"declarations module {name}: {e}", hint=_HINT) from None
     except PipelineError as e:
         place = _place_of(e, name)
-        raise PipelineError(
-            e.message if e.message.startswith(f"{place}:") else f"{place}: {e.message}", hint=e.hint
-        ) from None
+        location = find_location(e)
+        names_place = location is not None and place in (location.file, f"{location.file}:{location.line}")
+        raise PipelineError(e.message if names_place else f"{place}: {e.message}", hint=e.hint) from None
     except (AttributeError, ImportError, NameError, SyntaxError, TypeError, ValueError) as e:
         raise PipelineError(f"{_place_of(e, name)}: {type(e).__name__}: {e}", hint="correct the declaration") from e
     declaration = getattr(module, "DECLARATION", None)

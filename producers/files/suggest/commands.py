@@ -17,6 +17,7 @@ from fluvial.producers.files.events import build_events
 from fluvial.producers.files.formats import FileOptions, open_sources
 from fluvial.producers.files.import_plan import EVENT_TIME, METRIC, SENSOR_ID, UNIT, VALUE, ImportPlan, ImportRequest
 from fluvial.producers.files.input_files import InputFile
+from fluvial.producers.files.rejections import Cause
 from fluvial.producers.files.source_files import ImportFileError, SourceFile, list_names
 from fluvial.producers.files.suggest.mixed_series import divide_series
 from fluvial.producers.files.suggest.numbers import NumberChoice, choose_numbers, missing_value_texts
@@ -206,16 +207,14 @@ class _Suggester:
             for chunk in source.chunks(plan.source_columns, plan.melt):
                 events = build_events(chunk, plan)
                 check.add(source, events)
-                invalid = [
-                    r for r in events.rejected if not (r.reason.startswith(VALUE) and r.reason.endswith(": missing"))
-                ]
+                invalid = [r for r in events.rejected if (r.fault.field, r.fault.cause) != (VALUE, Cause.MISSING)]
                 # A few lines can be totals, or in the hour that a clock change skips.
                 if 2 * len(invalid) >= chunk.lines > 1 or (invalid and not len(events) and len(chunk)):
                     raise self._rejection(source, invalid[0].line, invalid[0].reason)
         shared = check.finish()
         if shared.starts_again:
             raise ImportFileError(
-                shared.notes[0].partition(". No column")[0] + ", as many lines do, and no column tells them apart",
+                f"{shared.first_conflict}, as many lines do, and no column tells them apart",
                 hint="if the file has one block of lines per sensor, save each block as a file of its own",
             )
         return shared.notes
@@ -238,7 +237,7 @@ class _Suggester:
         )
         plan, source = self._make_plan(request, self._sources), self._sources[0]
         for chunk in source.chunks(plan.source_columns, ()):
-            rejected = [r for r in build_events(chunk, plan).rejected if r.reason.startswith(EVENT_TIME)]
+            rejected = [r for r in build_events(chunk, plan).rejected if r.fault.field == EVENT_TIME]
             errors += [self._rejection(source, r.line, r.reason) for r in rejected[:1]]
 
     def _complete_request(self, time: TimeChoice, numbers: NumberChoice, series: SeriesChoice) -> ImportRequest:

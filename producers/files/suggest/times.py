@@ -19,13 +19,13 @@ from fluvial.producers.convert.time_formats import (
     is_time_of_day,
     parse_formatted,
 )
-from fluvial.producers.convert.times import NO_ZONE, TimeRules, times_from_text
+from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.files import column_names as names
 from fluvial.producers.files.clocks import ZONE_NAME, find_clock, zones_in
 from fluvial.producers.files.column_names import CLOCK_NAME, TIME_NAME, has_name, words_of
 from fluvial.producers.files.derived_columns import TIME
 from fluvial.producers.files.events import join_times
-from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.files.rejections import Cause, InvalidRows
 from fluvial.producers.files.source_files import SourceFile
 from fluvial.producers.files.suggest.sample import Sample
 from fluvial.producers.inference.event_times import names_time, rank_time_name
@@ -219,7 +219,7 @@ def is_local(texts: pa.Array, time_format: str) -> bool:
     """Whether some texts are times without a zone."""
     invalid = InvalidRows(len(texts))
     times_from_text(spans_from_arrow(texts), 1_000, TimeRules(time_format=time_format), invalid, "")
-    return any(NO_ZONE in invalid.reason(row) for row in invalid.bad_rows().tolist())
+    return invalid.has_cause(Cause.NO_ZONE)
 
 
 def _formats(sample: Sample, columns: tuple[str, ...], given_format: str) -> list[str]:

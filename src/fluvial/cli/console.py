@@ -101,7 +101,7 @@ def _live() -> Iterator["ReportProgress"]:
         def report(step: "ProgressUpdate") -> None:
             if step.subject not in tasks:
                 tasks[step.subject] = bars.add_task("", subject=step.subject, counted=False, total=1)
-            finished = step.message.startswith("ready") or (step.total and step.done == step.total)
+            finished = step.is_finished or (step.total and step.done == step.total)
             bars.update(
                 tasks[step.subject],
                 description=step.message,

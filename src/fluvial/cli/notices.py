@@ -1,6 +1,5 @@
 """Warnings about declarations. A command prints only those about what it changes, or what it was asked about."""
 
-import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -14,8 +13,6 @@ if TYPE_CHECKING:
     from fluvial.settings import Settings
     from fluvial.stream_apps.declare.declaration import Declaration
     from fluvial.stream_apps.plan.graph import Catalog
-
-_LOCATION = re.compile(r"^.*?:\d+:\d+: ")
 
 
 def print_notices(notices: Iterable[str]) -> None:
@@ -64,7 +61,7 @@ def _summarize_statements(declarations: "Iterable[Declaration]") -> dict[str, ob
     summaries: dict[str, object] = {}
     for declaration in declarations:
         for table in declaration.tables:
-            summaries[table.name] = [_LOCATION.sub("", warning) for warning in table.warnings]
+            summaries[table.name] = [warning.text for warning in table.warnings]
         for view in declaration.views:
             summaries[view.name] = (view.select.split(), view.on_expiry)
     return summaries

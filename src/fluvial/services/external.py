@@ -70,7 +70,13 @@ class Copiers:
         """
 
         def report_remaining(source: str, remaining: int) -> None:
-            report(ProgressUpdate(source, f"{remaining:,} records to copy" if remaining else "ready: copied"))
+            report(
+                ProgressUpdate(
+                    source,
+                    f"{remaining:,} records to copy" if remaining else "ready: copied",
+                    is_finished=not remaining,
+                )
+            )
 
         self._tasks = [asyncio.create_task(c.catch_up(partial(report_remaining, c.source))) for c in self._copiers]
         if self._tasks:

@@ -307,7 +307,7 @@ async def _wait_for_no_lag(
     """
 
     def report_lag(lag: int) -> None:
-        report(ProgressUpdate(name, f"{lag:,} records to go" if lag else "ready: caught up"))
+        report(ProgressUpdate(name, f"{lag:,} records to go" if lag else "ready: caught up", is_finished=not lag))
 
     ends = None
     while True:

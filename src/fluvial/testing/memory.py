@@ -191,8 +191,10 @@ def declaration_of(declared: Pipeline | Declaration, schema_dir: Path) -> Declar
     return declared if isinstance(declared, Declaration) else Declaration((declared,), schema_dir=schema_dir)
 
 
-def encoded(deployment: Deployment, topic: str, events: Iterable[object]) -> Iterator[tuple[Event, bytes]]:
-    """Yield events with all times in epoch milliseconds, and their record values.
+def encoded(
+    deployment: Deployment, topic: str, events: Iterable[object], noun: str = "event"
+) -> Iterator[tuple[Event, bytes]]:
+    """Yield events with all times in epoch milliseconds, and their record values. Errors call each one ``noun``.
 
     Raises:
         SchemaError: an event does not fit its schema.
@@ -205,14 +207,14 @@ def encoded(deployment: Deployment, topic: str, events: Iterable[object]) -> Ite
         hint += f'; for raw records, add topic="{declared.source.topic}"'
     for number, event in enumerate(events):
         if not isinstance(event, Mapping):
-            raise SchemaError(f"event {number}: a {type(event).__name__}, not a dict of fields", hint=hint)
+            raise SchemaError(f"{noun} {number}: a {type(event).__name__}, not a dict of fields", hint=hint)
         if unknown := [name for name in event if name not in fields]:
-            raise SchemaError(f"event {number}: {topic} has no field {unknown[0]}", hint=hint)
+            raise SchemaError(f"{noun} {number}: {topic} has no field {unknown[0]}", hint=hint)
         plain = {k: milliseconds(v) if k in times else v for k, v in event.items()}
         try:
             yield plain, writer.write(plain)
         except SchemaError as e:
-            raise SchemaError(f"event {number}: {e.message}", hint=e.hint) from None
+            raise SchemaError(f"{noun} {number}: {e.message}", hint=e.hint) from None
 
 
 def lookups_in_memory(deployment: Deployment, versions: Mapping[str, TopicInput]) -> Lookups:
@@ -235,11 +237,8 @@ def append_versions(deployment: Deployment, table: LookupTable, versions: Iterab
         SchemaError: one does not fit the lookup.
     """
     topic = table.lookup.topic
-    try:
-        values = [value for _, value in encoded(deployment, topic, ({VALID_FROM: 0, **one} for one in versions))]
-    except SchemaError as e:
-        message = f"lookup {table.lookup.name}, version {e.message.removeprefix('event ')}"
-        raise SchemaError(message, hint=e.hint) from None
+    noun = f"lookup {table.lookup.name}, version"
+    values = [value for _, value in encoded(deployment, topic, ({VALID_FROM: 0, **one} for one in versions), noun)]
     plain = [PlainRecord(offset, ANY_TIME_MS, None, value) for offset, value in enumerate(values, table.end)]
     records = columns_of(topic, 0, plain, table.end + len(plain))
     table.extend(deployment.decoder(topic).decode(records).columns, records.offset, records.next_offset)

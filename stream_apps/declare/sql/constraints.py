@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from fluvial.stream_apps.declare.sql.column_types import ColumnType, NamedTypes, has_bare_float, read_column_type
 from fluvial.stream_apps.declare.sql.columns import KEY_HINT
-from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable, TableWarning
 from fluvial.stream_apps.declare.sql.expressions import evaluate_default, find_outside_state, read_check
 from fluvial.stream_apps.declare.sql.options import find_column
 from fluvial.stream_apps.declare.sql.table_drafts import ColumnDraft, TableDraft
@@ -44,16 +44,17 @@ class TableResolver:
             name.name, name.name, columns, primary_key=primary_key, location=name.location, checks=tuple(checks)
         )
 
-    def list_warnings(self, table: SqlTable) -> Iterator[str]:
+    def list_warnings(self, table: SqlTable) -> Iterator[TableWarning]:
         """Yield what the statements say, but fluvial does not do. ``table`` has its options."""
         for column in table.columns:
             for difference in self._list_differences(column):
-                yield f"{column.location}: {table.name}.{column.name} {difference}"
+                yield TableWarning(column.location, f"{table.name}.{column.name} {difference}")
         has_texts = any(column.type == "VARCHAR" for column in table.columns)
         if has_texts and (collation := self._draft.ignored_collation):
-            yield (
-                f"{collation.location}: COLLATE {collation.name} is not applied, so table {table.name} compares texts "
-                "by their bytes; remove it, and use lower() in the views that should ignore letter case"
+            yield TableWarning(
+                collation.location,
+                f"COLLATE {collation.name} is not applied, so table {table.name} compares texts "
+                "by their bytes; remove it, and use lower() in the views that should ignore letter case",
             )
         if table.has_change_data:  # its database has done all of the following
             return
@@ -64,14 +65,16 @@ class TableResolver:
         for constraint in self._draft.unenforced:
             location = constraint.keyword.location
             if not constraint.columns:
-                yield (
-                    f"{location}: the foreign key of {table.name} is not enforced, and deletions don't cascade; "
-                    "remove it, and join the tables in a view"
+                yield TableWarning(
+                    location,
+                    f"the foreign key of {table.name} is not enforced, and deletions don't cascade; "
+                    "remove it, and join the tables in a view",
                 )
             elif not unique_columns or not unique_columns <= constraint.columns:
-                yield (
-                    f"{location}: UNIQUE is not enforced in {table.name}, so rows with equal values all count; "
-                    "remove it, or make these columns the PRIMARY KEY or the option identity"
+                yield TableWarning(
+                    location,
+                    f"UNIQUE is not enforced in {table.name}, so rows with equal values all count; "
+                    "remove it, or make these columns the PRIMARY KEY or the option identity",
                 )
 
     def _resolve_primary_key(self) -> tuple[str, ...]:
@@ -124,15 +127,15 @@ class TableResolver:
                 "write DOUBLE, or REAL to keep the type"
             )
 
-    def _describe_lengths(self, table: SqlTable) -> Iterator[str]:
+    def _describe_lengths(self, table: SqlTable) -> Iterator[TableWarning]:
         limited = [column for column in table.columns if self._types[column.name].max_length is not None]
         if limited:
             names = ", ".join(column.name for column in limited)
             example = f"TEXT CHECK (length({limited[0].name}) <= {self._types[limited[0].name].max_length})"
             hint = f"write TEXT, or {example}" if limited[0].type == "VARCHAR" else "remove the length"
-            yield f"{limited[0].location}: table {table.name} does not limit the length of {names}; {hint}"
+            yield TableWarning(limited[0].location, f"table {table.name} does not limit the length of {names}; {hint}")
 
-    def _describe_unused_default(self, table: SqlTable, column: SqlColumn) -> Iterator[str]:
+    def _describe_unused_default(self, table: SqlTable, column: SqlColumn) -> Iterator[TableWarning]:
         draft = self._draft.find_column(column.name)
         assert draft is not None
         if table.takes_time_of_receipt and column.name == table.time:
@@ -140,9 +143,10 @@ class TableResolver:
         consequence = "gets null" if column.is_nullable and column.name != table.time else "is rejected"
         outcome = f"a record without {table.name}.{column.name} {consequence}"
         if draft.on_update:
-            yield (
-                f"{draft.on_update.location}: ON UPDATE is not applied to {table.name}.{column.name}, "
-                "because a retry would get another value; remove it, and send the value"
+            yield TableWarning(
+                draft.on_update.location,
+                f"ON UPDATE is not applied to {table.name}.{column.name}, "
+                "because a retry would get another value; remove it, and send the value",
             )
         if draft.sequence or self._types[column.name].is_serial:
             edit = f"write {column.type} NOT NULL"
@@ -151,9 +155,9 @@ class TableResolver:
                     "remove GENERATED … AS IDENTITY" if draft.sequence.word == "GENERATED" else "remove AUTO_INCREMENT"
                 )
             location = (draft.sequence or draft.type[0]).location
-            yield (
-                f"{location}: rows are not numbered, because a retry would count twice, so {outcome}; "
-                f"{edit}, and send the value"
+            yield TableWarning(
+                location,
+                f"rows are not numbered, because a retry would count twice, so {outcome}; {edit}, and send the value",
             )
         elif draft.default and (find_outside_state(draft.default) or column.name in table.version):
             expression = re.sub(r"\s+", " ", self._cursor.text_of(draft.default))
@@ -164,7 +168,8 @@ class TableResolver:
             )
             can_take_receipt = column.name == table.time and not table.primary_key and table.source is None
             alternative = ", or accept that with missing_time = 'received'" if can_take_receipt else ""
-            yield (
-                f"{draft.default[0].location}: DEFAULT {expression} is not applied, because {reason}, so {outcome}; "
-                f"remove the DEFAULT, and send the value{alternative}"
+            yield TableWarning(
+                draft.default[0].location,
+                f"DEFAULT {expression} is not applied, because {reason}, so {outcome}; "
+                f"remove the DEFAULT, and send the value{alternative}",
             )

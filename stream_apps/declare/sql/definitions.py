@@ -2,7 +2,7 @@
 
 import re
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Literal, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
 from fluvial.base.formats.avro.sql_types import TableCheck
 from fluvial.base.formats.division import Division
@@ -43,7 +43,33 @@ class Location:
 
     def refuse(self, problem: str, hint: str) -> NoReturn:
         """Raise a `PipelineError` for a mistake here."""
-        raise PipelineError(f"{self}: {problem}", hint=hint) from None
+        raise LocatedError.at(self, problem, hint) from None
+
+
+class LocatedError(PipelineError):
+    """A mistake at a ``location`` in a file."""
+
+    location: Location
+    problem: str
+
+    @classmethod
+    def at(cls, location: Location, problem: str, hint: str) -> Self:
+        """Return an error whose message begins with its location."""
+        error = cls(f"{location}: {problem}", hint=hint)
+        error.location = location
+        error.problem = problem
+        return error
+
+
+@dataclass(frozen=True, slots=True)
+class TableWarning:
+    """A part of a table's statement that has no effect."""
+
+    location: Location
+    text: str
+
+    def __str__(self) -> str:
+        return f"{self.location}: {self.text}"
 
 
 def check_name(name: str, location: Location) -> None:
@@ -138,7 +164,7 @@ class SqlTable:
     retention_ms: int = 0
     ignores_unknown_fields: bool = False
     checks: tuple[TableCheck, ...] = ()
-    warnings: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    warnings: tuple[TableWarning, ...] = field(default=(), compare=False, repr=False)
     division: Division = field(default=Division(), compare=False, repr=False)
     takes_time_of_receipt: bool = False
 

@@ -1,12 +1,10 @@
 """Collects the mistakes in SQL declarations, so that one run reports all of them."""
 
-import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from fluvial.errors import PipelineError
-
-_LOCATION = re.compile(r"(.*?):(\d+):(\d+): ")
+from fluvial.stream_apps.declare.sql.definitions import LocatedError, Location
 
 
 class SeveralProblemsError(PipelineError):
@@ -18,6 +16,12 @@ class SeveralProblemsError(PipelineError):
 
     def __str__(self) -> str:
         return self.message
+
+
+def find_location(error: PipelineError) -> Location | None:
+    """Return where the mistake is, or the first of several."""
+    first = error.problems[0] if isinstance(error, SeveralProblemsError) else error
+    return first.location if isinstance(first, LocatedError) else None
 
 
 class Problems:
@@ -47,9 +51,8 @@ class Problems:
         file_numbers: dict[str, int] = {}
 
         def find_place(error: PipelineError) -> tuple[int, int, int]:
-            location = _LOCATION.match(error.message)
-            file, line, column = location.groups() if location else (error.message, 0, 0)
-            return file_numbers.setdefault(str(file), len(file_numbers)), int(line), int(column)
+            location = find_location(error) or Location(error.message, 0, 0)
+            return file_numbers.setdefault(location.file, len(file_numbers)), location.line, location.column
 
         errors = sorted(self._errors.values(), key=find_place)
         if errors:

@@ -6,8 +6,7 @@ from typing import NoReturn
 
 import duckdb
 
-from fluvial.errors import PipelineError
-from fluvial.stream_apps.declare.sql.definitions import View
+from fluvial.stream_apps.declare.sql.definitions import LocatedError, View
 from fluvial.stream_apps.declare.sql.tokens import tokenize
 from fluvial.stream_apps.plan.views.clock import CLOCK_FUNCTIONS, CLOCK_HINT, is_clock
 from fluvial.stream_apps.plan.views.clock_filters import find_continuous_calls, is_comparison
@@ -19,7 +18,7 @@ _CONDITIONS = ("where_clause", "having", "qualify", "condition")
 _EXPRESSIONS = (*_CONDITIONS, "select_list", "group_expressions", "orders", "distinct_on_targets")
 
 
-class ClockError(PipelineError):
+class ClockError(LocatedError):
     """A view uses the clock in a way that only a saved query can."""
 
 
@@ -77,4 +76,4 @@ def _has_call(view: View, sql: str) -> bool:
 
 
 def _refuse(view: View, call: Tree, problem: str) -> NoReturn:
-    raise ClockError(f"{locate(view, call)}: view {view.name}: the clock {problem}", hint=CLOCK_HINT)
+    raise ClockError.at(locate(view, call), f"view {view.name}: the clock {problem}", CLOCK_HINT)

@@ -14,13 +14,13 @@ from typing import Any, NoReturn
 import duckdb
 
 from fluvial.errors import PipelineError
-from fluvial.stream_apps.declare.sql.definitions import SqlTable, View
+from fluvial.stream_apps.declare.sql.definitions import LocatedError, SqlTable, View
 from fluvial.stream_apps.declare.sql.grammar import list_built_ins
 from fluvial.stream_apps.declare.sql.nesting import is_depth_error, refuse_nesting
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError
 from fluvial.stream_apps.plan.views.references import locate, path_of
 from fluvial.stream_apps.plan.views.refusals import check_deterministic
-from fluvial.stream_apps.plan.views.refused_views import ViewTooLargeError
+from fluvial.stream_apps.plan.views.refused_views import ViewCycleError, ViewTooLargeError
 from fluvial.stream_apps.plan.views.syntax import (
     PlanTooLargeError,
     Tree,
@@ -78,9 +78,12 @@ def naming_reader(reader: View, source: View) -> Iterator[None]:
     try:
         yield
     except PipelineError as error:
-        if source.is_materialized or not reader.is_materialized or "a cycle of views" in error.message:
+        if source.is_materialized or not reader.is_materialized or isinstance(error, ViewCycleError):
             raise
-        raise PipelineError(f"{error.message} (materialized view {reader.name} reads it)", hint=error.hint) from None
+        remark = f"(materialized view {reader.name} reads it)"
+        if isinstance(error, LocatedError):
+            error.location.refuse(f"{error.problem} {remark}", error.hint)
+        raise PipelineError(f"{error.message} {remark}", hint=error.hint) from None
 
 
 class ComplexityChecker:
@@ -176,4 +179,4 @@ def _count_macro_mentions() -> dict[str, list[int]]:
 
 
 def _refuse(view: View, culprit: Any, problem: str, hint: str) -> NoReturn:
-    raise ViewTooLargeError(f"{locate(view, culprit)}: view {view.name} is too large: {problem}", hint=hint)
+    raise ViewTooLargeError.at(locate(view, culprit), f"view {view.name} is too large: {problem}", hint)

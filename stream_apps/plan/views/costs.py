@@ -26,7 +26,6 @@ from fluvial.stream_apps.plan.views.nodes import (
     Node,
     OuterJoin,
     Recompute,
-    Reduce,
     RunningWindow,
     Scan,
     TopN,
@@ -100,14 +99,11 @@ def name_strategy(node: Node) -> str:
 
 
 def name_stored_rows(node: Node) -> str | None:
-    """Return which of its rows a node keeps on disk."""
-    if isinstance(node, Fold | Accumulate | Leaders | Reduce | KeptEvents):
-        return "output"
-    if isinstance(node, DeltaJoin | Merge | ClockFilter):
-        return "input"
+    """Return which of its rows a node keeps on disk, for people."""
     if isinstance(node, Map) and find_functions(node):
         return "answers"
-    return "input and output" if isinstance(node, Recompute) else None
+    kinds = {"input": node.stores_input, "output": node.stores_output}
+    return " and ".join(kind for kind, is_stored in kinds.items() if is_stored) or None
 
 
 def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:

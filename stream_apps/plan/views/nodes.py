@@ -8,7 +8,7 @@ its inputs as ``__input0``, ``__input1`` and so on. Fields are part of the store
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fluvial.stream_apps.declare.sql.functions import find_stored_names
 from fluvial.stream_apps.plan.views.obstacles import Fallback
@@ -165,11 +165,25 @@ class Access:
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Node:
-    """A step of a view. ``columns`` are those that it passes on."""
+    """An operation in the plan of a view. ``columns`` are those that it passes on."""
 
     inputs: tuple["Node", ...] = field(default=(), repr=False)
     columns: tuple[str, ...]
     traits: Traits = field(repr=False)
+
+    # Which of its rows it keeps on disk.
+    stores_input: ClassVar[bool] = False
+    stores_output: ClassVar[bool] = False
+
+    @property
+    def stores_only_input(self) -> bool:
+        """Whether it keeps its input rows, and no output."""
+        return self.stores_input and not self.stores_output
+
+    @property
+    def stores_only_output(self) -> bool:
+        """Whether it keeps its output rows, and no input."""
+        return self.stores_output and not self.stores_input
 
     @property
     def sources(self) -> tuple["Node", ...]:
@@ -272,6 +286,9 @@ class Recompute(Node):
     has_dense_ranks: bool = field(default=False, repr=False)
     qualify: str = field(default="", repr=False)
 
+    stores_input: ClassVar[bool] = True
+    stores_output: ClassVar[bool] = True
+
     @property
     def description(self) -> str:
         """What it does, for people."""
@@ -355,6 +372,8 @@ class Fold(Total):
     width_us: int
     mapping: Map | None
 
+    stores_input: ClassVar[bool] = False
+
     @property
     def arguments(self) -> list[str]:
         """The columns that its partials read."""
@@ -371,6 +390,8 @@ class Accumulate(Total):
 
     can_subtract: bool
 
+    stores_input: ClassVar[bool] = False
+
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Distinct(Accumulate):
@@ -381,6 +402,8 @@ class Distinct(Accumulate):
 class Reduce(Total):
     """A total that runs its statement, but stores only its output. An erasure makes it read its input again."""
 
+    stores_input: ClassVar[bool] = False
+
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Merge(Recompute):
@@ -388,6 +411,8 @@ class Merge(Recompute):
 
     groups: tuple[str, ...]
     partials: Mapping[str, Partial]
+
+    stores_output: ClassVar[bool] = False
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -409,6 +434,8 @@ class RunningWindow(Recompute):
 class Leaders(Recompute):
     """A top N by rank that stores only its output. An erasure makes it read its input again."""
 
+    stores_input: ClassVar[bool] = False
+
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class ClockFilter(Recompute):
@@ -423,6 +450,8 @@ class ClockFilter(Recompute):
     clock: str
     bounds: Mapping[str, str]
     flag: str = ""
+
+    stores_output: ClassVar[bool] = False
 
     @property
     def condition(self) -> str:
@@ -439,10 +468,14 @@ class KeptEvents(Recompute):
 
     record_key: str | None
 
+    stores_input: ClassVar[bool] = False
+
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class DeltaJoin(Join):
     """A join on equal keys. It stores only its inputs, and joins the changes of each with the rows of the other."""
+
+    stores_output: ClassVar[bool] = False
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

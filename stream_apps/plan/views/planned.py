@@ -8,7 +8,6 @@ from typing import Any, Literal
 
 from fluvial.base.formats.division import Division
 from fluvial.base.results.layout import RESERVED_PREFIX, ViewLayout
-from fluvial.errors import PipelineError
 from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.declare.sql.functions import restore_names
@@ -419,10 +418,10 @@ def derive_layout(view: PlannedView) -> ViewLayout:
     """
     for column in view.columns:
         if column.name.lower().startswith(RESERVED_PREFIX):
-            raise PipelineError(
-                f"{view.declared.location}: view {view.name} has a column {column.name}, but names that begin with "
+            view.declared.location.refuse(
+                f"view {view.name} has a column {column.name}, but names that begin with "
                 f"{RESERVED_PREFIX} are reserved",
-                hint="give it another name with AS",
+                "give it another name with AS",
             )
     if view.declared_layout:
         return view.declared_layout

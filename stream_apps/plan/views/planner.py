@@ -111,7 +111,7 @@ def plan_view(
         planned = plan_first_versions()
     except ClockError as error:
         advice = advise_saved_query(view, _add_views(planner, upstream, {}))
-        raise ClockError(error.message, hint=advice or error.hint) from None
+        raise ClockError.at(error.location, error.problem, advice or error.hint) from None
     except NotDivisibleError:
         planned = None
     if planned is not None:

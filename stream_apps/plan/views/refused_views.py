@@ -5,15 +5,19 @@ from itertools import pairwise
 from typing import TypeVar
 
 from fluvial.errors import PipelineError
-from fluvial.stream_apps.declare.sql.definitions import Location, View
-from fluvial.stream_apps.declare.sql.problems import Problems
+from fluvial.stream_apps.declare.sql.definitions import LocatedError, Location, View
+from fluvial.stream_apps.declare.sql.problems import Problems, find_location
 from fluvial.stream_apps.declare.sql.tokens import tokenize
 
 Outcome = TypeVar("Outcome")
 
 
-class ViewTooLargeError(PipelineError):
+class ViewTooLargeError(LocatedError):
     """An error that ends the planning: the views that such a view reads may be just within the limits, and take long to plan."""
+
+
+class ViewCycleError(LocatedError):
+    """Views read each other in a cycle. The message names all of them."""
 
 
 class RefusedViews:
@@ -23,7 +27,7 @@ class RefusedViews:
         self.problems = Problems()
         self._views = views
         self._names: set[str] = set()
-        self._places: set[str] = set()
+        self._places: set[Location | str] = set()
         self._words: dict[str, set[str]] = {}
 
     def run(self, views: Iterable[View], start: Callable[[], Callable[[View], Outcome]]) -> dict[str, Outcome]:
@@ -47,7 +51,7 @@ class RefusedViews:
 
     def _refuse(self, view: View, error: PipelineError) -> None:
         # The mistake may be in a saved query, whose error names each reader.
-        place = error.message.partition(": ")[0]
+        place = find_location(error) or error.message
         if place not in self._places:
             self._places.add(place)
             self.problems.add(error)

@@ -16,6 +16,7 @@ from fluvial.stream_apps.plan.views.binding import bind_view
 from fluvial.stream_apps.plan.views.complexity import naming_reader
 from fluvial.stream_apps.plan.views.references import Reference, find_references
 from fluvial.stream_apps.plan.views.refusals import IMPORT_HINT
+from fluvial.stream_apps.plan.views.refused_views import ViewCycleError
 from fluvial.stream_apps.plan.views.table_schemas import sql_name, topic_table
 
 _FILE = re.compile(r"/|\.(csv|tsv|parquet|\w*json\w*|gz|xlsx|\w*db)$")
@@ -33,7 +34,8 @@ class ResolvedView:
 def refuse_cycle(reference: Reference, readers: Sequence[str], name: str) -> NoReturn:
     """Raise a `PipelineError` for a reference to one of some views, each of which reads the next."""
     cycle = " reads ".join([*readers[readers.index(name) :], name])
-    reference.location.refuse(f"a cycle of views: {cycle}", "read a table, or use WITH RECURSIVE in one view")
+    hint = "read a table, or use WITH RECURSIVE in one view"
+    raise ViewCycleError.at(reference.location, f"a cycle of views: {cycle}", hint) from None
 
 
 def list_source_columns(graph: GraphDraft) -> dict[str, list[str]]:

@@ -19,7 +19,6 @@ from fluvial.stream_apps.checkpoints.frozen_states import (
     read_complete_from,
 )
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
-from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.contents import describe_contents
 from fluvial.stream_apps.plan.views.expiry.cutoffs import NodeCutoffs
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import FirstStatefulNode
@@ -114,7 +113,7 @@ class FrozenState:
             scopes += [self._drop_id(mark, column) for column in id_columns]
             for store in self.runner.stores:
                 store.purge()
-        if name_stored_rows(node) == "output":
+        if node.stores_only_output:
             dataflow, of_removals = self._open_copy()
             self._feed(dataflow, [with_sign(removals, ADDED)], self._dataflow.memory_mb)
             for rows in of_removals.stores[-1].scan():

@@ -7,7 +7,6 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import Mask
-from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff, NodeCutoffs
 from fluvial.stream_apps.plan.views.nodes import POSITION, SCOPE, Access, Node, Reach
 from fluvial.stream_apps.views.nodes.reach import find_needed
@@ -19,9 +18,8 @@ from fluvial.stream_apps.views.storage.store import Store
 
 def expire_rows(node: Node, stores: Sequence[Store], cutoffs: NodeCutoffs) -> None:
     """Apply the cutoffs to the stores of a node that is not dirty."""
-    stored = name_stored_rows(node) or ""
-    limited = list(zip(stores, cutoffs.inputs, strict=False)) if "input" in stored else []
-    if "output" in stored:
+    limited = list(zip(stores, cutoffs.inputs, strict=False)) if node.stores_input else []
+    if node.stores_output:
         limited.append((stores[-1], cutoffs.output))
     limited += [(store, one) for store in stores for one in cutoffs.frozen if one.column in store.schema.names]
     for store, cutoff in dict.fromkeys(limited):

@@ -1,7 +1,7 @@
 """The private folder of a process in `worker.view_cache_dir`, and what earlier processes have left there.
 
 A process locks its folder, and the system releases the lock when the process dies. The next process removes a folder without a
-lock, but a persistent one stays until a worker has taken the files that it can use.
+lock. A persistent one stays until a worker has taken the files that it can use.
 """
 
 import fcntl

@@ -198,7 +198,7 @@ def test_plain_progress_rarely_repeats_messages_with_other_numbers(
         for n in range(25, 0, -1):
             report(ProgressUpdate("worker", f"{n:,} records to go"))
             now += 1.0
-        report(ProgressUpdate("worker", "ready: caught up"))
+        report(ProgressUpdate.finished("worker", "caught up"))
     messages = [line.partition("] ")[2] for line in capsys.readouterr().err.splitlines()]
     assert messages == [f"worker: {n} records to go" for n in (25, 15, 5)] + ["worker: ready: caught up"]
 

@@ -23,6 +23,12 @@ class ProgressUpdate:
     message: str
     done: int = 0
     total: int = 0
+    is_finished: bool = False
+
+    @classmethod
+    def finished(cls, subject: str, outcome: str) -> "ProgressUpdate":
+        """Return the last report about a subject."""
+        return cls(subject, f"ready: {outcome}", is_finished=True)
 
 
 ReportProgress = Callable[[ProgressUpdate], None]
@@ -58,7 +64,7 @@ class ProgressMeter:
         """Report the end, with the average rate."""
         seconds = self.seconds
         rate = f", {self.done / seconds:,.0f}/s" if seconds > REPORT_SECONDS else ""
-        self._report(ProgressUpdate(self._subject, f"ready: {self.done:,} {self._unit}{rate}"))
+        self._report(ProgressUpdate.finished(self._subject, f"{self.done:,} {self._unit}{rate}"))
 
     @property
     def seconds(self) -> float:
@@ -86,17 +92,17 @@ def format_duration(seconds: float) -> str:
 
 
 class ProgressMetrics:
-    """Forwards the steps of a long command, and keeps the progress of each as metrics."""
+    """Forwards the reports of a long command, and keeps the progress of each subject as metrics."""
 
     def __init__(self, report: ReportProgress) -> None:
         self._report = report
         self._steps: dict[tuple[str, ...], ProgressUpdate] = {}
 
     def __call__(self, step: ProgressUpdate) -> None:
-        """Forward and record one step."""
+        """Forward and record one report."""
         if step.total:
             self._steps[(step.subject,)] = step
-        elif (known := self._steps.get((step.subject,))) and step.message.startswith("ready"):
+        elif (known := self._steps.get((step.subject,))) and step.is_finished:
             self._steps[(step.subject,)] = replace(known, done=known.total)
         self._report(step)
 

@@ -74,7 +74,7 @@ def _fetch(packages: PackageSet, folder: Path, report: ReportProgress) -> None:
             lines = error.stderr.strip().splitlines() or [f"exit code {error.returncode}"]
             reasons += [f"\n  {line.strip()}" for line in lines[-4:]]
         else:
-            report(ProgressUpdate(packages.extra, f"ready: {packages.module} is in the cache"))
+            report(ProgressUpdate.finished(packages.extra, f"{packages.module} is in the cache"))
             return
     raise FluvialError(
         mask_credentials(f"cannot download {packages.module}, which this command needs:{''.join(reasons)}"),

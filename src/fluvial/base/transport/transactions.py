@@ -68,7 +68,7 @@ class TransactionalProducerThread(ProducerThread):
         self._statistics = ""
 
     def expire(self, chunk: DeliveryChunk) -> None:
-        """Leave the expiry to librdkafka: after an expired record, the transaction cannot be committed, so nothing counts twice."""
+        """Leave the expiry to librdkafka. The transaction then cannot be committed, so nothing counts twice."""
 
     def initialize(self) -> asyncio.Future[None]:
         """Fence earlier producers with the same id, and wait until their last transaction has ended."""

@@ -55,17 +55,20 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
     digests = list_deployed_digests(view, deployed)
     view = view.as_deployed(digests)
     stored = deployed.description(view.name)
-    reasons = []
+    reasons = sorted({change for digest in digests if (change := describe_duckdb_change(digest, view.digest))})
     if not all(map(view.matches, digests)):
-        reasons = ["it replaces a pipeline"] if "window" in stored else describe_changes(stored, describe_view(view))
-    duckdb_changes = {change for digest in digests if (change := describe_duckdb_change(digest, view.digest))}
-    if duckdb_changes:
-        reasons = sorted(duckdb_changes) + [reason for reason in reasons if reason != _UNDESCRIBED]
-    if reasons == [_UNDESCRIBED] and view.oldest_version > 1:
-        reasons = ["its deployed plan needs the events that the retention lets expire"]
-    if stored and reasons == [_UNDESCRIBED]:
-        reasons = ["its plan differs from the one that the workers have computed, as it can after an upgrade"]
+        reasons += ["it replaces a pipeline"] if "window" in stored else _list_differences(stored, describe_view(view))
+        reasons = reasons or [_explain_other_plan(view, stored)]
     return reasons + find_state_failures(view, deployed)
+
+
+def _explain_other_plan(view: PlannedView, stored: Mapping[str, str]) -> str:
+    """Return why the digest of a view differs although no part of its description does."""
+    if view.oldest_version > 1:
+        return "its deployed plan needs the events that the retention lets expire"
+    if stored:
+        return "its plan differs from the one that the workers have computed, as it can after an upgrade"
+    return _UNDESCRIBED
 
 
 def list_deployed_digests(view: PlannedView, deployed: Deployed) -> set[str]:
@@ -158,6 +161,10 @@ def rekey_changes(rekey: PlannedRekey, deployed: Deployed) -> list[str]:
 
 def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> list[str]:
     """Return the differences between two descriptions of a pipeline that are known to differ."""
+    return _list_differences(stored, declared) or [_UNDESCRIBED]
+
+
+def _list_differences(stored: Mapping[str, str], declared: Mapping[str, str]) -> list[str]:
     changes = []
     for part in dict.fromkeys([*declared, *stored] if stored else []):
         before = stored.get(part)
@@ -170,7 +177,7 @@ def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> 
             changes.append(f"{part} is new: {after}" if before is None else f"{part} is removed")
         else:
             changes.append(f"{part} changes from {before} to {after}")
-    return changes or [_UNDESCRIBED]
+    return changes
 
 
 def lost_checkpoints(topic: str, deployed: Deployed) -> tuple[str, bool] | None:

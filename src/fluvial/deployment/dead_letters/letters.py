@@ -44,6 +44,17 @@ class DeadLetterError(FluvialError):
     """A dead letter cannot be found, read or sent again."""
 
 
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """Why a dead letter would fail again. Those of one ``kind`` are counted together."""
+
+    kind: str
+    detail: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.kind}: {self.detail}" if self.detail else self.kind
+
+
 @dataclass(frozen=True, slots=True, order=True)
 class RecordId:
     """The record of a dead letter. The timestamp (epoch ms) distinguishes topics that were recreated under one name."""
@@ -85,11 +96,14 @@ class StoredDeadLetter:
         return self.record, self.error_message if self.is_report else ""
 
     @property
-    def unsendable_reason(self) -> str | None:
+    def unsendable_reason(self) -> Failure | None:
         """Why it has no record that could be sent again, if so."""
         if self.is_report:
-            return f"aggregate, {self.error_type}: it only reports a row that a view leaves out; correct the view, and discard it"
-        return TOO_LARGE_TO_KEEP if self.left_out else None
+            return Failure(
+                f"aggregate, {self.error_type}",
+                "it only reports a row that a view leaves out; correct the view, and discard it",
+            )
+        return Failure(TOO_LARGE_TO_KEEP) if self.left_out else None
 
     @property
     def attempts(self) -> int:

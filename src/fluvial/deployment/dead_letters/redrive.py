@@ -25,6 +25,7 @@ from fluvial.deployment.dead_letters.letters import (
     DeadLetterLog,
     DeadLetterSummary,
     Deduplicator,
+    Failure,
     Resolution,
     StoredDeadLetter,
     TopicConfigs,
@@ -75,7 +76,7 @@ class RedriveOutcome:
 class DeadLetterChecker(Protocol):
     """Checks whether dead letters of one topic would fail again; see `DeadLetterCheck`."""
 
-    def failures(self, letters: Sequence[StoredDeadLetter]) -> Sequence[str | None]: ...
+    def failures(self, letters: Sequence[StoredDeadLetter]) -> Sequence[Failure | None]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,9 +140,8 @@ def sendable(
     for batch in in_batches(within_attempts(), size):
         reasons = rules.check.failures(batch) if rules.check else [x.unsendable_reason for x in batch]
         for reason in filter(None, reasons):
-            error = reason.partition(":")[0]
-            count, example = outcome.failing.get(error, (0, reason))
-            outcome.failing[error] = count + 1, example
+            count, example = outcome.failing.get(reason.kind, (0, str(reason)))
+            outcome.failing[reason.kind] = count + 1, example
         good = [x for x, reason in zip(batch, reasons, strict=True) if reason is None]
         if good:
             yield good

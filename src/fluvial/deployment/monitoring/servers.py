@@ -55,7 +55,6 @@ KAFKA_STEP_SECONDS = 0.3
 CASSANDRA_OPTIONS = bytes([5, 0, 0, 0, 5, 0, 0, 0, 0])
 CASSANDRA_ANSWER = 0x80
 OTHER_SERVER = "another kind of server answers at this address"
-NO_ANSWER = "no answer within"
 # How long `fluvial status` and `fluvial doctor` wait for a slow server.
 TIMEOUT_SECONDS = 20.0
 SLOW_HINT = "check the load of its machine, and the network"
@@ -75,11 +74,8 @@ class Unreachable:
     address: str
     reason: str
     settings: str
-
-    @property
-    def is_timeout(self) -> bool:
-        """Whether the server may only be slow."""
-        return self.reason.startswith(NO_ANSWER)
+    # The server may only be slow.
+    is_timeout: bool = False
 
     def __str__(self) -> str:
         return f"{SERVER_NAMES[self.server]} at {self.address} ({self.reason})"
@@ -92,6 +88,10 @@ class _Failure(Exception):
         super().__init__(reason)
         self.reason = reason
         self.settings = settings
+
+
+class _Timeout(_Failure):
+    """An attempt got no answer in time."""
 
 
 def require(settings: Settings, servers: Iterable[Server], slow_seconds: float = 0.0) -> None:
@@ -177,7 +177,9 @@ def _unreachable(settings: Settings, server: Server, failure: _Failure) -> Unrea
             else f"the address in {cassandra.secure_connect_bundle}"
         ),
     }[server]
-    return Unreachable(server, address, failure.reason, failure.settings or ADDRESSES[server])
+    return Unreachable(
+        server, address, failure.reason, failure.settings or ADDRESSES[server], isinstance(failure, _Timeout)
+    )
 
 
 def _attempts(settings: Settings, server: Server) -> Iterator[Attempt]:
@@ -219,7 +221,7 @@ def _probe(
 
 
 def _no_answer(seconds: float) -> _Failure:
-    return _Failure(f"{NO_ANSWER} {seconds:g} s")
+    return _Timeout(f"no answer within {seconds:g} s")
 
 
 def _of_socket(error: OSError) -> _Failure:

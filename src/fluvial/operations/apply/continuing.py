@@ -150,7 +150,7 @@ class ContinuedViews:
             for topic, plan in self._plans.items():
                 letters = encode_output(StageOutput(dead=self._source.rows.letters[topic]), plan, writers, {})
                 await asyncio.gather(*await publish_output(letters, publisher))
-        self._report(ProgressUpdate(self._source.title, "ready: the rows of its views are published"))
+        self._report(ProgressUpdate.finished(self._source.title, "the rows of its views are published"))
 
     async def _publish_view(self, view: PlannedView, writers: TopicEncoders, publisher: Publisher) -> None:
         """Each part is read and encoded while the one before is published."""

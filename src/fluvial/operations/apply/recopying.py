@@ -112,7 +112,7 @@ class Recopying:
             converter = new_converter(self._settings, self._catalog, registry, self._topic).without_erased(erased)
             asyncio.run(self._copy(converter, new_letter_writer(registry, self._topic.name)))
         self._encodings = converter.encodings
-        self._report(ProgressUpdate(self._topic.name, "ready: copied"))
+        self._report(ProgressUpdate.finished(self._topic.name, "copied"))
 
     def release(self) -> None:
         """Let copiers with the current declaration continue the new copy."""

@@ -321,7 +321,7 @@ class Application:
                 f"table {table} has got rows that break {', '.join(counts.invalid_rows)} since the plan was made",
                 hint="run `fluvial apply` again: it asks before it removes them. To keep them, first undo the edit",
             )
-        self._report(ProgressUpdate(TABLE_PREFIX + table, "ready: its rows fit the declaration"))
+        self._report(ProgressUpdate.finished(TABLE_PREFIX + table, "its rows fit the declaration"))
 
     def _clean_up(self) -> None:
         """Delete unused seeds, and the files of dropped tables. Each run does so, in case another was interrupted."""
@@ -422,7 +422,7 @@ class Application:
             self._restore_frozen_rows(view)
         held_views = self._list_held_views()
         self._alter_tables([one.name for one in results if one.name not in held_views], self._plan.dropped_tables)
-        self._report(ProgressUpdate("tables", "ready: as declared"))
+        self._report(ProgressUpdate.finished("tables", "as declared"))
 
     def _alter_tables(self, names: Sequence[str], dropped_names: Sequence[str] = ()) -> None:
         if not names and not dropped_names:

@@ -291,7 +291,7 @@ class TableSeeding:
         shape = TopicShape("" if self._gets_new_log else self._former.log.topic_id, self._partition_count)
         stages = (self._begin_views(partition, forks) for partition in partitions)
         offsets = _write_seeds(self._settings, number, shape, stages)
-        self._report(ProgressUpdate(self._step.name, "ready: the workers can begin with its rows"))
+        self._report(ProgressUpdate.finished(self._step.name, "the workers can begin with its rows"))
         names = [*forks, *([self._step.name] if recipe.is_recorded else [])]
         ends = self._former.log.end_offsets
         return {

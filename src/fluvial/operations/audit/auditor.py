@@ -407,7 +407,7 @@ class Auditor:
                 f"the sink is {rows:,} rows behind the result topics",
                 hint="wait until it has caught up, or increase --wait",
             )
-        self._report(ProgressUpdate("sink", f"ready: {f'{rows:,} rows not written yet' if rows else 'no lag'}"))
+        self._report(ProgressUpdate.finished("sink", f"{f'{rows:,} rows not written yet' if rows else 'no lag'}"))
         return {t: [p for p in behind if p.topic == t] for t in topics}
 
     def _replays(self, session: Any, pipeline: PlannedPipeline) -> list[ReplayRecord]:

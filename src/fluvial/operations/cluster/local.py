@@ -170,7 +170,7 @@ class Starter:
                 f"{server.name} is not ready after {seconds}: {e}{quote_log(log)}", hint=f"see its log {log}"
             ) from None
         classes.save()
-        self.report(ProgressUpdate(server.name, f"ready after {time.monotonic() - started:.1f} s"))
+        self.report(ProgressUpdate(server.name, f"ready after {time.monotonic() - started:.1f} s", is_finished=True))
 
     def settle(self, servers: Mapping[str, Server]) -> None:
         """Wait until all brokers have joined, and all nodes see each other.

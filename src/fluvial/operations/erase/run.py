@@ -209,7 +209,7 @@ class Erasure:
         return self._views.finish()
 
     def _erase_alerts_and_reports(self) -> None:
-        """Erase the alerts and reports that views have published since `find`, and the alerts that only now turn out to be the id's."""
+        """Erase the alerts and reports that views have published since `find`, or that only now turn out to be the id's."""
         self._subject = replace(self._subject, computed_alerts=self._views.find_computed_alerts())
         has_alerts = any(view.declared.alert for view in self._views.awaited)
         names = {topic.name for topic in self._topics if topic.has_reports or (topic.is_alerts and has_alerts)}
@@ -278,7 +278,7 @@ class Erasure:
         ]
 
     def _list_checkpoints_of_pipelines(self) -> list[Remaining]:
-        """List the checkpoints of pipelines, which keep the names of keys after all records have expired, and so may have the id."""
+        """List the checkpoints of pipelines. They keep the names of keys whose records have expired, so they may have the id."""
         topic = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
         if self._catalog.pipelines:
             return [Remaining(topic, UNTIL_REPROCESSING)]

@@ -108,7 +108,7 @@ class Services:
             self._settings.clients.sleep(next(pauses))
         self._outdated_patience_seconds = 0.0  # only checkpoints of the new revision count
         if members:
-            self._report(ProgressUpdate("services", "ready: they follow the change"))
+            self._report(ProgressUpdate.finished("services", "they follow the change"))
 
     def wait_for_workers(
         self, progress: RebuildProgress, title: str = "rebuild", written_views: Sequence[str] = ()
@@ -151,7 +151,7 @@ class Services:
                 activity = f"paused: {backlog.pause}"
             self._report(ProgressUpdate(title, f"{backlog.name}: {activity}", backlog.done, backlog.total))
             self._settings.clients.sleep(next(pauses))
-        self._report(ProgressUpdate(title, "ready: the workers have caught up"))
+        self._report(ProgressUpdate.finished(title, "the workers have caught up"))
 
     def correct_alerts(self) -> None:
         """Do what running workers do by themselves: correct the alerts that have waited for rows to be in their tables."""

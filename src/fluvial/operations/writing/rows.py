@@ -5,7 +5,6 @@ Whatever reads stored rows is a query of the `Database`, within its limits.
 """
 
 import json
-import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -33,7 +32,6 @@ _TYPED_SCHEMA = "typed"
 # The same table with JSON instead of structs.
 _JSON_SCHEMA = "untyped"
 _QUERY_RESULT = "query_result"
-_POSITION = re.compile(r"^line \d+, column \d+: ")
 
 
 def compute_inserted_rows(
@@ -106,7 +104,7 @@ def _run_query(query: str, database: Database, options: Options) -> tuple[pa.Tab
         return database.collect(query, replace(options, types="exact"))
     except StatementError as error:
         # The user has not written this text.
-        raise type(error)(_POSITION.sub("", error.message), hint=error.hint) from None
+        raise type(error)(error.problem, hint=error.hint) from None
 
 
 def _connect(zone: str, memory_mb: int) -> Any:

@@ -89,7 +89,7 @@ class NamedAggregates(Mapping[str, Aggregate]):
         )
 
     def over_rows_of(self, upstream: Mapping[str, Aggregate]) -> "NamedAggregates":
-        """Return the aggregates as a rollup: each merges states if it can, and if the column that it reads is of its own class."""
+        """Return the aggregates as a rollup: each merges states if it can, and if it reads a column of its own class."""
 
         def bind(aggregate: Aggregate) -> Aggregate:
             if isinstance(aggregate, Top):

@@ -341,7 +341,11 @@ class ReplayRun:
     def _report_reading(self, progress: ReadProgress) -> None:
         left = progress.total - progress.done
         text = f"{progress.per_second:,.0f} records/s, {left:,} to go, {format_duration(progress.eta_seconds)} left"
-        self._report(ProgressUpdate("read", text if left else "ready: all records", progress.done, progress.total))
+        self._report(
+            ProgressUpdate(
+                "read", text if left else "ready: all records", progress.done, progress.total, is_finished=not left
+            )
+        )
 
 
 async def _cancel(task: "asyncio.Task[Any]") -> None:

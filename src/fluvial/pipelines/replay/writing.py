@@ -64,7 +64,7 @@ async def wait_for_sink(settings: Settings, topic: str, verb: str, report: Repor
     patience = Patience(stalled_seconds=STUCK_SECONDS, memberless_seconds=MEMBERLESS_SECONDS)
     if await GroupProgress(settings.kafka).wait_for_sink(settings.sink.group, [topic], patience, report_step):
         return False
-    report(ProgressUpdate("sink", f"ready: all records of {topic}"))
+    report(ProgressUpdate.finished("sink", f"all records of {topic}"))
     return True
 
 

@@ -476,7 +476,7 @@ class _Reader:
                 raise self._refusal(f"has read {rows:,} rows of {table}", name, scan.estimate_rows())
             yield batch
         if has_reported:
-            self._options.report(ProgressUpdate(table, f"ready: {rows:,} rows read"))
+            self._options.report(ProgressUpdate.finished(table, f"{rows:,} rows read"))
 
     def _refusal(self, what: str, name: str, rows: float) -> TooMuchToReadError:
         source = self._sources[name]

@@ -170,13 +170,14 @@ def located_error(statement: str, error: Node) -> StatementError:
     if extension := explain_missing_extension(message):
         message = extension.problem
         hint = extension.hint
+    problem = message
     if position is not None:
         before = statement[:position].split("\n")
         message = f"line {len(before)}, column {len(before[-1]) + 1}: {message}"
     column = message.partition('Referenced column "')[2].partition('"')[0]
     if column and f'"{column}"' in statement:
         hint = f"if you mean a text, write '{column}': double quotes name a column; DESCRIBE lists the columns"
-    return NotUnderstoodError(message, hint=hint, position=position)
+    return NotUnderstoodError(message, hint=hint, position=position, problem=problem)
 
 
 def nested_too_deeply(position: int | None = None) -> StatementError:

@@ -4,7 +4,6 @@ from fluvial.stream_apps.plan.views.compact.event_paths import has_events
 from fluvial.stream_apps.plan.views.compact.event_values import is_bucket
 from fluvial.stream_apps.plan.views.compact.stored_times import lacks_scope_time
 from fluvial.stream_apps.plan.views.compact.wide_sums import is_wide
-from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.nodes import SUMMARIZING_KINDS, ClockFilter, Join, Recompute, ViewScan, is_time
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.rounded_clocks import moves_in_steps
@@ -15,7 +14,7 @@ def stores_avoidable_events(view: PlannedView) -> bool:
     stateful = [node for node in view.nodes if isinstance(node, Recompute)]
     has_summaries = any(node.kind in SUMMARIZING_KINDS for node in stateful)
     for node in stateful:
-        if "input" not in (name_stored_rows(node) or "") or not any(map(has_events, node.inputs)):
+        if not node.stores_input or not any(map(has_events, node.inputs)):
             continue
         has_bucket = any(is_time(view.types[column]) for column in node.accesses[0].scope)
         has_wide_column = any(is_wide(view.types[column]) for column in node.inputs[0].columns)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from fluvial.base.formats.durations import format_duration
 from fluvial.errors import PipelineError
-from fluvial.stream_apps.declare.sql.definitions import OnExpiry, View
+from fluvial.stream_apps.declare.sql.definitions import LocatedError, OnExpiry, View
 from fluvial.stream_apps.plan.views.compact.choice import find_need, find_suitable_plan
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.plan.views.expiry.event_times import list_freezable_sides
@@ -89,7 +89,7 @@ def _build_refusal(view: PlannedView, offers: Sequence[str], readers: Sequence[s
     if declared.on_expiry:
         problem += f". 'freeze' cannot help, {_explain_unfrozen(part, node)}"
     location = declared.on_expiry_location if declared.on_expiry else declared.location
-    return PipelineError(f"{location}: {problem}", hint="; or ".join(offers))
+    return LocatedError.at(location, problem, "; or ".join(offers))
 
 
 def _describe_need(view: PlannedView, node: Recompute) -> str:

@@ -3,13 +3,21 @@
 from collections.abc import Iterable
 from functools import lru_cache
 
-from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff, NodeCutoffs
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.expiry.links import find_clock_bound, rejects_old_rows
-from fluvial.stream_apps.plan.views.nodes import SUMMARIZING_KINDS, ClockFilter, KeptEvents, Node, Recompute, Scan
+from fluvial.stream_apps.plan.views.nodes import (
+    SUMMARIZING_KINDS,
+    ClockFilter,
+    KeptEvents,
+    Map,
+    Node,
+    Recompute,
+    Scan,
+    find_functions,
+)
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 # The last millisecond of 2023, a Sunday. The current day, week, month and year reach furthest back then.
@@ -68,13 +76,12 @@ class Lifetimes:
 
     def _list_stores(self, node: Node) -> list[tuple[Node, Cutoff | None]]:
         """Return the nodes whose rows a node stores, with their cutoffs."""
-        stored = name_stored_rows(node) or ""
-        if stored == "answers":
+        if isinstance(node, Map) and find_functions(node):  # it stores their answers
             bounds = self.frontiers.bounds[node.inputs[0]]
             return [(node, next((Cutoff(*bound) for bound in bounds.items()), None))]
         cutoffs = self.frontiers.cutoffs.get(node, NodeCutoffs((None,) * len(node.inputs)))
-        inputs = list(zip(node.inputs, cutoffs.inputs, strict=True)) if "input" in stored else []
-        return [*inputs, (node, cutoffs.output)] if "output" in stored else inputs
+        inputs = list(zip(node.inputs, cutoffs.inputs, strict=True)) if node.stores_input else []
+        return [*inputs, (node, cutoffs.output)] if node.stores_output else inputs
 
     def describe(self, node: Node) -> str | None:
         """Return how long a node keeps what follows from expired events; None if it stores nothing of them."""

@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 
 from fluvial.base.transport.deployment import FrozenRows
-from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.bounds import (
     Bounds,
     find_exact_source_bounds,
@@ -72,7 +71,7 @@ def _find_stored(view: PlannedView, node: Recompute, frontiers: Frontiers) -> Bo
     cutoffs = frontiers.cutoffs.get(node, NodeCutoffs(()))
     if cutoffs.frozen:
         return limit_to_unfrozen(None, cutoffs)
-    listed_stores = (cutoffs.output,) if "output" in (name_stored_rows(node) or "") else cutoffs.inputs
+    listed_stores = (cutoffs.output,) if node.stores_output else cutoffs.inputs
     times = [cutoff.time for cutoff in listed_stores if cutoff is not None]
     if not times:
         return None

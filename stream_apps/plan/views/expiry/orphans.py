@@ -9,7 +9,6 @@ No removal will ever arrive for an orphan. So after an erasure, each node must r
 from collections.abc import Collection, Sequence, Set
 from dataclasses import dataclass
 
-from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.expiry.id_copies import IdColumns
 from fluvial.stream_apps.plan.views.nodes import (
@@ -45,7 +44,7 @@ def plan_orphan_removal(node: Node, id_columns: IdColumns, frontiers: Frontiers)
         return None
     keys = [set(access.scope) & columns for access, columns in zip(node.accesses, by_input, strict=True)]
     has_dropped_input = node in frontiers.cutoffs
-    needs_output = name_stored_rows(node) == "output" or (has_dropped_input and isinstance(node, RunningWindow))
+    needs_output = node.stores_only_output or (has_dropped_input and isinstance(node, RunningWindow))
     has_summaries = isinstance(node, Total) and bool(node.event_times)
     if (needs_output or has_summaries) and (stored_keys := keys[0].intersection(_list_stored_output(node))):
         return ResetGroups(stored_keys)

@@ -10,7 +10,7 @@ def test_steps_are_forwarded_and_kept_as_metrics() -> None:
     steps(ProgressUpdate("compare", "with the table"))
     done, goal = steps.collect()
     assert (done.samples, goal.samples) == ({("read",): 5}, {("read",): 10})
-    steps(ProgressUpdate("read", "ready: 10 records"))
+    steps(ProgressUpdate.finished("read", "10 records"))
     done, goal = steps.collect()
     assert (done.samples, goal.samples) == ({("read",): 10}, {("read",): 10})
     assert len(reported) == 3

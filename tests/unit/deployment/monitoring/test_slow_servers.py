@@ -16,7 +16,7 @@ from fluvial.operations import doctor
 from fluvial.settings import Settings
 from support.running_sink import CATALOG
 
-SILENT = Unreachable("kafka", "broker", "no answer within 4 s", "kafka.brokers")
+SILENT = Unreachable("kafka", "broker", "no answer within 4 s", "kafka.brokers", is_timeout=True)
 REFUSED = Unreachable("kafka", "broker", "connection refused", "kafka.brokers")
 
 

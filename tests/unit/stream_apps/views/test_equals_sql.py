@@ -9,7 +9,6 @@ from zlib import crc32
 
 import pytest
 
-from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.lifetimes import SAMPLE_CLOCK_MS
@@ -41,7 +40,7 @@ def list_digests(view):
 
 
 def allows_retention(step):
-    return name_stored_rows(step.node) == "output" or any(list_links(step.node, step.part.types))
+    return step.node.stores_only_output or any(list_links(step.node, step.part.types))
 
 
 def check_rebuild_keeps_history(view):

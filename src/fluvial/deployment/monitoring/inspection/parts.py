@@ -10,6 +10,7 @@ from fluvial.deployment.monitoring.observations import Problem
 from fluvial.deployment.monitoring.problems import join_names
 from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS, table_sizes
 from fluvial.deployment.provision.topics import topic_specs
+from fluvial.errors import MissingTopicError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.plan.graph import Catalog
@@ -24,7 +25,7 @@ def check_topics(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
         more = f" ({len(missing) - 1} more like it)" if len(missing) > 1 else ""
         reason = admin.explain_missing(missing[0])
         is_deployed = settings.kafka.topic(deployment_topic(settings.worker.group)) in existing
-        remedy = APPLY_HINT if is_deployed and "does not exist" in reason.message else reason.hint
+        remedy = APPLY_HINT if is_deployed and isinstance(reason, MissingTopicError) else reason.hint
         yield Problem(reason.message + more, remedy, "services cannot read or write it", "topics", "error")
     for copy in catalog.external_topics(settings.worker.pipelines):
         if copy.source and copy.source.topic not in existing:

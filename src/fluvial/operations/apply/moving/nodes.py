@@ -30,7 +30,6 @@ from fluvial.operations.apply.moving.stores import (
     spread_store,
 )
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.bounds import Bounds
 from fluvial.stream_apps.plan.views.nodes import (
     ID,
@@ -191,7 +190,7 @@ class PartMove:
         if output_key is not None and set(output_key) <= set(targets[0].stores[-1].schema.names):
             by_output = partial(self._choose_by_key, node.traits.place, output_key)
         self._divide_arrays(_ARRAYS_BY_SCOPE, sources, targets, choose_without_key)
-        stores_input = name_stored_rows(node) != "output"
+        stores_input = not node.stores_only_output
         for side in range(len(targets[0].stores)):
             choose = by_input[side] if stores_input and side < len(node.inputs) else by_output
             source_stores = [runner.stores[side] for runner in sources]

@@ -9,7 +9,6 @@ import pyarrow as pa
 
 from fluvial.operations.apply.moving.differences import PlacedRows, divide_rows, read_difference
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.plan.views.costs import name_stored_rows
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.nodes import (
     ID,
@@ -207,7 +206,7 @@ class Part:
         node = self.view.nodes[number]
         before = since.list_runners(number)[partition]
         after = self.list_runners(number)[partition]
-        if name_stored_rows(node) != "input":
+        if not node.stores_only_input:
             yield from read_difference(before.stores[-1], after.stores[-1])
             return
         fork = since.fork_runner(number, partition)

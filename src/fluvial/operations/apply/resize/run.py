@@ -172,7 +172,7 @@ class Resize:
 
     def _wait_for_services(self) -> None:
         self._services.wait_until_reloaded(self._services.members(), self.deployment.revision)
-        self._report(ProgressUpdate("resize", "ready: the workers continue"))
+        self._report(ProgressUpdate.finished("resize", "the workers continue"))
 
 
 class _Move:

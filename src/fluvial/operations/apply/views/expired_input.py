@@ -25,11 +25,20 @@ from fluvial.stream_apps.plan.views.nodes import Node, ViewScan
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.traversal import list_nodes
 
-_LOST_SHARE = "the share of the expired events of"
 EXPIRED_EVENTS = (
     "events that have expired. To keep its results, leave it as it is, and declare the new query as another view. "
     "`fluvial apply --incomplete` computes it without them"
 )
+
+
+class _LostShare(str):
+    """The loss in a `Change` which says that computed rows lack their expired events."""
+
+    __slots__ = ()
+
+    @classmethod
+    def of(cls, events: str, columns: str, rows: str) -> "_LostShare":
+        return cls(f"the share of the expired events of {events} in {columns}, {rows}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,10 +264,10 @@ class ExpiredInput:
         losses = dict.fromkeys(self._list_missed_changes(), "")
         frozen = self.frozen_rows
         if self.lacks_events:
-            losses[f"{_LOST_SHARE} {self._events} in all columns, {self._locate(counts)}"] = self._need
+            losses[_LostShare.of(self._events, "all columns", self._locate(counts))] = self._need
         elif harmed := self._list_harmed_columns(self.lacks):
             events = self._describe_events(harmed)
-            losses[f"{_LOST_SHARE} {events} in {_name_columns(harmed)}, {self._locate(counts)}"] = self._need
+            losses[_LostShare.of(events, _name_columns(harmed), self._locate(counts))] = self._need
         if frozen is not None and not self.keeps_frozen_rows(table):
             count = f": {counts.describe_frozen_rows()}" if counts else ""
             losses[f"{_describe_rows(frozen)}, whose events have expired{count}"] = self._need
@@ -285,7 +294,7 @@ class ExpiredInput:
 
     def require_planned(self, change: Change) -> None:
         """Raise a `ChangeError` if a rebuilt view would lack events or miss changes, which its plan has not shown."""
-        is_lack_shown = any(loss.startswith(_LOST_SHARE) for loss in change.losses)
+        is_lack_shown = any(isinstance(loss, _LostShare) for loss in change.losses)
         has_new_lack = (self.lacks_events or self._list_harmed_columns(self.lacks)) and not is_lack_shown
         misses_changes = self._outdated_rows or self._has_changing_frozen_rows
         if change.action != "add" and (has_new_lack or (misses_changes and not change.losses)):

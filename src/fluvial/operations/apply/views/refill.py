@@ -108,7 +108,7 @@ def _write_history(settings: Settings, catalog: Catalog, refill: Refill, report:
             return f"rows of {refill.view} that were written again: {writer.row_count:,}{rejections}"
 
         note = asyncio.run(write())
-    report(ProgressUpdate(refill.view, "ready: its rows are written"))
+    report(ProgressUpdate.finished(refill.view, "its rows are written"))
     return note
 
 

@@ -46,7 +46,7 @@ def save_tables(
         open_checkpoints(settings).refuse_outdated_storage()  # it may have been moved during a rebuild
         report(ProgressUpdate(view.name, "saving its rows in storage.url"))
         retry_if_replaced(partial(_save_table, settings, storage, view.layout))
-        report(ProgressUpdate(view.name, "ready: its rows are saved"))
+        report(ProgressUpdate.finished(view.name, "its rows are saved"))
 
 
 def save_optional_table(settings: Settings, storage: FileStorage, layout: ViewLayout, report: ReportProgress) -> None:
@@ -59,7 +59,7 @@ def save_optional_table(settings: Settings, storage: FileStorage, layout: ViewLa
             report(ProgressUpdate(layout.name, "saving its rows in storage.url"))
             history.folder.is_optional = True
             _replace_by_table(settings, history, layout)
-            report(ProgressUpdate(layout.name, "ready: its rows are saved"))
+            report(ProgressUpdate.finished(layout.name, "its rows are saved"))
 
     retry_if_replaced(save)
 

@@ -113,7 +113,7 @@ class ScannedRows:
                     segments[partition].append(Segment(self._workspace, serialize_rows(own_rows)))
                 row_count += len(rows)
                 self._report(ProgressUpdate(view.name, f"reading its rows for the views over it: {row_count:,}"))
-            self._report(ProgressUpdate(view.name, "ready: the views over it have its rows"))
+            self._report(ProgressUpdate.finished(view.name, "the views over it have its rows"))
             self._segments[key] = segments
         return self._segments[key]
 

@@ -57,7 +57,6 @@ _EMPTY_LISTS = {
     "COLLATION",
     "TRIGGERS",
 }
-_PLACE = re.compile(r"^line \d+, column \d+: ")
 _ONLY_DUCKDB = (
     "the statement is not valid in MySQL's dialect, so it has DuckDB's functions and order of nulls; "
     "SET sql_dialect = 'duckdb' selects these for all statements"
@@ -200,12 +199,12 @@ class ClientSession(Session):  # type: ignore[misc]
         except ApiError as error:
             if not isinstance(error.__cause__, NotUnderstoodError):
                 raise
-            as_mysql = _PLACE.sub("", error.message)
+            as_mysql = error.__cause__.problem
         # It has no meaning in MySQL's dialect, so DuckDB's is its only one.
         try:
             rows = await self._select(translation.Translation(call.statement), call)
         except ApiError as error:
-            if not isinstance(error.__cause__, NotUnderstoodError) or as_mysql in (None, _PLACE.sub("", error.message)):
+            if not isinstance(error.__cause__, NotUnderstoodError) or as_mysql in (None, error.__cause__.problem):
                 raise
             raise ApiError("bad-sql", f"as MySQL: {as_mysql}\nas DuckDB: {error.message}") from None
         self.warnings.append(_ONLY_DUCKDB)

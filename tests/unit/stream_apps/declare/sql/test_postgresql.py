@@ -161,7 +161,7 @@ def test_column_is_stored_like_a_plain_one(written, plain, warning):
     table, plain_table = (read_table(f"CREATE TABLE t (id INT PRIMARY KEY, a {text})") for text in (written, plain))
     assert table_schema(table) == table_schema(plain_table)
     assert TableStep(table).declaration_digest == TableStep(plain_table).declaration_digest
-    assert [warning in text for text in table.warnings] == [True] * bool(warning)
+    assert [warning in str(one) for one in table.warnings] == [True] * bool(warning)
 
 
 def test_database_of_change_data_enforces_its_own_constraints():

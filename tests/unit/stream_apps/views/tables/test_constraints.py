@@ -217,7 +217,7 @@ def test_deletions_pass_checks_and_take_no_default_version():
     schema = table_schema(table)
     values = encode_table_rows([{"id": 1, TOMBSTONE: True}, {"id": 1, "gone": True}], schema, 1).values.tolist()
     assert [row["v"] for row in rows_of(table, decode(table, [*values, None], [b"1"] * 3))] == [None] * 3
-    assert "needs its own version" in table.warnings[0]
+    assert "needs its own version" in table.warnings[0].text
     with pytest.raises(InvalidEventsError, match=r"a: fails CHECK \(a IS NOT NULL\)"):
         encode_table_rows([{"id": 1}], schema, 1)
 
