@@ -19,8 +19,9 @@ class TaskWatch:
                 await work()
                 self.runs[name] += 1
 
-            self.runs[name] += 0
             repeat(tasks, name, min(seconds, max_seconds), work_and_count, consequence)
+            if name not in tasks._omitted_names:
+                self.runs[name] += 0
 
         monkeypatch.setattr(BackgroundTasks, "repeat", repeat_faster)
         monkeypatch.setattr(Housekeeping, "_note_failure", lambda _, *failure: self.failures.append(failure))

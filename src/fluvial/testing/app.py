@@ -101,7 +101,7 @@ class SimulatedApp:
         groups: Callable[[str], Group],
         fetching: FetchConditions,
         group: str,
-        _: KafkaSettings,
+        settings: KafkaSettings,
         *,
         topics: Sequence[BatchTopic],
         positions: Positions | None = None,
@@ -111,6 +111,7 @@ class SimulatedApp:
         gaps: GapPolicy | None = None,
         **_ignored: Any,
     ) -> None:
+        self._settings = settings
         self._gaps = gaps or GapPolicy()
         self._process = process
         self._kafka = kafka
@@ -290,7 +291,7 @@ class SimulatedApp:
         elif self.assigned:
             positions |= await self._positions(OrderedPartitions(self.assigned))
         bounds = {tp: self._kafka.bounds(tp.topic, tp.partition) for tp in positions}
-        for tp, at in (await start_offsets(positions, bounds, self._gaps, KafkaSettings())).items():
+        for tp, at in (await start_offsets(positions, bounds, self._gaps, self._settings)).items():
             self.prefixes[tp] = FinishedPrefix(at)
         if self.pauses is not None:
             self.pauses.restore({tp: read_notes(self._group.notes.get(tp, "")).bad_range for tp in positions})

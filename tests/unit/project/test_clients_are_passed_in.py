@@ -38,7 +38,7 @@ OPENERS = {
     "file_client_at": ("operations/doctor/profiles.py",),
 }
 # New settings have the real clients, so only the entries of a process create any.
-ENTRIES = ("settings/", "cli/", "library/", "testing/", "services/worker.py")
+ENTRIES = ("settings/", "cli/", "library/", "testing/simulation.py", "services/worker.py")
 SETTINGS_SOURCES = {
     "Settings": ENTRIES,
     "load_settings": ENTRIES,
