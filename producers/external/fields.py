@@ -84,7 +84,7 @@ class FieldMapping:
         fields: those of its event.
         table: its rules, if it is a SQL table.
         is_changing: whether that has a primary key.
-        has_change_fields: whether it has `CHANGE_TYPES`. The copies of 0.3, which an audit converts again, lack them.
+        has_change_fields: whether it has `CHANGE_TYPES`. Existing copies, which an audit converts again, may lack them.
         needs_decoded: whether a field takes values for which cells have no form, such as objects.
         paths: what it reads from the values of records, in the order of `Cells`.
         declared_paths: those of them that the declaration names.

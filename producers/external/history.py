@@ -49,7 +49,7 @@ class CopyDeclaration:
         parts |= {"record key": str(self.key), "event time": self.event_time}
         parts["event"] = ".".join(filter(None, (self.schema.get("namespace"), self.schema["name"])))
         for declared in self.schema["fields"]:
-            if declared["name"] in CHANGE_TYPES:  # a copy of 0.3 continues with them
+            if declared["name"] in CHANGE_TYPES:  # a copy that began without them continues with them
                 continue
             default = "" if declared.get("default") is None else f" with default {_as_text(declared['default'])}"
             parts[f"field {declared['name']}"] = _as_text(declared["type"]) + default

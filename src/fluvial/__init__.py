@@ -7,7 +7,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from fluvial._released import ReleasedModuleImporter
+from fluvial.upgrade.import_paths import ReleasedModuleImporter
 from fluvial.version import __version__
 
 sys.meta_path.insert(0, ReleasedModuleImporter())

@@ -4,9 +4,8 @@ Blocks are compressed with zstd (level 1). Tables of small integers are first sh
 size in the same time. A manifest locates the blocks of a snapshot. It has a digest of itself and of every stored block, so
 damaged data is never used.
 
-A manifest is a header and a compressed JSON body. Releases up to 0.4 take any other header for damage, and delete the
-checkpoint. So the header never changes, and later formats have their number in the body. Every reader of those releases
-fails on such a body, before it uses or deletes anything:
+A manifest is a header and a compressed JSON body. The header never changes (see `upgrade.manifests`), so later formats have
+their number in the body. Readers that know only format 2 fail on such a body, before they use or delete anything:
 
     format 2        [next_offset, values, arrays]
     from format 3   {"format": 3, "manifest": [next_offset, values, arrays]}
@@ -29,17 +28,14 @@ from fluvial.base.formats.columnar.hashing import hash_blocks
 from fluvial.base.formats.columnar.record_arrays import mapped
 from fluvial.base.formats.versions import CHECKPOINT, FORMAT_FIELD
 from fluvial.errors import CheckpointError, UnknownFormatError
-from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS
 from fluvial.stream_apps.checkpoints.snapshots import Blocks
+from fluvial.stream_apps.upgrade.manifests import add_tables_notice, remove_tables_notice
 
 # The number in the header. For a new format, raise `CHECKPOINT` instead.
 FORMAT = 2
 _MAGIC = b"FLCP"
 _HEAD = struct.Struct(">4sH16s")
 _DTYPES = {"<i8": 8, "<f8": 8, "|u1": 1}
-# A worker of 0.3 would drop stored tables, and continue views without their files. It takes another format for damage, and
-# starts anew. But it stops at the checkpoint of another topic, whose name it prints.
-_TABLES_NOTICE = " with stored tables: upgrade this worker"
 _HINT = "no action needed: an older checkpoint or the log is used instead"
 
 
@@ -109,10 +105,7 @@ def encode_manifest(m: Manifest) -> bytes:
     """Return a manifest as bytes."""
     # JSON stores a `StoredArray` and a `StoredBlock` as the list of its fields.
     components = {name: dict(arrays) for name, arrays in m.arrays.items()}
-    values = dict(m.values)
-    is_beyond_0_3 = any(name.startswith("table:") or ":files" in arrays for name, arrays in m.arrays.items())
-    if (is_beyond_0_3 or SHARES_BLOCKS in values) and "topic" in values:
-        values["topic"] += _TABLES_NOTICE
+    values = add_tables_notice(m.values, m.arrays)
     content = [m.next_offset, values, components]
     version = find_required_format([values, *values.get("components", {}).values()])
     document = content if version == FORMAT else {FORMAT_FIELD: version, "manifest": content}
@@ -159,8 +152,6 @@ def decode_manifest(data: bytes, location: str = "the checkpoint topic") -> Mani
     if isinstance(document, dict):
         CHECKPOINT.require_known(document, location)
     next_offset, values, components = document["manifest"] if isinstance(document, dict) else document
-    if "topic" in values:
-        values["topic"] = values["topic"].removesuffix(_TABLES_NOTICE)
     arrays = {
         name: {
             n: StoredArray(dtype, tuple(shape), shuffled, tuple(map(StoredBlock._make, blocks)))
@@ -171,7 +162,7 @@ def decode_manifest(data: bytes, location: str = "the checkpoint topic") -> Mani
     dtypes = {array.dtype for component in arrays.values() for array in component.values()}
     if unknown_dtypes := dtypes - _DTYPES.keys():
         raise CHECKPOINT.build_error(location, f"an array of type {min(unknown_dtypes)}")
-    return Manifest(next_offset, values, arrays)
+    return Manifest(next_offset, remove_tables_notice(values), arrays)
 
 
 def compress_block(block: NDArray[Any], shuffled: bool) -> bytes:

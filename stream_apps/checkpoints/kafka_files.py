@@ -1,4 +1,4 @@
-"""Files in Kafka: those of deployments without ``storage.url``, and those of 0.3.
+"""Files in Kafka: those that were stored without ``storage.url``.
 
 A file is called ``<writer>-<number>-<bytes>``. Its compressed pieces are in a topic of their own. An entry in the checkpoint
 topic says that pieces may exist, so that they can be removed without reading them.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 MANIFEST = "manifest"
 # The manifest value with the event time that the partition has reached, epoch ms.
 NEWEST_MS = "newest_ms"
-# In a snapshot with several views, which have many equal arrays: equal blocks use the same chunks. 0.3 cannot read that.
+# In a snapshot with several views, which have many equal arrays: equal blocks use the same chunks.
 SHARES_BLOCKS = "shares_blocks"
 # The manifest value with the number of the `Division` of its tables and views, unless that is 0.
 DIVISION = "division"

@@ -16,7 +16,7 @@ from fluvial.stream_apps.checkpoints.index import RecordsByKey, StoredRecord
 
 # The manifest value with the numbers of its links.
 LINKS = "links"
-# 0.3 has a link for each file, with the name in its key.
+# In the key of every link, also in those of `list_file_links`.
 _LINK = b"|@"
 _NUMBERED_LINK = b"|@#"
 
@@ -29,11 +29,6 @@ def is_link(key: bytes) -> bool:
 def link_key(owner: str, number: int) -> bytes:
     """Return the key of a link. ``owner`` begins all keys of its writer."""
     return owner.encode() + _NUMBERED_LINK + str(number).encode()
-
-
-def released_link_key(owner: str, name: str) -> bytes:
-    """Return the key of a link that 0.3 has written."""
-    return owner.encode() + _LINK + name.encode()
 
 
 def encode_link(names: Iterable[str]) -> bytes:

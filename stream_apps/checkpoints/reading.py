@@ -29,10 +29,11 @@ from fluvial.stream_apps.checkpoints.format import (
 from fluvial.stream_apps.checkpoints.index import OffsetSpans, ReadTopic, StoredRecord
 from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
 from fluvial.stream_apps.checkpoints.keys import MANIFEST, StateId, checkpoint_topic, index_chunks
-from fluvial.stream_apps.checkpoints.links import LINKS, link_key, released_link_key
+from fluvial.stream_apps.checkpoints.links import LINKS, link_key
 from fluvial.stream_apps.checkpoints.recent_reads import read_partitions
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
 from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS
+from fluvial.stream_apps.upgrade.manifests import list_file_links
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +59,7 @@ class StoredManifest:
         return index_chunks(place, self.writer, self.manifest.chunks())
 
     def links(self, place: StateId) -> set[bytes]:
-        """Return the keys of its links. Manifests of 0.3 don't list theirs."""
+        """Return the keys of its links. There are none if the manifest does not list them."""
         return {link_key(place.prefix + self.writer, number) for number in self.manifest.values.get(LINKS, ())}
 
     def list_records(self, place: StateId) -> set[bytes]:
@@ -308,9 +309,9 @@ def _fill(
 
 def _add_segments(store: SegmentStore, partition: int, stored: StoredCheckpoints, assembly: _Assembly) -> None:
     names = store.restore(assembly.arrays.values(), partition)
-    if LINKS not in assembly.listed.manifest.values:  # 0.3 has a link for each file, and lists none
+    if LINKS not in assembly.listed.manifest.values:
         owner = assembly.place.prefix + assembly.listed.writer
-        assembly.links = {released_link_key(owner, name) for name in names}
+        assembly.links = list_file_links(owner, names)
         if not assembly.links <= stored.keys.keys():
             assembly.error = "links to its files are missing"
 

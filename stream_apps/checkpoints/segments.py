@@ -38,14 +38,14 @@ from fluvial.stream_apps.checkpoints.links import (
 from fluvial.stream_apps.checkpoints.snapshots import FileSource, Immutable, RemoteSegment, SegmentGroup, StoredFile
 from fluvial.stream_apps.checkpoints.storage import SHARED_HINT, FileStorage, locate_partition
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, select_listed, select_tables
+from fluvial.stream_apps.upgrade.manifests import pop_kafka_directory
 
 __all__ = ["SegmentStore", "Uploads", "segment_topic"]
 
 log = logging.getLogger(__name__)
 
-# The array of a component that lists its files, as JSON, and that of 0.3.
+# The array of a component that lists its files, as JSON.
 DIRECTORY = ":files"
-RELEASED_DIRECTORY = ":segments"
 # It begins the name of the array of a group.
 GROUP_PREFIX = ":group:"
 # So many bytes of segments are compressed at a time, and so many files are uploaded at once.
@@ -475,9 +475,8 @@ def with_directory(arrays: Mapping[str, Any]) -> Mapping[str, Any]:
 def _pop_directory(arrays: dict[str, Any]) -> dict[str, Sequence[Any]]:
     """Remove a directory, and return its entries: the fields of each `StoredFile` without its source."""
     entries = json.loads(arrays.pop(DIRECTORY).tobytes()) if DIRECTORY in arrays else {}
-    if RELEASED_DIRECTORY in arrays:
-        for part, (name, checksum) in json.loads(arrays.pop(RELEASED_DIRECTORY).tobytes()).items():
-            entries[part] = name, checksum, size_of(name), size_of(name), None
+    for part, (name, checksum) in pop_kafka_directory(arrays).items():
+        entries[part] = name, checksum, size_of(name), size_of(name), None
     return entries
 
 

@@ -67,7 +67,7 @@ class StoredFile(NamedTuple):
     source: FileSource
 
     def fetch(self) -> bytes:
-        """Return what `Immutable.compress` has returned, verified. For a segment of 0.3, that is an Arrow stream. Blocking.
+        """Return what `Immutable.compress` has returned, verified. An old file may be an Arrow stream instead. Blocking.
 
         Raises:
             StorageUnavailableError: a later attempt may succeed.

@@ -202,7 +202,7 @@ def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, by
             recent_files[name] = (zlib.crc32(content), len(content))
             put(f"{folder}/{name}", content)
     document = {
-        # 0.4 would not look at the format of the state, but stops at a later one of the list.
+        # Readers of the first format do not look at that of the state, but stop at a later one of the list.
         FORMAT_FIELD: VERSIONED_STATE_FORMAT if FORMAT_FIELD in table.component else FORMAT,
         "table": table.name,
         "partition": table.partition,

@@ -12,7 +12,7 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage
 VERSIONED_NAME = re.compile(r"(?P<folder>.*)/(?P<version>\d{20})(?P<suffix>\.json|-\w+\.parquet)")
 # Those of a damaged list.
 LIST_ERRORS = (ValueError, KeyError, TypeError)
-# Beside the fields, where 0.5 ignores it. That release then takes care of these rows as of all others.
+# Beside the fields, so that a reader which does not know it ignores it, and takes care of these rows as of all others.
 _OPTIONAL = "is_optional"
 
 

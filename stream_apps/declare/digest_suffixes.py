@@ -1,6 +1,6 @@
 """The suffix of a digest that covers `used_definitions`, as in ``3b4ea414373efac6_defs_0c1d2e3f4a5b6c7d``.
 
-Releases up to 0.4 stored the same digests without it. Their states are continued, and get the suffix at the next checkpoint.
+States with the same digest but no suffix are continued, and get the suffix at the next checkpoint.
 """
 
 import hashlib
@@ -18,7 +18,7 @@ def add_suffix(digest: str, definitions: Sequence[str]) -> str:
 
 
 def remove_suffixes(text: str) -> str:
-    """Return a digest, or a text with digests, as 0.4 had it."""
+    """Return a digest, or a text with digests, without suffixes."""
     return SUFFIX.sub("", text)
 
 

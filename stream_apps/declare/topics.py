@@ -27,7 +27,7 @@ Names = str | Sequence[str]
 
 
 class _ListedNames(tuple[str, ...]):
-    """Names that were declared as a list. They still print as one, because released fingerprints are made of that text."""
+    """Names that were declared as a list. They still print as one, because stored fingerprints are made of that text."""
 
     __slots__ = ()
 

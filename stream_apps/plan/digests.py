@@ -12,7 +12,7 @@ class Fingerprint:
 
     Attributes:
         digest: its own.
-        released: the one that checkpoints of version 0.1 have.
+        released: the digest of its repr, which the oldest checkpoints of pipelines have.
         without_identity: that of the same pipeline before it got an identity with ``identity_ms`` (R36).
     """
 

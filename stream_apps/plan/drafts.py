@@ -139,6 +139,6 @@ def sources_of(pipeline: Pipeline) -> Iterator[Topic | Pipeline]:
 
 def names_its_event(pipeline: Pipeline) -> bool:
     """Return whether a pipeline describes its source itself, with ``event=``. It then inherits nothing from a `Topic`."""
-    # Declarations of version 0.1 may be copies of a shipped pipeline, made with `dataclasses.replace`.
+    # Declarations may be copies of a shipped pipeline, made with `dataclasses.replace`.
     has_own_topic = pipeline.origin is not None and not any(pipeline.origin is topic for topic in SHIPPED_TOPICS)
     return bool(pipeline.event) and not is_default(pipeline.event) and not has_own_topic

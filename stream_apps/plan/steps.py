@@ -47,7 +47,7 @@ class Step(ABC):
         return ()
 
     def choose_operator(self) -> str:
-        """Return ``operator``, or a class that also continues the state of an earlier release."""
+        """Return ``operator``, or a class that also continues the state of an earlier plan."""
         return self.operator
 
     @property

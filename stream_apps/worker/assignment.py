@@ -50,7 +50,8 @@ class Assignment:
     unused: set[TP] = field(default_factory=set)
     # The loads of interrupted updates. Their threads go on, and the next update uses the segments that they download.
     _loads: list[asyncio.Future[_Snapshots]] = field(default_factory=list)
-    # These outlast an interrupted update too: converting the copies of 0.3 may take longer than the time between two rebalances.
+    # These outlast an interrupted update too: converting the private copies of views may take longer than the time between two
+    # rebalances.
     _restores: dict[TP, asyncio.Task[None]] = field(default_factory=dict)
     _has_checked_other_tables: bool = False
 

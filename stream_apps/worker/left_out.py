@@ -4,47 +4,19 @@ Kafka may have deleted the records from which it was computed. So it passes unch
 offset, until its owner returns or `fluvial apply` raises the owner's generation.
 """
 
-import re
 from collections.abc import Mapping
 from typing import Any
-
-from fluvial.stream_apps.declare.topics import JOIN_SUFFIX, REPARTITION_SUFFIX
 
 Components = Mapping[str, Mapping[str, Any]]
 
 IS_LEFT_OUT = "is_left_out"
 # In the component of a view that its worker retries: the error.
 PAUSED = "paused"
-_PLANNED_TOPIC = re.compile(rf".*fluvial\.(\w+)(?:{re.escape(REPARTITION_SUFFIX)}|{re.escape(JOIN_SUFFIX)})")
 
 
 def repetition_name(follower: str, head: str) -> str:
     """Return the name of the operator that computes the rows of ``head`` again, for a follower that is behind."""
     return f"{follower}:{head}"
-
-
-def add_owners(components: Components) -> dict[str, dict[str, Any]]:
-    """Return the components of a checkpoint, each with its ``owner``, and with the ``head`` whose rows it reads or repeats.
-
-    Versions up to 0.3 store neither. There, they follow from the names, and from the order: a head precedes its followers.
-    """
-    completed = {}
-    last_head = ""
-    for name, component in components.items():
-        kind, _, subject = name.partition(":")
-        if kind == "alert" and subject:
-            owner = head = last_head
-        elif kind == "rekey" and subject:
-            topic, _, repeated_head = subject.partition(":")
-            planned = _PLANNED_TOPIC.fullmatch(topic)
-            owner = planned[1] if planned else topic
-            last_head = repeated_head or last_head
-            # Copying rows needs no state, unlike copying events.
-            head = last_head if repeated_head or not component.get("arrays") else name
-        else:
-            owner = head = last_head = name
-        completed[name] = {"owner": owner, "head": head, **component}
-    return completed
 
 
 def select_left_out(components: Components, running_owners: Mapping[str, str]) -> Components:

@@ -49,7 +49,7 @@ class EventPlacement:
 
     @classmethod
     def of_checkpoint(cls, values: Mapping[str, Any]) -> "EventPlacement":
-        """Return the placement in the values of a checkpoint. Those of version 0.1 have none."""
+        """Return the placement in the values of a checkpoint. Missing counts are 0."""
         stored = values.get(PLACEMENT, {})
         return cls(**{name: stored[name] for name in _FIELDS if name in stored})
 

@@ -15,8 +15,9 @@ from fluvial.stream_apps.checkpoints.keys import DIVISION
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.upgrade.owners import add_owners
 from fluvial.stream_apps.worker.first_offsets import FirstOffsets
-from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED, add_owners, repetition_name
+from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED, repetition_name
 from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE_HISTORY, attach_sources
 

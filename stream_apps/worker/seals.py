@@ -12,7 +12,8 @@ from fluvial.errors import CheckpointError
 
 # Followed by the name of the worker group. The value is the number of the seal, which grows with each attempt.
 SEAL_HEADER = "fluvial-seal."
-# In the checkpoint of a partition with tables or views: the seal at which it has stopped, or 0. Those of 0.4 lack it.
+# In the checkpoint of a partition with tables or views: the seal at which it has stopped, or 0. Workers that know no seals omit
+# it.
 SEAL = "seal"
 
 

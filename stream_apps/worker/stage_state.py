@@ -20,7 +20,7 @@ class BranchCodec:
     Attributes:
         left_out: the restored components of steps that this worker does not run.
         declarations: the `Step.describe` of these.
-        has_outdated_digests: whether it has restored a state with the digest of an earlier release, which misses some edits.
+        has_outdated_digests: whether it has restored a state whose digest has no suffix, and so misses some edits.
     """
 
     def __init__(self, plan: TopicPlan, partition: int, rebuilds: StageRebuilds) -> None:

@@ -238,7 +238,7 @@ def restore(
             _confirm("Restore, and accept the losses?" if plan.has_losses else "Restore?")
 
     def leave_to_apply(plan: ChangePlan) -> None:
-        """The scripts of 0.4 give their consent to the `fluvial apply` that follows."""
+        """A script without a terminal may give its consent to the `fluvial apply` that follows."""
         is_script = source and snapshot is None and not incomplete and not sys.stdin.isatty()
         has_needs = any(change.needs for change in plan.changes)
         lacks_consent = has_needs if yes else bool(plan.changes) and not restoring.tables

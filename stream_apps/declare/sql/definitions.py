@@ -275,7 +275,7 @@ class View:
 
     @property
     def has_layout_options(self) -> bool:
-        """Whether it has one of the options without which its table has the layout of 0.3."""
+        """Whether an option chooses the layout of its table."""
         return bool(self.order or self.time or self.bucket)
 
     functions: "tuple[Function[..., Any], ...]" = field(default=(), compare=False, repr=False)

@@ -113,7 +113,7 @@ class Builder:
         return column
 
     def can_group_by(self, sql_type: str) -> bool:
-        """Like `can_be_scope`, which released plans depend on. The compact plan also hashes enums."""
+        """Like `can_be_scope`, which the digests of stored plans depend on. The compact plan also hashes enums."""
         return can_be_scope(sql_type) or (self.is_compacting and is_enum(sql_type))
 
     def describe(self, inputs: Sequence[Node], query: str) -> tuple[tuple[str, str], ...]:

@@ -45,7 +45,7 @@ STORED_CLASSES: Mapping[type, str] = {
     SqlColumn: "SqlColumn",
     ViewAlert: "ViewAlert",
 }
-# Version 0.3 stored these as part of a node's kind. Further obstacles need no entry.
+# Digests have these texts as part of a node's kind. Further obstacles need no entry.
 _STORED_OBSTACLES = {
     Obstacle.AMBIGUOUS_ALIAS: "of a name that is a column and an alias in a correlated subquery",
     Obstacle.ARGUMENT_NAME: "of a function that reads the name of its argument",

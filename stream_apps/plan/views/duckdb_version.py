@@ -10,7 +10,7 @@ A state that has results of expired events cannot be computed again, so `fluvial
 from fluvial.errors import CheckpointError
 
 _SEPARATOR = "+duckdb-"
-# The meaning of a digest without a version: fluvial 0.3 stored none, and was released with this one. It does not follow the pin.
+# The version that a digest without one stands for. It does not follow the pin.
 _IMPLIED_VERSION = "2.0.1"
 
 

@@ -49,7 +49,7 @@ def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
 
 
 def is_safe_condition(builder: Builder, node: Node, condition: Tree) -> bool:
-    """Like `cannot_fail`, which released plans depend on, but it also knows ``IN``, ``LIKE`` and narrow decimals."""
+    """Like `cannot_fail`, which the digests of stored plans depend on, but it also knows ``IN``, ``LIKE`` and narrow decimals."""
     return builder.list_types([node], [condition]) == ["BOOLEAN"] and is_safe_value(builder, node, condition)
 
 

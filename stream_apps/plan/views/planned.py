@@ -333,7 +333,7 @@ class PlannedView:
 
     @property
     def begins_with_epochs(self) -> bool:
-        """Whether it has epochs from its first record on. A plan of version 1 may have begun in 0.3, which had none."""
+        """Whether it has epochs from its first record on. A plan of version 1 may have begun without any."""
         return self.version >= 2
 
     @cached_property

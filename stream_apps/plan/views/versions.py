@@ -3,14 +3,14 @@
 Another plan has another state and other ids of rows. So a view keeps the version with which it began, until it is rebuilt, and a
 released version never changes. All plans of a view have the same result topic and the same table.
 
-1. The plan of 0.3, which includes the queries of the views that it reads.
+1. Includes the queries of the views that it reads.
 2. Has epochs from its first record on, and more rules that save work.
 3. Uses the shuffle topic of all views, and scans the views that it reads.
 4. Corrects the `faults` of the others. A view without any skips it.
-5. The plan of 0.4. It does less work in a backlog, and orders integer keys.
+5. Does less work in a backlog, and orders integer keys.
 6. Stores fewer rows, and sorts backlogs. It has a second, `compact` plan for views that would need expired events.
 
-Versions 2 to 4 are deployed too: since 0.4, a rebuild chooses one if no newer plan can continue the view's frozen states.
+Versions 2 to 4 are deployed too: a rebuild chooses one if no newer plan can continue the view's frozen states.
 """
 
 from collections.abc import Callable, Mapping, Sequence, Set

@@ -29,7 +29,7 @@ def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: Depl
     if not views:
         return catalog
     digests = read_recorded_digests(settings, views, deployment)
-    # Such a view is new, edited, of another worker group, or still run by 0.3.
+    # Such a view is new, edited, of another worker group, or run by workers that record no digests.
     if unknown_views := [view for view in views if not view.can_continue(digests.get(view.name, ""))]:
         own_topics = {view.original.shuffle_topic for view in unknown_views}
         topics = KafkaAdmin.connect(settings.kafka).find_partition_counts(own_topics)

@@ -2,7 +2,7 @@
 
 1. The table's own state: from a checkpoint, or from the list of its files in the store if the checkpoints are lost.
 2. The log, if it is whole or `fluvial apply` has recorded where to begin.
-3. The copies that views of 0.3 have stored, for the records before the log.
+3. The private copies that views have stored (see `views.upgrade`), for the records before the log.
 4. The log from the table's recorded first offset. If Kafka has deleted that too, the table is overtaken like any other step.
 
 Retention may overtake a new table while it reads the log. The views still have their forks then, which count as copies.
@@ -23,6 +23,7 @@ from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.upgrade.merged_copies import CopyMerger, TableCopy
+from fluvial.stream_apps.views.upgrade.missing_records import count_missing_records
 from fluvial.stream_apps.views.upgrade.private_copies import COPY, CopiedRows
 from fluvial.stream_apps.worker.operators.protocol import Arrays, ignore_progress
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds
@@ -138,7 +139,7 @@ def _can_read_again(base: TableCopy) -> bool:
         return False
     if base.rows.has_ids:
         return True
-    # A pack may end behind the start of the log, so its events must be recognized as repetitions.
+    # A nested row may end behind the start of the log, so its events must be recognized as repetitions.
     parts = [{part} if isinstance(part, str) else set(part) for part in table.identity]
     return bool(parts) and all(names.difference(base.rows.summary.columns_with_nulls) for names in parts)
 
@@ -159,10 +160,11 @@ def _find_copies(sources: TableSources) -> Iterator[TableCopy]:
         else:
             copy = _open_copy(sources, component, description)
         if copy.fork is None or any(period.schema_ids is None for period in copy.fork.history.periods):
-            missing_records = _count_missing(
-                sources, view, {"skipped": snapshot.get("skipped", 0), **component}, copy.rows
+            counts = {"skipped": snapshot.get("skipped", 0), **component}
+            missing_records = count_missing_records(
+                view, counts, copy.rows, sources.rebuilds.deployment, sources.partition
             )
-            copy = replace(copy, missing_records=missing_records)
+            copy = replace(copy, missing_records=min(missing_records, sources.log_start))
         yield copy
 
 
@@ -186,25 +188,6 @@ def _open_fork(sources: TableSources, arrays: Arrays, next_offset: int) -> Table
     }
     rows = CopiedRows(fork.declared, fork.store, sources.workspace, sources.report_progress)
     return TableCopy(rows, types, next_offset, history.missing_records, fork)
-
-
-def _count_missing(sources: TableSources, view: str, component: Component, rows: CopiedRows) -> int:
-    """Return how many records a view of 0.3 may have missed.
-
-    Without `fluvial apply`, it began at the start of the log and did not record that. But it has counted its records.
-    """
-    table = sources.step.table
-    unread_offsets = max(int(component["next_offset"] - component["records"]), 0)
-    # The marker that ends each transaction of a copier has an offset too.
-    start = max(unread_offsets - component["records"], 0) if table.source else unread_offsets
-    if (first_event := rows.summary.first_offset) is not None and first_event >= 0:
-        start = min(start, first_event)
-    deployment = sources.rebuilds.deployment
-    if view in deployment.rebuilds and component["generation"] == deployment.generation(view):
-        for rebuilt in deployment.rebuilds[view].tables:
-            if rebuilt.topic == table.topic and sources.partition < len(rebuilt.first_offsets):
-                start = max(start, rebuilt.first_offsets[sources.partition])
-    return min(int(start + component["skipped"]), unread_offsets, sources.log_start)
 
 
 def _as_component(sources: TableSources, table: StoredTable, next_offset: int) -> Component:

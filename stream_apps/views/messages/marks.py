@@ -29,7 +29,7 @@ ERASURE_HEADER = "fluvial-erase"
 ALERT_HEADER = "fluvial-alerts"
 # Followed by the name of a view. The value is its generation.
 REFRESH_HEADER = "fluvial-refresh."
-# On a refresh mark: the epoch that it ends. The marks of 0.3 lack it.
+# On a refresh mark: the epoch that it ends. The marks of views without epochs lack it.
 EPOCH_HEADER = "fluvial-epoch"
 # Its value in a mark that is only in one partition.
 LOCAL_EPOCH = 0
@@ -144,8 +144,8 @@ class ErasureMark:
     Attributes:
         hashes: salted cryptographic hashes of their texts.
         buckets: eight bits of a fast hash of each, so that few values need the slow one.
-        is_for_all_views: False in the marks of 0.3, whose views could only erase by the columns that they needed.
-        expiring_tables: those with a retention that get this mark. Views remove the orphans of their events. Empty in 0.4.
+        is_for_all_views: if not, a view with a private copy only erases by the columns that it needs.
+        expiring_tables: those with a retention that get this mark. Views remove the orphans of their events.
     """
 
     column: str

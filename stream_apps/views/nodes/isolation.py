@@ -53,7 +53,8 @@ class FailureIsolator:
     ) -> pa.Table:
         """Return the result of the node's statement, and add what is left out to ``failures``.
 
-        Halving leaves other work to the next refresh, so a view needs ``halves_subqueries`` to repeat the output of 0.3.
+        Halving leaves other work to the next refresh, so a view needs ``halves_subqueries`` to repeat the output of a plan
+        without epochs.
 
         Raises:
             ExpressionError: it fails, and the regions must be halved.

@@ -46,7 +46,7 @@ class ReduceRunner(SummaryRunner):
         self._folded = {
             column: one for column, one in node.partials.items() if column in select and can_fold(one, columns, types)
         }
-        # Released plans must keep DuckDB's order of additions.
+        # Plans before version 6 must keep DuckDB's order of additions.
         self._can_filter = node.sorts_backlogs and set(self._compared) <= {*node.groups, *node.picks, *self._folded}
 
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:

@@ -91,7 +91,7 @@ class AlertRows:
         return _ENTRY_BYTES * (len(self._present) + len(self._deferred))
 
     def state(self) -> State:
-        """Return the state. It is an array of its own, which 0.5 ignores."""
+        """Return the state. It is an array of its own, so that workers which do not know it can ignore it."""
         if not self._present and not self._deferred:
             return {}
         tail = f"], {json.dumps([*self._deferred.items()])}]".encode()

@@ -240,7 +240,7 @@ class ViewAlerts:
         """Return the state, for a checkpoint: one JSON array, in which unchanged rows and alerts keep their blocks."""
         last_parts: list[object] = [[*self.pending.items()]]
         if self._deferred or (self._has_replaced_predecessor and not self.has_begun):
-            # Only while it is needed: 0.4 stops at a sixth element.
+            # Only while it is needed: a sixth element needs a later format of checkpoints.
             last_parts.append(
                 {"has_replaced_predecessor": self._has_replaced_predecessor, "rows": [*self._deferred.items()]}
             )

@@ -1,6 +1,6 @@
 """Runs the table and all views of one partition in one loop.
 
-A view that is not at the offset of the others has *copies* of the table and of the views that it reads. A copy reads the same log
+A view that is not at the offset of the others has a *copy* of the table and of each view that it reads. A copy reads the same log
 as its original, and so has the same state at the same offset. There, the view joins the others, and its copies are dropped.
 Its output is the same either way, so workers need not agree on that moment.
 

@@ -34,7 +34,7 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays, Flow, Operator
 
 log = logging.getLogger(__name__)
 
-# An earlier release would bring deleted events back in a rebuild, or give new events the ids of stored ones.
+# A worker that knows no deletions would bring deleted events back in a rebuild, or give new events the ids of stored ones.
 DELETIONS_CHECKPOINT_FORMAT = 6
 # The array with the JSON of `describe_routing`.
 ROUTING = "routing"

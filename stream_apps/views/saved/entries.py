@@ -95,7 +95,7 @@ def _build_entries(layout: ViewLayout, cells: pa.Table, versions: I64, partition
 def _digest_keys(layout: ViewLayout, cells: pa.Table) -> pa.ChunkedArray:
     keys = {name: cells[name] for name in (*layout.partition_key, *layout.clustering)}
     for name, texts in keys.items():
-        if layout.cql_types[name] == "decimal":  # DuckDB and the driver print some differently: .5 and 0.5
+        if layout.cql_types[name] == "decimal":  # DuckDB prints no zero before the point, unlike the driver
             keys[name] = pa.array([f"{Decimal(text).normalize(_EXACT):f}" for text in texts.to_pylist()], pa.string())
     encoded = _build_key_encoder(layout).encode(cells_to_fields(layout, pa.table(keys)))
     return run_query("FROM input SELECT unhex(md5(c0))", [spans_to_binary(encoded)])[0]

@@ -296,7 +296,7 @@ class DiskCache:
     def _download(self, entry: CacheEntry) -> pa.Buffer:
         """Fetch the file of a segment, and cache it."""
         compressed = self._fetch(entry)
-        # The files of 0.3 are not compressed any more when they arrive.
+        # A stored Arrow stream arrives uncompressed.
         self._add_compressed(
             entry, compressed if is_parquet(compressed) else compress_rows(decompress_rows(compressed))
         )

@@ -8,7 +8,7 @@ whose names begin with two underscores, may be reduced to what the file's metada
     {"__id": {"hash": ["__c1"], "seed": 1}}     the column has only nulls; see `hash_rows`. Tables have no such files
 
 A column of intervals is stored as structs. Views can have values that Parquet would change, such as lists of intervals.
-Their rows are stored as a compressed Arrow stream instead, as 0.4 has stored all rows with intervals.
+Their rows are stored as a compressed Arrow stream instead. So may older files with any intervals.
 """
 
 import base64

@@ -27,7 +27,7 @@ from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# The array with the statistics of the recent pages. Checkpoints of 0.3 lack it.
+# The array with the statistics of the recent pages. If a checkpoint lacks it, they are computed.
 STATISTICS = "statistics"
 # Followed by a number, it names a group of older pages.
 GROUP = "group"

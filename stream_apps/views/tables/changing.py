@@ -41,7 +41,7 @@ HIDDEN_COUNT = "hidden_rows"
 class ChangingTable(StoredTable):
     """Its files have removals and replaced versions until they are merged."""
 
-    # How many rows of the store are hidden. None while unknown: rows of 0.3 get there without `write_versions`.
+    # How many rows of the store are hidden. None while unknown: the rows of a private copy get there without `write_versions`.
     _hidden_count: int | None = None
 
     @property

@@ -22,7 +22,8 @@ class TableLacks:
 
     Attributes:
         missing_records: at most so many were never stored.
-        complete_after: for each incomplete column, the `Period.newest_ms` of the rows that lack it. None: the upgrade from 0.3.
+        complete_after: for each incomplete column, the `Period.newest_ms` of the rows that lack it. None: the merge of private
+            copies.
     """
 
     table: str

@@ -26,8 +26,8 @@ class Period:
     Attributes:
         columns: sorted.
         schema_ids: the registry's ids of the schemas that the records may have, sorted. None if they are unknown.
-        newest_ms: the greatest event time; in a table without event times, Kafka's timestamp. None if a copy of 0.3 lacks it.
-        first_ms: Kafka's timestamp of the first record. None in a copy of 0.3.
+        newest_ms: the greatest event time; in a table without event times, Kafka's timestamp. None if a private copy lacks it.
+        first_ms: Kafka's timestamp of the first record. None in a private copy.
     """
 
     columns: tuple[str, ...]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import fluvial
-from fluvial._released import find_current_name
+from fluvial.upgrade.import_paths import find_current_name
 from support.sources import list_import_statements
 
 PIPELINES = "pipelines"

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 import typer
 
-from fluvial._released import CURRENT_MODULES
 from fluvial.base.diagnostics.metrics import ALL
 from fluvial.cli import build_app
 from fluvial.serving.api.app import document
 from fluvial.settings import Settings
+from fluvial.upgrade.import_paths import CURRENT_MODULES
 
 RELEASES = sorted((Path(__file__).parents[2] / "data" / "interfaces").glob("*.json"))
 

@@ -26,7 +26,7 @@ from fluvial.base.query.plan import Order, QueryTable
 PAGE_ROWS = 5_000
 # What a read raises that has met too many tombstones.
 ABORTED_READS = (ReadFailure, ReadTimeout, OperationTimedOut)
-# The size of pages after a failure. All of these cells may be tombstones: fluvial 0.3 wrote one for each null.
+# The size of pages after a failure. All of these cells may be tombstones: old rows can have one for each null.
 SMALL_PAGE_CELLS = 20_000
 # Evenly spread tombstones would have to be billions to abort a read of so few tokens. So the cause is a single partition.
 FEW_TOKENS = 1 << 48

@@ -165,7 +165,7 @@ class ViewLayout:
     @property
     def comment(self) -> str:
         """The text for `from_comment`."""
-        # Defaults are left out, as in the comments and schemas that 0.3 has stored.
+        # Defaults are left out, so that a new field changes no stored comment or schema.
         values = ((field, getattr(self, field.name)) for field in dataclasses.fields(self))
         return _COMMENT_PREFIX + json.dumps({field.name: value for field, value in values if value != field.default})
 

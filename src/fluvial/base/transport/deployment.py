@@ -17,15 +17,15 @@ from fluvial.base.transport.control import ControlTopic
 from fluvial.settings import Settings
 
 FORMAT = 1
-# Of a record with seeds. Version 0.3 must refuse it: its workers would start these views without the rows of their tables.
+# Of a record with seeds. A worker that ignored them would start these views without the rows of their tables.
 SEEDED_FORMAT = 2
-# Of a record with edits of tables. Version 0.4 must refuse it: it would read their old records under the new declarations,
+# Of a record with edits of tables. A reader that ignored them would read their old records under the new declarations,
 # and would store nulls in required columns.
 EDITED_FORMAT = 3
 _EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows", "snapshot", "moved_seed"})
-# Of a record with a division. Earlier releases would read the topics of the tables again, without their state.
+# Of a record with a division. A worker that ignored it would read the topics of the tables again, without their state.
 DIVIDED_FORMAT = 4
-# Of a record with cleared columns. Version 0.5 would give them the values of dropped ones.
+# Of a record with cleared columns. A reader that ignored them would give them the values of dropped ones.
 CLEARED_FORMAT = 5
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 # In place of the id of a snapshot: a view continues the checkpoints that it had when its rebuild began.
@@ -327,7 +327,7 @@ def encode_deployment(deployment: DeploymentRecord) -> bytes:
                 del rebuild[attribute]
         if not rebuild["frozen_rows"]:
             del rebuild["frozen_rows"]
-        if not rebuild["tables"]:  # version 0.2 rejects attributes that it does not know
+        if not rebuild["tables"]:  # readers of the first format reject attributes that they do not know
             del rebuild["tables"]
     if not deployment.required_columns:
         del stored["required_columns"]

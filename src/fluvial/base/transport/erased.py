@@ -295,7 +295,7 @@ def store_erased(
 
 
 def announce_deletions(kafka: KafkaSettings, topic: str, deletion: AnnouncedDeletion) -> None:
-    """Note that a topic gets deletion marks. The entry has no offsets, which stops 0.4 before it reads that topic. Blocking.
+    """Note that a topic gets deletion marks. The entry has no offsets, which stops readers that know no deletions. Blocking.
 
     Raises:
         TransportError: Kafka does not accept it.

@@ -82,7 +82,7 @@ class StickyAssignor:
         }
 
     def is_stale(self, assignment: Assignment, topics: Set[str]) -> bool:
-        """Return whether an assignment was made for other topics. Leaders of versions up to 0.3 add no digest."""
+        """Return whether an assignment was made for other topics. If its leader has added no digest, its partitions tell."""
         if assignment.user_data:
             return bool(assignment.user_data != _digest_topics(topics))
         return any(tp.topic not in topics for tp in assignment.partitions())

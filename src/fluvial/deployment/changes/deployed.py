@@ -14,8 +14,9 @@ from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.upgrade.owners import add_owners
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, name_shared_shuffle, read_shuffle_starts
-from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, add_owners
+from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX, drop_moved_components, list_needed_seeds, seed_name
 
 
@@ -88,7 +89,7 @@ class Deployed:
         return [state for state in self.stored(operator) if state.raised_by == self.deployment.raised_by(owner)]
 
     def description(self, pipeline: str) -> Mapping[str, str]:
-        """Return the declaration of a pipeline as the workers describe it; those of version 0.1 do not."""
+        """Return the declaration of a pipeline as the workers describe it; empty if no checkpoint does."""
         manifests = sorted(self.manifests.values(), key=lambda manifest: -manifest.values.get("revision", 0))
         descriptions = (manifest.values.get("declared", {}).get(pipeline) for manifest in manifests)
         return next(filter(None, descriptions), {})

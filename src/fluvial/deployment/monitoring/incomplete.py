@@ -131,7 +131,7 @@ def describe_losses(rebuild: Rebuild) -> list[str]:
     """Return what the table of a view lacks because of its last rebuild, or until that has ended."""
     losses = [loss for loss in rebuild.losses if loss.kind != "former" or rebuild.is_unfinished]
     described_topics = {loss.topic for loss in losses}
-    # Version 0.3 has only recorded where a rebuild starts.
+    # A rebuild without recorded losses only says where it starts.
     return [loss.description for loss in losses] + [
         f"up to {sum(table.first_offsets):,} records of {table.topic} that Kafka has deleted"
         for table in rebuild.tables
@@ -145,7 +145,7 @@ def describe_worker_gaps(view: str, generation: int, manifests: Mapping[StateId,
     for place, manifest in manifests.items():
         component = manifest.values["components"].get(view)
         if component and component.get("generation", place.generation) == generation:
-            # Version 0.3 has only counted them for the whole partition.
+            # Without a count of its own, that of the whole partition applies.
             skipped_by_topic[place.topic] += component.get("skipped", manifest.values.get("skipped", 0))
     for topic, count in sorted(skipped_by_topic.items()):
         if count:

@@ -1,7 +1,8 @@
 """Takes and removes the snapshots in ``storage.url``.
 
 A snapshot keeps its files as a checkpoint does, by links in the checkpoint topic. So the removal of files needs no request for
-snapshots, and workers of 0.4 respect them too. The folder decides: links that do not fit it are written again, or deleted.
+snapshots, and workers that know no snapshots respect them too. The folder decides: links that do not fit it are written again, or
+deleted.
 """
 
 from collections import defaultdict

@@ -82,7 +82,7 @@ class Application:
     ) -> None:
         self._settings = settings
         catalog = catalog.with_division(plan.deployment.division)
-        # An earlier release may have begun a rebuild.
+        # A rebuild may have begun with an earlier version of a plan.
         self._catalog = catalog.with_versions({name: one.digest for name, one in plan.deployment.rebuilds.items()})
         self._report = report
         self._can_reload = can_reload(plan, self._catalog)

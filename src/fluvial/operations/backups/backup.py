@@ -41,10 +41,10 @@ from fluvial.stream_apps.checkpoints.table_lists import (
 log = logging.getLogger(__name__)
 
 CONCURRENT_COPIES = 8
-# Each has the folder of the deployment that a backup is of. 0.4 would delete the files of older snapshots, but refuses a
-# backup without the second.
+# Each has the folder of the deployment that a backup is of. A program that keeps a single copy would delete the files of older
+# snapshots, but refuses a backup without the second.
 SOURCE_FILE = "_snapshots-of"
-RELEASED_SOURCE_FILE = "_backup-of"
+SINGLE_COPY_SOURCE_FILE = "_backup-of"
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ def require_storage(store: CheckpointStore) -> FileStorage:
 
 def read_source_root(backup: FileStorage) -> str:
     """Return the `FileStorage.root` of the deployment that a backup is of; empty if the folder is no backup."""
-    content = backup.get(f"{backup.root}/{SOURCE_FILE}") or backup.get(f"{backup.root}/{RELEASED_SOURCE_FILE}")
+    content = backup.get(f"{backup.root}/{SOURCE_FILE}") or backup.get(f"{backup.root}/{SINGLE_COPY_SOURCE_FILE}")
     return (content or b"").decode(errors="replace")
 
 
@@ -303,9 +303,9 @@ class Backup:
             )
         write = target.overwrite if is_empty else target.put
         write(f"{target.root}/{SOURCE_FILE}", self._storage.root.encode())
-        if target.get(released_path := f"{target.root}/{RELEASED_SOURCE_FILE}") is not None:
+        if target.get(single_copy_path := f"{target.root}/{SINGLE_COPY_SOURCE_FILE}") is not None:
             with self._noting_refusal():
-                target.delete(released_path)
+                target.delete(single_copy_path)
         target.mark()
 
     def _record(self, summary: SnapshotSummary) -> None:

@@ -9,11 +9,12 @@ from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.errors import LostFileError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
-from fluvial.stream_apps.checkpoints.segments import DIRECTORY, RELEASED_DIRECTORY, file_of
+from fluvial.stream_apps.checkpoints.segments import DIRECTORY, file_of
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile, list_segments
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, read_list
+from fluvial.stream_apps.upgrade.manifests import KAFKA_DIRECTORY
 from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder, list_required_views
 
 
@@ -37,7 +38,7 @@ def find_needed_files(settings: Settings, store: CheckpointStore) -> Iterator[tu
         for stored in read_all_checkpoints(settings)
         if stored.place.generation == settings.worker.generation and not stored.place.is_seed
         for newest in stored.complete()[:1]
-        if any(DIRECTORY in arrays or RELEASED_DIRECTORY in arrays for arrays in newest.manifest.arrays.values())
+        if any(DIRECTORY in arrays or KAFKA_DIRECTORY in arrays for arrays in newest.manifest.arrays.values())
     }
     for group in store.load_in_groups(sorted(places, key=str)):
         for snapshot in filter(None, group.values()):

@@ -109,7 +109,7 @@ def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:
                 )  # fmt: skip
                 continue
             description = MISSING_GROUP
-        yield from _check_releases(role, description)
+        yield from _check_mark_formats(role, description)
         state = description.state
         members = len(description.members)
         if state == "stable":
@@ -121,7 +121,7 @@ def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:
             )  # fmt: skip
 
 
-def _check_releases(role: str, group: GroupDescription) -> Iterator[Advice]:
+def _check_mark_formats(role: str, group: GroupDescription) -> Iterator[Advice]:
     """Members do not name their release, but the newest format of marks that they read."""
     hosts = {
         group.members[member]

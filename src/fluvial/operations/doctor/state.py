@@ -33,7 +33,7 @@ def check_saved_rows(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
 def check_functions(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return the views and pipelines whose checkpoints would not show every edit of their Python code. Blocking."""
-    from fluvial.deployment.monitoring.released_digests import find_untracked_definitions, read_current_manifests
+    from fluvial.deployment.monitoring.untracked_definitions import find_untracked_definitions, read_current_manifests
 
     partitions = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).find_partition_counts(list(catalog.plans()))
     if names := find_untracked_definitions(catalog, partitions, read_current_manifests(settings)):

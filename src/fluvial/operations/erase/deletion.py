@@ -85,7 +85,7 @@ class EventDeletion:
             if not len(selected):
                 return DeletionResult(0, warnings)
             marks = DeletedEvents(partitions, selected, self._statement).list_marks()
-            self._exclude_old_releases()
+            self._require_readers_of_deletions()
             self._announce(len(selected))
             try:
                 asyncio.run(self._publish(marks))
@@ -96,8 +96,8 @@ class EventDeletion:
             warnings += (f"{missed:,} of the selected events have expired meanwhile",)
         return DeletionResult(rows, warnings)
 
-    def _exclude_old_releases(self) -> None:
-        """0.4 would pass over the marks. So none of its workers may be running."""
+    def _require_readers_of_deletions(self) -> None:
+        """Check that all workers know deletion marks. Any other would pass over them."""
         admin = KafkaAdmin.connect(self._settings.kafka)
         deadline = self._settings.clients.clock() + REBALANCE_SECONDS
         group = admin.describe_group(self._settings.worker.group)
@@ -114,7 +114,7 @@ class EventDeletion:
                 )
 
     def _announce(self, events: int) -> None:
-        """Let an undo find the statement. From now on, 0.4 does not start."""
+        """Let an undo find the statement. From now on, no worker starts that knows no deletions."""
         deletion = AnnouncedDeletion(self._statement, self._table.name, events, self._settings.clients.now_ms())
         try:
             announce_deletions(self._settings.kafka, self._table.topic, deletion)
@@ -145,13 +145,13 @@ class EventDeletion:
         name = self._table.name
         if horizon_ms := max(table.history.horizon_ms for table in tables):
             yield f"the events of {name} before {iso_from_ms(horizon_ms)} have expired, and stay in the results of views"
-        for view in sorted(self._find_views_with_old_copies(len(tables))):
+        for view in sorted(self._find_views_with_private_copies(len(tables))):
             yield (
                 f"view {view} still has its own copy of {name} from version 0.3, which may keep deleted events; "
                 f"check it with `fluvial audit {view} --recompute`"
             )
 
-    def _find_views_with_old_copies(self, partitions: int) -> set[str]:
+    def _find_views_with_private_copies(self, partitions: int) -> set[str]:
         kafka = self._settings.kafka
         worker = self._settings.worker
         topic = kafka.topic(checkpoint_topic(worker.group))

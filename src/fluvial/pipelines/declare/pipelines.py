@@ -183,7 +183,7 @@ class Pipeline(metaclass=CheckedArguments):
     upstream: tuple[Rekey, ...] = field(default=(), metadata=NO_EFFECT_ON_STATE)
     where: EventFunction | None = field(default=None, repr=False)
     computed: tuple[Computed, ...] = field(default=(), repr=False)
-    # `topic_prefix`, `identity_scope` and `integer_keys` keep the signature of version 0.2: see `PlannedPipeline`.
+    # `topic_prefix`, `identity_scope` and `integer_keys` keep the documented signature: see `PlannedPipeline`.
     topic_prefix: str = field(default="", repr=False, metadata=NO_EFFECT_ON_STATE)
     explode: str | None = None
     origin: "Topic | Pipeline | Join | None" = field(

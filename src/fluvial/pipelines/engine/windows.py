@@ -35,10 +35,10 @@ from fluvial.pipelines.engine.layout import (
     restored,
 )
 from fluvial.pipelines.engine.open_windows import ClosingWindows, OpenWindows
-from fluvial.pipelines.engine.released_checkpoints import upgrade, upgrade_clocks
 from fluvial.pipelines.engine.rows import Late, Rows
 from fluvial.pipelines.engine.session_windows import SessionWindows
 from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.upgrade.checkpoints import upgrade, upgrade_clocks
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, arrays_of, load_table, part_of, with_prefix
 from fluvial.stream_apps.declare.windows import Window
 from fluvial.stream_apps.worker.operators.batch import EVENT, KEYED_TICK, StageBatch

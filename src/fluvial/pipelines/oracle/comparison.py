@@ -456,7 +456,7 @@ def bits(value: Any) -> Any:
 WRITETIME = "writetime"
 PAGE_ROWS = 2_000
 KEYS_PAGE_ROWS = 10_000
-# Each null that fluvial 0.3 wrote is a tombstone, and Cassandra aborts a page after 100,000.
+# Each null of an old row can be a tombstone, and Cassandra aborts a page after 100,000.
 PAGE_CELLS = 80_000
 TIMEOUT_SECONDS = 60.0
 # The contacted node returns only its own data. The driver has no name for this consistency level.

@@ -70,7 +70,7 @@ class RepairedRows:
         self._previews.pop(values, None)
 
     def knows(self, values: Values) -> bool:
-        """Return whether the rows of a key can be computed: copies of version 0.1 do not name their row."""
+        """Return whether the rows of a key can be computed, which needs copies that name their row."""
         return None not in self._upstream_rows.get(values, ())
 
     def row(self, values: Values, start: int, *, before: int) -> Row | None:

@@ -13,8 +13,9 @@ from fluvial.pipelines.aggregates.base import is_built_in_class
 from fluvial.pipelines.aggregates.series import EXCHANGE_STATE, Increase
 from fluvial.pipelines.declare.alert_rules import AlertRule
 from fluvial.pipelines.declare.pipelines import Pipeline, Rekey
-from fluvial.pipelines.plan.function_digests import PipelineFunctionDescriber, ReleasedFunctionDescriber
+from fluvial.pipelines.plan.function_digests import PipelineFunctionDescriber
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.pipelines.upgrade.digests import digest_pipeline_repr, digest_rekey_repr, digest_rule_repr
 from fluvial.stream_apps.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.stream_apps.declare.digest_suffixes import add_suffix
 from fluvial.stream_apps.declare.used_definitions import describe_definitions
@@ -69,7 +70,7 @@ def canonical(declared: Any, note_definitions: Callable[[list[str]], None] = lam
         if not isinstance(declared, FunctionType):
             raise PipelineError(f"{declared!r} is not a function with a source", hint="wrap it: lambda events: …")
         note_definitions(_list_definitions(declared))
-        return _describe_function(declared, PipelineFunctionDescriber)
+        return _describe_function(declared)
     return declared
 
 
@@ -90,7 +91,7 @@ def _own_code(kind: type[Aggregate]) -> dict[str, Any]:
         for name, method in vars(base).items()
         if name in ("start", "open", "locate", "add", "merge", "close", "result")
     }
-    # Subclasses of `Increase` continue the checkpoints of version 0.2, which lack these fields.
+    # Subclasses of `Increase` continue checkpoints that lack these fields.
     added = EXCHANGE_STATE if issubclass(kind, Increase) else {}
     state = {name: field_type for name, field_type in kind.state.items() if name not in added}
     types = [[(name, field_type.__name__) for name, field_type in fields.items()] for fields in (kind.inputs, state)]
@@ -101,34 +102,30 @@ def _own_code(kind: type[Aggregate]) -> dict[str, Any]:
 def pipeline_fingerprint(
     pipeline: Pipeline, upstream_partitions: int, forwards: Iterable[PlannedRekey] = ()
 ) -> Fingerprint:
-    """Return the fingerprint of a pipeline's windows. Only the released digest depends on what reads its rows."""
+    """Return the fingerprint of a pipeline's windows. Only `Fingerprint.released` depends on what reads its rows."""
     if pipeline.identity_ms:
         without_identity = dataclasses.replace(pipeline, identity=(), identity_scope=(), identity_ms=0)
         before = pipeline_fingerprint(without_identity, upstream_partitions, forwards)
         return Fingerprint(_digest_with_definitions((pipeline, upstream_partitions)), before.released, before.digest)
     pipeline = _without_early_sessions(pipeline)
-    values = {name: getattr(pipeline, name) for name in _RELEASED_PIPELINE_FIELDS}
-    values |= {"window": _released_window(pipeline), "table": _NO_TABLE, "upstream": ()}
-    rekeys = tuple(_released_rekey(rekey) for rekey in forwards if rekey.selection is None)
-    released = (_released_text("Pipeline", values), upstream_partitions, rekeys, *_released_functions(pipeline))
-    return Fingerprint(_digest_with_definitions((pipeline, upstream_partitions)), digest_text(repr(released)))
+    of_repr = digest_pipeline_repr(pipeline, canonical(pipeline.window), upstream_partitions, forwards)
+    return Fingerprint(_digest_with_definitions((pipeline, upstream_partitions)), of_repr)
 
 
 def rekey_fingerprint(rekey: Rekey) -> Fingerprint:
     """Return the fingerprint of the copies in a rekeyed topic."""
-    return Fingerprint(_digest_with_definitions(rekey), digest_text(repr(_released_rekey(rekey))))
+    return Fingerprint(_digest_with_definitions(rekey), digest_rekey_repr(rekey))
 
 
 def rule_fingerprint(rule: AlertRule) -> Fingerprint:
     """Return the fingerprint of an alert rule."""
-    released = _released_text("AlertRule", {name: getattr(rule, name) for name in _RELEASED_RULE_FIELDS})
-    return Fingerprint(digest_of(rule), digest_text(repr(released)))
+    return Fingerprint(digest_of(rule), digest_rule_repr(rule))
 
 
 @lru_cache(maxsize=1024)
-def _describe_function(function: Any, describer: type[PipelineFunctionDescriber]) -> Any:
+def _describe_function(function: Any) -> Any:
     """Describe a function once per process: it may change the values that it uses, such as a cache."""
-    return describer().describe(function)
+    return PipelineFunctionDescriber().describe(function)
 
 
 @lru_cache(maxsize=1024)
@@ -136,47 +133,3 @@ def _list_definitions(function: FunctionType) -> list[str]:
     describer = PipelineFunctionDescriber()
     describer.describe(function)
     return describe_definitions(describer.functions, lambda module: module == function.__module__)
-
-
-# Version 0.1 hashed the repr of its classes, which had these fields.
-_RELEASED_PIPELINE_FIELDS = (
-    *("source", "event", "key", "window", "aggregates", "table", "time", "closed_by", "event_time", "lateness_ms"),
-    *("idle_timeout_ms", "early_ms", "identity", "identity_has_time", "value", "distinct", "top", "top_k", "upstream"),
-)
-_RELEASED_REKEY_FIELDS = ("source", "topic", "event", "fields", "key", "explode", "explode_as", "announce_ms")
-_RELEASED_RULE_FIELDS = (
-    *("name", "pipeline", "condition", "column", "where", "severity", "raise_after", "clear_after", "since"),
-)
-
-
-class _Verbatim(str):
-    """A text that is its own repr."""
-
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return str(self)
-
-
-_NO_TABLE = _Verbatim("Table(name='', partition_key=(), bucket='day', clustering=(), retention_days=0)")
-
-
-def _released_text(kind: str, values: Mapping[str, Any]) -> _Verbatim:
-    return _Verbatim(f"{kind}({', '.join(f'{name}={value!r}' for name, value in values.items())})")
-
-
-def _released_window(pipeline: Pipeline) -> _Verbatim:
-    kind, values = canonical(pipeline.window)
-    return _released_text(kind, dict(sorted(values, key=lambda item: item[0] != "size_ms")))
-
-
-def _released_rekey(rekey: Rekey) -> _Verbatim:
-    return _released_text("Rekey", {name: getattr(rekey, name) for name in _RELEASED_REKEY_FIELDS})
-
-
-def _released_functions(pipeline: Pipeline) -> tuple[str, ...]:
-    if pipeline.where is None and not pipeline.computed:
-        return ()
-    where = pipeline.where and _describe_function(pipeline.where, ReleasedFunctionDescriber)
-    computed = [(c.name, c.type, _describe_function(c.function, ReleasedFunctionDescriber)) for c in pipeline.computed]
-    return (digest_text(ascii((where, computed))),)

@@ -1,7 +1,5 @@
 """Descriptions of the functions of pipelines, for fingerprints. They name fluvial's classes by their stored paths."""
 
-from typing import Any
-
 from fluvial.pipelines.plan.stored_paths import find_stored_module
 from fluvial.stream_apps.declare.function_descriptions import FunctionDescriber
 
@@ -11,10 +9,3 @@ class PipelineFunctionDescriber(FunctionDescriber):
 
     def _name_module(self, module: str, qualified_name: str) -> str:
         return find_stored_module(module, qualified_name)
-
-
-class ReleasedFunctionDescriber(PipelineFunctionDescriber):
-    """Describes functions as the checkpoints of version 0.1 do, which know objects only by the name of their type."""
-
-    def _describe_object(self, value: Any, module: str) -> Any:
-        return self._name_object(value)

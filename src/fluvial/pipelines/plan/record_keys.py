@@ -1,8 +1,8 @@
 """The record keys of topics that are read by pipelines with ``event=``, the form of declarations without a `Topic`.
 
-Producers of version 0.1 use the first field that is in the keys of all pipelines of an event. A deployment keeps that key,
-because another one would move events to partitions that do not have their windows. But a pipeline that is added later must
-not change it. So where the pipelines disagree, those count that have been deployed without a repartition.
+Without a `Topic`, existing producers use the first field that is in the keys of all pipelines of an event. A deployment keeps
+that key, because another one would move events to partitions that do not have their windows. But a pipeline that is added later
+must not change it. So where the pipelines disagree, those count that have been deployed without a repartition.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -48,11 +48,11 @@ def choose_record_key(
     if chosen is not None and chosen != expected:
         cause = next(reader.name for reader in deciding if expected not in reader.key)
         return RecordKey(chosen, _changed_notice(topic, expected, chosen, cause))
-    released = _shared_field(readers, fields)
-    if released not in (None, expected) and None in deployed.values():
+    shared_by_all = _shared_field(readers, fields)
+    if shared_by_all not in (None, expected) and None in deployed.values():
         return RecordKey(
             expected,
-            f"the record key of {topic} is {expected}, but version 0.1 uses {released} for these declarations; without the "
+            f"the record key of {topic} is {expected}, but version 0.1 uses {shared_by_all} for these declarations; without the "
             "schema registry it is unknown whether this deployment has run that version",
         )
     return RecordKey(expected)

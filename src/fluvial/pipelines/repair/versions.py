@@ -32,7 +32,7 @@ def is_correction(batch: StageBatch, generation: int) -> Mask:
 
 
 def upstream_keys(batch: StageBatch, rekey: PlannedRekey) -> Longs:
-    """Return the hash of the key of each copied row. Copies of version 0.1 only have one if they have the key's fields."""
+    """Return the hash of the key of each copied row. A copy that does not state it needs the key's fields."""
     stated = batch.events.longs(UPSTREAM_ROW)
     if (stated.valid >= batch.events.ok).all() or rekey.row_key is None or not set(rekey.row_key) <= set(rekey.fields):
         return stated

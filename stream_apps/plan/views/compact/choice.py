@@ -17,7 +17,7 @@ def find_suitable_plan(view: PlannedView) -> PlannedView | None:
         return replace(view.compact, oldest_version=view.version) if suits_retention(view.compact) else None
     if view.compact_nodes and not suits_retention(view.compact):
         view = replace(view, compact_nodes=())
-    # 0.4 has accepted a retention by version 5 alone, and then continued any earlier plan.
+    # If version 5 suits the retention, a deployed view may have that retention with any earlier plan.
     return view if suits_retention(view.in_version(5)) else replace(view, oldest_version=view.version)
 
 

@@ -69,7 +69,7 @@ class FirstStatefulNode:
     def list_erasable_columns(self, field: str, expiring_tables: Collection[str]) -> list[str]:
         """Return the columns with a field of the table, if the frozen rows of one value can go without changing others.
 
-        ``expiring_tables`` are those of the mark. A mark of 0.4 has none, and does not reach the copies in a union.
+        ``expiring_tables`` are those of the mark. A mark without any does not reach the copies in a union.
         """
         has_single_events = isinstance(self.node, Leaders | KeptEvents)
         erasable = self.node.inputs[0].columns if has_single_events else self.node.accesses[0].scope

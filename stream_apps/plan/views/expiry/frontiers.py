@@ -87,7 +87,7 @@ class Frontiers:
         frontier: dict[str, int] = {}
         for link in list_links(node, part.types):
             frontier |= self._follow_link(node, link, inputs)
-        if node.sorts_backlogs and node.kind in ("window", "ranking"):  # released plans keep their cutoffs
+        if node.sorts_backlogs and node.kind in ("window", "ranking"):  # plans before version 6 keep their cutoffs
             return {**find_source_bounds(node.inputs[0], frontier, part.types), **frontier}
         return frontier
 
@@ -97,7 +97,7 @@ class Frontiers:
             return {}
         time = min(bounds[column], clock_bound)
         self.cutoffs[node] = NodeCutoffs((Cutoff(POSITION, time),))
-        if not node.flag:  # released plans keep their cutoffs
+        if not node.flag:  # plans without flags keep their cutoffs
             return {column: time}
         # The next flag may compare another bucket of the same time.
         return {**find_source_bounds(node.inputs[0], {column: time}, types), column: time}

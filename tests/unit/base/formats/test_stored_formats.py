@@ -105,7 +105,9 @@ def write_parquet(metadata):
 def make_session(**fields):
     """Return a session that answers each query with the same row."""
     row = Mock(**fields)
-    return Mock(execute=Mock(return_value=Mock(one=lambda: row, __iter__=lambda _: iter([row]))))
+    result = Mock(one=lambda: row, __iter__=lambda _: iter([row]))
+    statement = Mock(column_metadata=None, result_metadata=None)
+    return Mock(execute=Mock(return_value=result), prepare=Mock(return_value=statement))
 
 
 def read_layout(text):

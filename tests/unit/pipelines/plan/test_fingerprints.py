@@ -14,8 +14,8 @@ import pytest
 from fluvial import AlertRule, Declaration, Hopping, Pipeline, Table, Threshold, Tumbling
 from fluvial.errors import PipelineError
 from fluvial.pipelines.plan.fingerprints import digest_of, pipeline_fingerprint
-from fluvial.pipelines.plan.function_digests import ReleasedFunctionDescriber
 from fluvial.pipelines.shipped import DECLARATION
+from fluvial.pipelines.upgrade.digests import NamingFunctionDescriber
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.worker.stage import PartitionStage
 
@@ -169,7 +169,7 @@ def where(events):
 
 def test_all_versions_of_python_find_the_same(written: Written) -> None:
     where = written(VERSIONS).where
-    released = ReleasedFunctionDescriber().describe(where), []
+    released = NamingFunctionDescriber().describe(where), []
     assert hashlib.sha256(ascii(released).encode()).hexdigest()[:16] == "c3731a23bb8ab04b"
     assert digest(where) == "1a38c40f1c85d3d2"
 

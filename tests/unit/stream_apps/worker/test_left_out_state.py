@@ -10,8 +10,8 @@ from fluvial.base.diagnostics.metrics import LEFT_OUT
 from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.base.transport.gaps import Gap
+from fluvial.stream_apps.upgrade.owners import add_owners
 from fluvial.stream_apps.worker.gap_hint import GapAdvisor
-from fluvial.stream_apps.worker.left_out import add_owners
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds
 from support.repairs import SteppedWorker
 from support.stages import Stages, fetch

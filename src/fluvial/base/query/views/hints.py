@@ -77,7 +77,7 @@ class ReadingHints:
 
     @classmethod
     def from_comment(cls, comment: str, layout: ViewLayout) -> Self:
-        """Return the hints in the comment of a table. The tables of 0.3 have none until `fluvial init` has run."""
+        """Return the hints in the comment of a table. Without any, they follow from its layout."""
         _, prefix, text = comment.rpartition(_COMMENT_PREFIX + '{"')
         if not prefix:
             return cls.from_layout(layout)

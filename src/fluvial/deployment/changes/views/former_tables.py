@@ -1,6 +1,7 @@
 """Finds the rows of a table that a change begins with, also where a worker would refuse them.
 
-They may be of another topic, declaration or ``worker.generation``, or only in a seed, in the store, or in the views of 0.3.
+They may be of another topic, declaration or ``worker.generation``, or only in a seed, in the store, or in the private copies of
+views.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -294,7 +295,10 @@ class FormerTable:
 
     @cached_property
     def partitions(self) -> list[FormerPartition]:
-        """All partitions. This converts the copies of 0.3, if no worker has. One without any state is empty, at offset 0."""
+        """All partitions.
+
+        This converts the private copies of views, if no worker has. One without any state is empty, at offset 0.
+        """
         count = max(self.partition_count, 0 if self.has_other_topic else len(self.log.end_offsets))
         partitions = []
         for number in range(count):
@@ -375,7 +379,7 @@ class FormerTable:
 
     def open_unedited(self, partition: FormerPartition) -> StoredTable:
         """Return the rows of a partition, under the former declaration."""
-        # The copies of 0.3 have been merged under the present one.
+        # The private copies of views have been merged under the present one.
         is_merged = partition.number not in self.snapshots and partition.history.periods
         return self.open(partition, self.step.table if is_merged else self.edit.former)
 
@@ -406,7 +410,7 @@ class FormerTable:
         )
 
     def _load_copies(self, number: int) -> Snapshot | None:
-        if self._plan.is_routed:  # 0.3 had no routers
+        if self._plan.is_routed:  # no view has a private copy of a routed table
             return None
         if self.restored or self._checkpoints.deployment.raised_by(self.step.name):
             return None  # they may be of a table that was replaced or dropped

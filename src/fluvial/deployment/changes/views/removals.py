@@ -17,7 +17,7 @@ from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
-# Only a view with a fork of its own has the first of these arrays. In a table's topic, the others are a copy of 0.3.
+# Only a view with a fork of its own has the first of these arrays. In a table's topic, the others are a private copy.
 _OWN_ROWS = ("differs_from", "input.0.0", ":segments")
 
 

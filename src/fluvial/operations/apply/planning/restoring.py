@@ -73,7 +73,7 @@ def load_catalog_of(settings: Settings, snapshot: Snapshot) -> Catalog:
 
 
 def add_pending_restore(settings: Settings, catalog: Catalog, options: PlanOptions) -> PlanOptions:
-    """Return the options with the work that a restore has left to `fluvial apply`, as that of 0.4 always did. Blocking."""
+    """Return the options with the work that a restore has left to `fluvial apply`. Blocking."""
     if not (backup := read_pending_restore(settings)):
         return options
     try:

@@ -19,7 +19,7 @@ def commit_division(settings: Settings, seal: int, division: Division) -> None:
 
 def read_committed_division(settings: Settings, seal: int) -> Division | None:
     """Return the division that follows a seal; None unless its resize is committed."""
-    # Version 0.5 may have written several decisions, of which the first counts. One without a division undoes the resize.
+    # Of several decisions, the first counts. One without a division undoes the resize.
     for key, decision in open_worker_records(settings).read_all():
         if key.startswith(f"{_PREFIX}{seal}|"):
             return Division(**decision["division"]) if decision["division"] else None

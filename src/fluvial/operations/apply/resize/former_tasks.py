@@ -154,7 +154,7 @@ class FormerTasks:
             await asyncio.sleep(POLL_SECONDS)
 
     async def wait_until_stopped(self) -> None:
-        """Return when the workers have checkpoints at the seals, or none is left. Those of 0.4 would read on."""
+        """Return when the workers have checkpoints at the seals, or none is left. Workers that know no seals would read on."""
         store = self._store
         partitions = self._admin.partition_counts([store.topic])[store.topic]
         follower = CheckpointFollower(self._settings.kafka, store.topic, partitions, self._state_ids)

@@ -86,7 +86,7 @@ class ResizePlanner:
             return False
         if (grown_at_ms := find_growth_time(self._settings, self._catalog, deployed)) is None:
             return True
-        # Workers of 0.4 go on for some seconds.
+        # Workers that know no seals go on for some seconds.
         table_topics = {table.topic for table in self._catalog.tables.values()}
         offsets = {
             (at.topic, at.partition): one.next_offset for at, one in manifests.items() if at.topic in table_topics

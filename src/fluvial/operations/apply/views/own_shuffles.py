@@ -15,7 +15,7 @@ def delete_own_shuffles(settings: Settings, catalog: Catalog, deployment: Deploy
         FluvialError: Kafka does not answer, or refuses it.
     """
     digests = {name: rebuild.digest for name, rebuild in deployment.rebuilds.items() if rebuild.status == "done"}
-    # A rebuild may have kept an earlier plan than the newest, or an earlier release has made it.
+    # A rebuild may have an earlier plan than the newest.
     deployed_views = [view.as_deployed([digests[view.name]]) for view in catalog.newest.views if view.name in digests]
     topics = [
         view.original.shuffle_topic

@@ -127,7 +127,7 @@ class ViewPlanner:
         is_continuing = self._last.snapshot == PRESENT_STATE and self._last.status == "log"
         if name in self._options.rebuild and (self._options.incomplete or not is_continuing):
             reasons.append("--rebuild names it")
-        if self._last.archive and self._last.status in ("paused", "archive"):  # version 0.3 has begun it
+        if self._last.archive and self._last.status in ("paused", "archive"):  # a view that reads an archive itself
             reasons.append("its last rebuild was interrupted")
         if self._last.is_awaiting_present_rows:
             reasons.append("its last rebuild was interrupted")

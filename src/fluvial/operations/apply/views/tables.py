@@ -384,7 +384,7 @@ class TablePlanner:
         former = self._former
         if self.reasons or former.is_out_of_reach:
             return True
-        # Workers discard the state of a replaced view, and with it a copy of 0.3 from which no worker has made the table.
+        # Workers discard the state of a replaced view, and with it a private copy from which no worker has made the table.
         return self.loses_view_state and any(
             one.history.periods and one.number not in former.snapshots for one in former.partitions
         )

@@ -283,7 +283,7 @@ class ViewAuditor:
         for name, topic in view.table_topics.items():
             exact_fields = view.tables[name].primary_key or view.fields_of(name)
             fields = self._read_erased_fields(view.name, view.tables[name].topic)
-            if self._shares_table(topic):  # then only the erasures of 0.3 are in doubt
+            if self._shares_table(topic):  # then only erasures that the table itself has not applied are in doubt
                 fields -= self._read_erased_fields(TABLE_PREFIX + name, view.tables[name].topic)
             for field in sorted(fields - set(exact_fields)):
                 yield f"records of {name} were erased by {field}, which the view only follows exactly after a rebuild"

@@ -142,7 +142,7 @@ class CheckpointedRows:
             if table.name not in view.tables or field in view.fields_of(table.name):
                 continue
             histories = [fork.get(SOURCE_HISTORY) for fork in self.list_forks(view, table)]
-            # A copy of 0.3 has no history, and only the columns that its view needs.
+            # A private copy has no history, and only the columns that its view needs.
             if None in histories or self._lacks_field(table, [TableHistory.from_json(one) for one in histories if one]):
                 yield Remaining(
                     f"view {view.name}, which has rows of {table.name} without their {field}",

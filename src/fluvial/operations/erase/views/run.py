@@ -173,7 +173,7 @@ class ViewErasure:
             yield Found(f"{table.name} in the state of {view.name}", "partitions to search", len(forks))
 
     def _list_expiring_tables(self) -> list[str]:
-        """Return none while a worker of 0.4 runs, which cannot read the purges with marks that these would cause."""
+        """Return the expiring tables, unless a worker runs that cannot read the purges with marks which these would cause."""
         names = [table.name for table in self._marked if table.retention_ms or self._stored.find_horizon(table)]
         if not names:
             return []

@@ -281,7 +281,7 @@ class RowRepartition(_Repartition, Follower):
         return np.ones(len(key_ids), np.bool_)
 
     def start_after(self, windows_state: Arrays) -> bool:
-        """Return whether the rows so far have been copied: version 0.1 stores that in the state of the windows."""
+        """Return whether the rows so far have been copied, if the state of the windows says so instead of its own."""
         return self._rekey.selection is None and "forward0.announced" in windows_state
 
 

@@ -62,7 +62,7 @@ class LeftOutCounter:
         }
 
     def restore(self, arrays: Arrays) -> None:
-        """Restore a state that `state` returned. Checkpoints of version 0.2 have none."""
+        """Restore a state that `state` returned. A checkpoint may have none."""
         if arrays:
             self._not_yet_matched.restore(part_of("waiting", arrays))
             self._unmatched_right, self._further_matches = arrays["counts"].tolist()

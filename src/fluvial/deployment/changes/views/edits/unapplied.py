@@ -72,7 +72,7 @@ class UnappliedEdits:
         if not digests:
             has_records = any(position.end for position in positions)
             return has_records and SQL_TABLE in self._catalog.schema_of(table.topic)
-        # The commits of 0.3 have no digest.
+        # A commit without a digest says nothing.
         return any(digests) and TableStep(table).declaration_digest not in digests
 
     def _require_no_losses(self, table: SqlTable) -> None:

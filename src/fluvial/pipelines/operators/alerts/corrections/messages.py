@@ -46,7 +46,7 @@ class Request:
         keys: the `key_hashes` of their keys.
         since: for each key, the least ``window_start`` (epoch ms) of these rows.
         fields: the columns of the keys. The live windows may have forgotten a key, or never met it: rows also come from corrected
-            rows upstream, from new versions of lookups, and from replays. Requests of version 0.2 can lack them.
+            rows upstream, from new versions of lookups, and from replays. Stored requests can lack them.
     """
 
     pipeline: str

@@ -43,7 +43,7 @@ def _find_keys_of_rows(job: WindowJob, entries: Table, reader: SliceReader) -> R
     selection = job.new_selection()
     ranges = KeyRanges(entries["key"], entries["first"], entries["last"])
     parts = [blank_entries(0)]
-    # Copies of version 0.1 may not name their row, so it is unknown whether a correction replaces them.
+    # If a copy does not name its row, it is unknown whether a correction replaces them.
     nameless_times = [np.zeros(0, np.int64)]
 
     def consume(records: RecordColumns, batch: StageBatch) -> bool:

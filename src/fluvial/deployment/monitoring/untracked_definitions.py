@@ -1,4 +1,4 @@
-"""Finds the states in which an edit of Python code can go unnoticed, because they have a digest of 0.4.
+"""Finds the states in which an edit of Python code can go unnoticed, because their digests have no suffix.
 
 Such a digest does not cover the classes and objects that a function uses: see `fluvial.stream_apps.declare.digest_suffixes`.
 """
@@ -28,14 +28,14 @@ def find_untracked_definitions(
 
     ``partitions`` has the count of each topic that pipelines read.
     """
-    released_digests = [
+    short_digests = [
         (name, remove_suffixes(digest)) for name, digest in _list_digests(catalog, partitions) if SUFFIX.search(digest)
     ]
-    if not released_digests:
+    if not short_digests:
         return []
     components = (component for manifest in manifests for component in manifest.values.get("components", {}).values())
     stored_digests = {component["fingerprint"] for component in components}
-    return sorted({name for name, digest in released_digests if digest in stored_digests})
+    return sorted({name for name, digest in short_digests if digest in stored_digests})
 
 
 def _list_digests(catalog: Catalog, partitions: Mapping[str, int]) -> Iterator[tuple[str, str]]:

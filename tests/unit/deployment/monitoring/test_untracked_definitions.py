@@ -3,7 +3,7 @@
 import pytest
 
 from fluvial import Count, Declaration, Pipeline, Topic, Tumbling
-from fluvial.deployment.monitoring.released_digests import find_untracked_definitions
+from fluvial.deployment.monitoring.untracked_definitions import find_untracked_definitions
 from fluvial.pipelines.plan.fingerprints import pipeline_fingerprint, rekey_fingerprint
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.declare.digest_suffixes import remove_suffixes

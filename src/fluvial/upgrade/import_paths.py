@@ -71,7 +71,7 @@ CURRENT_MODULES = {
     "fluvial.schemas.alert_rules": "fluvial.pipelines.declare.alert_rules",
     "fluvial.schemas.avro": "fluvial.base.formats.avro.schema",
     "fluvial.schemas.catalog": "fluvial.stream_apps.plan.graph",
-    "fluvial.schemas.declarations": "fluvial._released.declarations",
+    "fluvial.schemas.declarations": "fluvial.upgrade.declarations",
     "fluvial.services.faust_app": "fluvial.services.worker",
     "fluvial.serving.output": "fluvial.base.output",
     "fluvial.serving.query": "fluvial.base.query",
