@@ -107,7 +107,7 @@ MAX_QUOTED = 20
 EXPLODE_HINT = "to import each item of a list as a row, use --explode with the path of the list"
 UNIT_HINT = "numbers may only have a unit in columns of --melt, the same one in every line"
 
-# Those of databases, and of spreadsheets in some languages: false and true in turn.
+# The truth words of databases, and of spreadsheets in some languages: false and true in turn.
 SQL_TRUTH_WORDS = (
     "false", "true", "f", "t", "no", "yes", "n", "y", "off", "on", "falsch", "wahr", "nein", "ja", "faux", "vrai",
     "falso", "verdadero",

@@ -41,7 +41,7 @@ _TIMES: dict[str, tuple[TimeKind, int]] = {
     "io.debezium.time.Time": ("time of day", _MILLISECOND_NS),
     "io.debezium.time.MicroTime": ("time of day", _MICROSECOND_NS),
     "io.debezium.time.NanoTime": ("time of day", 1),
-    # Those of Avro that fastavro leaves as integers.
+    # The logical types of Avro that fastavro leaves as integers.
     "timestamp-nanos": ("instant", 1),
     "local-timestamp-nanos": ("wall clock", 1),
 }

@@ -35,7 +35,7 @@ _ENTRY = struct.Struct(f"<{_DIGEST_BYTES}sII")
 _BUCKETS = 1 << 14
 # The Python objects of a sender in one generation, and those of a response with details.
 _SENDER_BYTES, _DETAILS_BYTES = 200, 1_000
-# Those of a record in a list.
+# The bytes of a record in a list.
 _RECORD_BYTES = 130
 
 

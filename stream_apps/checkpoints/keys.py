@@ -18,9 +18,20 @@ def checkpoint_topic(group: str) -> str:
     return f"{group}.checkpoints"
 
 
+def seed_name(topic: str, number: int = 0) -> str:
+    """Return the name of the checkpoints in which `fluvial apply` hands the first state of rebuilds to the workers.
+
+    ``number`` is a `Rebuild.seed`. Pipelines, which begin with the topic's archive, have none.
+    """
+    return f"{topic}@{number}@archive" if number else f"{topic}@archive"
+
+
 @dataclass(frozen=True, slots=True)
 class StateId:
-    """Identifies the state that a checkpoint belongs to: a partition of a source topic, and a generation."""
+    """Identifies the state that a checkpoint belongs to: a partition of a source topic, and a generation.
+
+    A seed has its `seed_name` as ``topic``. No topic has such a name, so no search for a topic's checkpoints finds a seed.
+    """
 
     topic: str
     partition: int
@@ -32,9 +43,14 @@ class StateId:
         return f"{self.topic}|{self.partition}|{self.generation}|"
 
     @property
+    def source_topic(self) -> str:
+        """The topic from which the state is computed, also for a seed."""
+        return self.topic.partition("@")[0]
+
+    @property
     def is_seed(self) -> bool:
-        """Whether it is a state that `fluvial apply` has prepared. No topic has such a name."""
-        return "@" in self.topic
+        """Whether it is a state that `fluvial apply` has prepared."""
+        return self.topic != self.source_topic
 
     def __str__(self) -> str:
         return f"{self.topic}[{self.partition}]"

@@ -10,7 +10,7 @@ from fluvial.base.formats.versions import FORMAT_FIELD, VIEW_LIST
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 
 VERSIONED_NAME = re.compile(r"(?P<folder>.*)/(?P<version>\d{20})(?P<suffix>\.json|-\w+\.parquet)")
-# Those of a damaged list.
+# The errors of a damaged list.
 LIST_ERRORS = (ValueError, KeyError, TypeError)
 # Beside the fields, so that a reader which does not know it ignores it, and takes care of these rows as of all others.
 _OPTIONAL = "is_optional"

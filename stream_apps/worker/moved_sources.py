@@ -11,7 +11,6 @@ from fluvial.errors import CheckpointError
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.plan.plans import TopicPlan
-from fluvial.stream_apps.worker.rebuilds import seed_name
 
 
 def require_same_sources(
@@ -22,7 +21,7 @@ def require_same_sources(
     sources = {(step.name, topic) for topic, plan in plans.items() for step in plan.steps}
     places_by_step = defaultdict(list)
     for place, manifest in manifests.items():
-        if place.generation != deployment.worker_generation or place.topic.endswith(seed_name("")):
+        if place.generation != deployment.worker_generation or place.is_seed:
             continue
         for name, component in manifest.values["components"].items():
             if name in owners and component.get("generation", place.generation) == deployment.generation(owners[name]):

@@ -11,7 +11,7 @@ from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Rebu
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets
 from fluvial.base.transport.gaps import MissingOffsetsError
 from fluvial.errors import CheckpointError
-from fluvial.stream_apps.checkpoints.keys import DIVISION
+from fluvial.stream_apps.checkpoints.keys import DIVISION, seed_name
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.plans import TopicPlan
@@ -26,14 +26,6 @@ FORMER_PREFIX = "former:"
 _NO_OFFSETS = np.zeros(0, np.int64)
 # Routed records are named by their offset in the table's topic times this, plus their partition.
 _ORIGIN_PARTITIONS = 1 << 16
-
-
-def seed_name(topic: str, number: int = 0) -> str:
-    """Return the name of the checkpoints in which `fluvial apply` hands the first state of rebuilds to the workers.
-
-    ``number`` is a `Rebuild.seed`. Pipelines, which begin with the topic's archive, have none.
-    """
-    return f"{topic}@{number}@archive" if number else f"{topic}@archive"
 
 
 def list_needed_seeds(deployment: DeploymentRecord, topic: str) -> set[str]:

@@ -130,7 +130,7 @@ def catalogue_of(table: QueryTable, rows: Iterable[Row]) -> list[Row]:
 
 @dataclass
 class MemoryStore:
-    """Implements `fluvial.serving.sql.store.ResultStore`. It returns nothing that was not requested, and records the requests."""
+    """Implements `fluvial.serving.sql.store.Store`. It returns nothing that was not requested, and records the requests."""
 
     rows: Mapping[str, Sequence[Row]]
     definitions: Mapping[str, QueryTable] = field(default_factory=lambda: TABLES)

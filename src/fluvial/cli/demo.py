@@ -32,7 +32,7 @@ NEW_VIEW = """
 CREATE MATERIALIZED VIEW edits_hour AS
 SELECT date_trunc('hour', time) AS hour, count(*) AS edits FROM edits GROUP BY ALL;
 """
-# That of the view `offline`.
+# The limit of the view `offline`.
 SILENCE = timedelta(minutes=10)
 # After its import, the boiler is online for so long. The steps until the second look take about that time.
 REMAINING_SILENCE = timedelta(seconds=8)

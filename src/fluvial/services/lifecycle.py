@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
-# Those of the open blocks of `stop_on_signal`, oldest first.
+# The events of the open blocks of `stop_on_signal`, oldest first.
 _stop_events: list[asyncio.Event] = []
 
 

@@ -37,7 +37,7 @@ _REWRITES = (
     (r" ?(?:<>|!=) ?ALL ?\(ARRAY ?\[([^\[\]]*)\]\)", r" NOT IN (\1)"),
 )
 _STATE_WORDS = r"current_(date|time|timestamp|user|role|schema|catalog)|localtime|localtimestamp|(session_)?user"
-# Those of PostgreSQL that DuckDB lacks.
+# The functions of PostgreSQL that DuckDB lacks.
 _STATE_FUNCTIONS = r"timeofday|(clock|statement)_timestamp|uuid_generate_v[147]\w*|gen_random_bytes"
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)

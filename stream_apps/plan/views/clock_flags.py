@@ -46,7 +46,7 @@ def plan_flags(
         if is_of_row and (trial := plan_comparisons(builder, node, comparison)):
             (stepping if moves_in_steps(trial) else sliding).append(comparison)
     flags = {}
-    # Those that need single events come first, so that the others can follow totals.
+    # Comparisons that need single events come first, so that the others can follow totals.
     for comparison in (*sliding, *stepping):
         node, flags[signature(comparison)] = _plan_flag(builder, node, comparison)
     return node, rewrite_chosen(lambda chosen: rewrite(chosen, lambda part: flags.get(signature(part))))

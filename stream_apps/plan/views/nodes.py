@@ -53,7 +53,7 @@ Kind = Literal[
     "whole query",
     "window",
 ]
-# Those whose output has fewer rows than there are events.
+# The kinds whose output has fewer rows than there are events.
 SUMMARIZING_KINDS = ("aggregate", "merge", "merge panes", "top", "total")
 
 _COLUMN = re.compile(r"\b__c\d+\b")

@@ -17,7 +17,7 @@ TABLE_PREFIX = "table:"
 # In the component of a view with a clock: its value in the last finished epoch.
 CLOCK_MS = "clock_ms"
 _GRAPH = "fluvial.stream_apps.views.runtime.graph:ViewGraph"
-# Those outside of quotes are only formatting.
+# Spaces outside of quotes are only formatting.
 _SPACES = re.compile(r"""('[^']*'|"(?:[^"\\]|\\.)*")| """)
 
 

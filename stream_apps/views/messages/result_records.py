@@ -52,7 +52,7 @@ class ViewChanges(ResultChanges):
     offset: int
     # Kafka's timestamp of the record at that offset.
     time_ms: int = 0
-    # That of the view, for which encoding counts.
+    # The usage of the view, for which encoding counts.
     usage: Usage = field(default_factory=Usage, compare=False, repr=False)
 
     def encode(

@@ -74,7 +74,7 @@ class JoinProgress(NamedTuple):
 class DeltaJoinRunner(NodeRunner):
     """Joins on equal keys, with a store for each side. The batch that is being joined is already in its store."""
 
-    # Those that `_store_batch` adds to the stored columns.
+    # The columns that `_store_batch` adds to the stored columns.
     _batch_columns: tuple[str, ...] = ()
     _node: DeltaJoin
     traits = RunnerTraits(consolidates=True)

@@ -25,7 +25,7 @@ class MarkRequests:
         self._context = context
         self._generations = {part.name: context.deployment.generation(part.name) for part in step.view.parts}
         self._timer = Flush(FlushReason.TIMER, -math.inf)
-        # Those of the runners that need a mark, as of the last `review`.
+        # The names of the runners that need a mark, as of the last `review`.
         self._due_names: set[str] = set()
 
     def review(self, runners: Sequence[ViewRunner], dirty: Sequence[ViewRunner], newest_event_ms: int) -> ViewProgress:

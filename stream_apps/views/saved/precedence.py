@@ -13,7 +13,7 @@ from fluvial.base.query.views.versions import VERSION
 from fluvial.stream_apps.views.saved.entries import DELETED_MS, KEY_DIGEST, find_tombstones
 
 U64 = NDArray[np.uint64]
-# Those that `Ranks` needs.
+# The columns that `Ranks` needs.
 RANK_COLUMNS = (KEY_DIGEST, VERSION, DELETED_MS)
 _MAX_FILTER_BITS = 24
 

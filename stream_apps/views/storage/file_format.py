@@ -55,7 +55,7 @@ PARQUET_MAGIC = b"PAR1"
 _STREAM_MAGIC = b"\xff\xff\xff\xff"
 # The format of files with intervals.
 _INTERVAL_FORMAT = 2
-# That of files whose ids are left out.
+# The format of files whose ids are left out.
 _HASHED_FORMAT = 3
 # Ids are recognized as hashes of up to so many columns. Their seed is one more than their partition.
 _MAX_HASHED_COLUMNS = 4

@@ -49,7 +49,7 @@ MERGE_STEP_BYTES = 128 << 20
 MIN_FAN_IN = 8
 # The results of small merges get no files while segments use less than this share of their memory.
 MERGED_MEMORY_SHARE = 0.25
-# Those that an int64 can have.
+# The positions that an int64 can have.
 ALL_POSITIONS = range(-(1 << 63), 1 << 63)
 
 

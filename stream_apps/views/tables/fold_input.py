@@ -40,7 +40,7 @@ EVENT_IDS = "__event_ids"
 # In a backlog, a refresh waits for so many bytes of nested rows. They are much smaller than their records, so its fixed cost
 # matters.
 WAITING_BYTES = 6 << 20
-# That of time_bucket: Monday, 2000-01-03.
+# The origin of time_bucket: Monday, 2000-01-03.
 _ORIGIN_US = 946_857_600_000_000
 _MINUTE_US = 60_000_000
 

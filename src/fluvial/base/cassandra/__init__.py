@@ -344,5 +344,5 @@ def _find_table(session: Any, statement: Any) -> Any:
         return None
     keyspace, name, *_ = columns[0]
     tables = getattr(session.cluster.metadata.keyspaces.get(keyspace), "tables", None)
-    # Those of other keyspaces would be loaded: see `limit_schema`.
+    # The tables of other keyspaces would be loaded: see `limit_schema`.
     return tables.get(name) if isinstance(tables, dict) else None

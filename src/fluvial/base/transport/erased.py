@@ -42,7 +42,7 @@ OFFSETS_PER_RECORD = 100_000
 
 ErasedOffsets = Mapping[PartitionId, I64]
 NOTHING_ERASED: ErasedOffsets = {}
-# That of `announce_deletions`.
+# The format of `announce_deletions`.
 _DELETIONS_FORMAT = 2
 # Every other entry has a partition and offsets, so that earlier releases can read the list.
 _NO_OFFSETS = np.zeros(0, np.int64)

@@ -17,7 +17,7 @@ from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.upgrade.owners import add_owners
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, name_shared_shuffle, read_shuffle_starts
 from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT
-from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX, drop_moved_components, list_needed_seeds, seed_name
+from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX, drop_moved_components, list_needed_seeds
 
 
 class StoredOperator(NamedTuple):
@@ -117,7 +117,7 @@ def read_deployed(settings: Settings, topics: Collection[str]) -> Deployed:
     complete = {
         stored.place: newest[0].manifest
         for stored in read_all_checkpoints(settings)
-        if not stored.place.topic.endswith(seed_name("")) and (newest := stored.complete())
+        if not stored.place.is_seed and (newest := stored.complete())
     }
     checkpointed = max((place.generation for place in complete), default=0)
     if (highest := max(checkpointed, deployment.recorded_generation)) > settings.worker.generation:
@@ -144,11 +144,9 @@ def delete_unused_seeds(settings: Settings, deployment: DeploymentRecord) -> Non
     """
     if deployment.is_sealed:  # an interrupted resize may still switch to its seeds
         return
-    names = {stored.place.topic for stored in read_all_checkpoints(settings) if stored.keys}
-    seeds = sorted(name for name in names if name.endswith(seed_name("")))
-    delete_checkpoints(
-        settings, [name for name in seeds if name not in list_needed_seeds(deployment, name.partition("@")[0])]
-    )
+    seeds = [stored.place for stored in read_all_checkpoints(settings) if stored.keys and stored.place.is_seed]
+    unused = {seed.topic for seed in seeds if seed.topic not in list_needed_seeds(deployment, seed.source_topic)}
+    delete_checkpoints(settings, sorted(unused))
 
 
 def delete_checkpoints(settings: Settings, topics: Sequence[str]) -> None:

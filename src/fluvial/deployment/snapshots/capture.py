@@ -96,12 +96,12 @@ def load_checkpoints(settings: Settings, store: CheckpointStore, deployment: Dep
     places = [
         place
         for place, manifest in select_newest(read_all_checkpoints(settings)).items()
-        if not place.is_seed or place.topic in list_needed_seeds(deployment, place.topic.partition("@")[0])
+        if not place.is_seed or place.topic in list_needed_seeds(deployment, place.source_topic)
         if select_sql_components(drop_moved_components(manifest.values, deployment))
     ]
     checkpoints = [
         SavedCheckpoint(
-            place.topic.partition("@")[0],
+            place.source_topic,
             place.partition,
             "seed" if place.is_seed else "checkpoint",
             {**state, "components": replace_segments(select_sql_components(state))},

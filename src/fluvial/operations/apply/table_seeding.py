@@ -43,7 +43,7 @@ from fluvial.operations.apply.views.frozen_seeds import FrozenSeeds
 from fluvial.operations.apply.views.scanned_rows import ScannedRows
 from fluvial.services.encoders import topic_encoders
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.keys import StateId, seed_name
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing, open_storage
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.log.bounds import read_logs
@@ -60,7 +60,6 @@ from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.encoding import encode_output
 from fluvial.stream_apps.worker.operators.protocol import Arrays, StageOutput
 from fluvial.stream_apps.worker.output import publish_output
-from fluvial.stream_apps.worker.rebuilds import seed_name
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.stage_factory import StageFactory
 

@@ -18,7 +18,7 @@ from fluvial.pipelines.lookups.loading import load_started_lookups
 from fluvial.pipelines.plan.steps import JoinInputStep
 from fluvial.services.encoders import topic_encoders
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic, seed_name
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.log.sources import ArchiveSource, archived_ranges
 from fluvial.stream_apps.plan.graph import Catalog
@@ -27,7 +27,6 @@ from fluvial.stream_apps.worker.encoding import encode_output
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.stream_apps.worker.output import publish_output
-from fluvial.stream_apps.worker.rebuilds import seed_name
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.stage_factory import StageFactory
 

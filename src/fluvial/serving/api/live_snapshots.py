@@ -79,7 +79,7 @@ class SnapshotStream:
         self._stored = stored
         self._keys = frozenset(keys)
         self._prefix = prefix
-        # That of the snapshot. Later versions belong to a rebuild, including its deletions of this generation's rows.
+        # The generation of the snapshot. Later versions belong to a rebuild, including its deletions of this generation's rows.
         self._generation = 0
         self._awaits_switch = False
 

@@ -36,7 +36,7 @@ from fluvial.serving.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
 from fluvial.serving.sql.saved import Parse, SavedDefinitions
 from fluvial.serving.sql.sources import Permissions, Source, TableScan, WholeTable
 from fluvial.serving.sql.statements import References, check_text, find_position, find_references, nested_too_deeply
-from fluvial.serving.sql.store import CassandraStore, ResultStore
+from fluvial.serving.sql.store import CassandraStore, Store
 from fluvial.serving.sql.tables import QueryableTable, StoredTables, find_tables
 from fluvial.serving.sql.views.key_lookups import look_up_statement
 from fluvial.serving.sql.views.lookup_text import Dialect, parse_lookup
@@ -140,7 +140,7 @@ class Database:
         settings: Settings,
         catalog: Catalog,
         *,
-        store: ResultStore | None = None,
+        store: Store | None = None,
         functions: Sequence[Function[..., Any]] = (),
         declared_views: Collection[str] = (),
     ) -> None:

@@ -18,7 +18,7 @@ from fluvial.serving.sql.conditions import Condition, listed_keys
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.series import DistinctSeries, catalogued_series, listed_series, series_filter
 from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
-from fluvial.serving.sql.store import Partitions, ResultStore, ScanOptions
+from fluvial.serving.sql.store import Partitions, ScanOptions, Store
 from fluvial.stream_apps.declare.tables import MAX_PARTITION_ROWS
 from fluvial.stream_apps.declare.windows import Window
 
@@ -40,7 +40,7 @@ def table_schema(table: QueryTable) -> pa.Schema:
 class ResultSource(Source):
     """A table in Cassandra. ``window`` is that of its pipeline, if that is declared."""
 
-    def __init__(self, store: ResultStore, table: QueryTable, window: Window | None) -> None:
+    def __init__(self, store: Store, table: QueryTable, window: Window | None) -> None:
         self.store = store
         self.table = table
         self.window = window

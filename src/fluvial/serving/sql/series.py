@@ -17,7 +17,7 @@ from fluvial.base.query import QueryError, QueryTable, key_text, parse_key
 from fluvial.serving.sql.conditions import MAX_MS, MIN_MS, Condition, listed_keys, time_ranges
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
-from fluvial.serving.sql.store import SERIES_SCHEMA, ResultStore, SeriesFilter
+from fluvial.serving.sql.store import SERIES_SCHEMA, SeriesFilter, Store
 
 MAX_PREFIXES = 8
 # Keys of other types have several text forms.
@@ -142,7 +142,7 @@ class SeriesList(Source):
         min(first_seen) FILTER (has_hours) AS first_seen, max(last_seen) FILTER (has_hours) AS last_seen
         FROM (SELECT *, (first_seen > last_seen) IS NOT TRUE AS has_hours FROM {rows}) GROUP BY ALL"""
 
-    def __init__(self, store: ResultStore, tables: Sequence[QueryTable]) -> None:
+    def __init__(self, store: Store, tables: Sequence[QueryTable]) -> None:
         self._store = store
         self._tables = tables
 
@@ -160,7 +160,7 @@ class SeriesList(Source):
 
 
 class _SeriesScan(TableScan):
-    def __init__(self, store: ResultStore, tables: Sequence[QueryTable], prefix: str) -> None:
+    def __init__(self, store: Store, tables: Sequence[QueryTable], prefix: str) -> None:
         self._store = store
         self._tables = tables
         self._prefix = prefix

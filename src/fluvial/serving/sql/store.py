@@ -79,7 +79,7 @@ class ScanOptions:
     stops_early: bool = False
 
 
-class ResultStore(Protocol):
+class Store(Protocol):
     """The result tables. All methods raise `fluvial.base.query.QueryError` if they cannot be read."""
 
     def tables(self) -> Sequence[QueryTable]:
@@ -102,7 +102,7 @@ class ResultStore(Protocol):
 
 
 class CassandraStore:
-    """Implements `ResultStore`."""
+    """Implements `Store`."""
 
     def __init__(self, session: Any, keyspace: str) -> None:
         self._session = session

@@ -15,7 +15,7 @@ from fluvial.serving.sql.archives import ArchivedEvents, ArchivedResults, may_be
 from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import SeriesList
 from fluvial.serving.sql.sources import Source, WholeTable
-from fluvial.serving.sql.store import ResultStore
+from fluvial.serving.sql.store import Store
 from fluvial.serving.sql.views.saved_readers import LazyViewReader
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -77,7 +77,7 @@ class StoredTables:
 
 
 def find_tables(
-    store: ResultStore, settings: Settings, catalog: Catalog, readers: Mapping[str, LazyViewReader]
+    store: Store, settings: Settings, catalog: Catalog, readers: Mapping[str, LazyViewReader]
 ) -> dict[str, QueryableTable]:
     """Return all tables but the `StoredTables` by their names, which are in lower case.
 
@@ -111,7 +111,7 @@ def find_tables(
 
 
 def _view_tables(
-    store: ResultStore, table: QueryTable, settings: Settings, catalog: Catalog, reader: LazyViewReader | None
+    store: Store, table: QueryTable, settings: Settings, catalog: Catalog, reader: LazyViewReader | None
 ) -> dict[str, QueryableTable]:
     from fluvial.serving.sql.views.sql import ArchivedView, ViewTable  # loads DuckDB
 

@@ -159,7 +159,7 @@ class _AggregateRewriter:
         self._arguments = [values.expand(argument) for argument in arguments_of(call)]
         self._orders = [one | {"expression": values.expand(one["expression"])} for one in call["order_bys"]["orders"]]
         conditions = conjuncts_of(values.expand(call["filter"])) if call["filter"] else []
-        # That of a mean may read both sides, so ``own_filter`` replaces it.
+        # The condition of a mean may read both sides, so ``own_filter`` replaces it.
         conditions = [one for one in conditions if OWN_COUNT not in print_expression(one)]
         of_events = (print_expression(one) for one in conditions if values.is_of_events(one))
         self._of_events = print_all(*of_events, own_filter)

@@ -46,8 +46,8 @@ def count_origin_partitions(checkpoint: Mapping[str, Any]) -> int:
 def _read_checkpointed_counts(settings: Settings) -> Counter[str]:
     counts = Counter[str]()
     for stored in read_all_checkpoints(settings):
-        # An interrupted `fluvial apply` may have left only its seed; see `seed_name`.
-        topic = remove_division_number(stored.place.topic.partition("@")[0])
+        # An interrupted `fluvial apply` may have left only its seed.
+        topic = remove_division_number(stored.place.source_topic)
         for checkpoint in stored.complete():
             counts[topic] = max(counts[topic], count_origin_partitions(checkpoint.manifest.values))
     return counts

@@ -34,7 +34,7 @@ from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.worker.encoding import TopicEncoders
 from fluvial.stream_apps.worker.stage_factory import StageFactory
 
-# That of the shuffled records which stay in memory. No registry gets so far.
+# The schema id of the shuffled records which stay in memory. No registry gets so far.
 _SHUFFLE_SCHEMA_ID = (1 << 31) - 1
 
 

@@ -12,13 +12,12 @@ from fluvial.base.transport.publisher import Publisher
 from fluvial.deployment.changes import ChangeError
 from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, decode_last_output
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.keys import StateId, seed_name
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, contested_error
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.worker.output import publish_output
 from fluvial.stream_apps.worker.publishing import wait_for_deliveries
-from fluvial.stream_apps.worker.rebuilds import seed_name
 
 # In the seed of the last output: the topics of the other seeds.
 TOPICS = "topics"

@@ -21,7 +21,6 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.tables.completeness import find_lacks
 from fluvial.stream_apps.views.tables.history import TableHistory
-from fluvial.stream_apps.worker.rebuilds import seed_name
 from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE_HISTORY
 
 if TYPE_CHECKING:
@@ -74,8 +73,8 @@ class CheckpointedRows:
     def _add_newest(self, checkpoints: StoredCheckpoints) -> None:
         topic = checkpoints.place.topic
         for newest in checkpoints.complete()[:1]:
-            if topic.endswith(seed_name("")):
-                self._seeded_topics.add(remove_division_number(topic.partition("@")[0]))
+            if checkpoints.place.is_seed:
+                self._seeded_topics.add(remove_division_number(checkpoints.place.source_topic))
                 continue
             for name, component in newest.manifest.values["components"].items():
                 self._components[name, topic].append(component)

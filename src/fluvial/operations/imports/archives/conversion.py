@@ -26,7 +26,7 @@ from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from fluvial.stream_apps.views.storage.workspace import Workspace, open_workspace
 
-# That of the records between the two steps, which are never published.
+# The schema id of the records between the two steps, which are never published.
 _INTERMEDIATE_ID = 0
 _WORKSPACE_MB = 256
 

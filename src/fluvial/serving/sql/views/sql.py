@@ -48,7 +48,7 @@ from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.results import ResultScan, ResultSource
 from fluvial.serving.sql.series import DistinctSeries, has_prefix
 from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
-from fluvial.serving.sql.store import ResultStore
+from fluvial.serving.sql.store import Store
 from fluvial.serving.sql.views.saved_readers import LazyViewReader
 from fluvial.serving.sql.views.saved_scans import SelectedRowsScan, WholeViewScan
 
@@ -62,7 +62,7 @@ _FIRST_ROWS = 2_048
 class ViewTable(ResultSource):
     """The rows of a view in Cassandra. With a ``reader``, large scans read its saved rows instead."""
 
-    def __init__(self, store: ResultStore, table: QueryTable, reader: LazyViewReader | None = None) -> None:
+    def __init__(self, store: Store, table: QueryTable, reader: LazyViewReader | None = None) -> None:
         assert isinstance(table, ViewQueryTable)
         super().__init__(store, table, None)
         self.layout = table.layout
@@ -147,7 +147,7 @@ class ArchivedView(Source):
     view = f"""FROM {{rows}} SELECT * EXCLUDE ({ROW}, {GENERATION}, {OFFSET}, {DELETED}) QUALIFY NOT {DELETED}
         AND 1 = row_number() OVER (PARTITION BY {ROW} ORDER BY {OFFSET} DESC, {DELETED} DESC)"""
 
-    def __init__(self, location: str, topic: str, store: ResultStore, table: QueryTable) -> None:
+    def __init__(self, location: str, topic: str, store: Store, table: QueryTable) -> None:
         self._archive = ArchiveFiles(location, topic, "results", f"fluvial archive --results {table.name}")
         self._stored = stored = ViewTable(store, table)
         self.schema = stored.schema

@@ -13,10 +13,9 @@ from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_top
 from fluvial.operations.erase.views import checkpointed_rows
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.keys import StateId, seed_name
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
-from fluvial.stream_apps.worker.rebuilds import seed_name
 from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.testing.memory import Deployment
 
