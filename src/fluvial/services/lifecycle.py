@@ -121,6 +121,10 @@ async def run_apps(apps: "Sequence[BatchApp]", *until: Awaitable[object]) -> Non
                 log.info("starting %s", ", ".join(str(app.conf.id) for app in apps))
                 ends.append(asyncio.create_task(stop.wait()))
                 done, _ = await asyncio.wait([*running, *ends], return_when=asyncio.FIRST_COMPLETED)
+        # What waits for an app also fails when that app crashes, and may do so first. The app has the cause.
+        for app in apps:
+            if app.failure is not None:
+                raise app.failure
         for task in done:
             task.result()
     finally:
