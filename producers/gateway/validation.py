@@ -153,6 +153,10 @@ class EventValidator:
         return not UNSET_CLOCK_MS.start <= time_ms < UNSET_CLOCK_MS.stop and time_ms <= now_ms + self._max_ahead_ms
 
     @cached_property
+    def _has_text_sequence(self) -> bool:
+        return any(f.name == SEQUENCE and f.sql_type and f.sql_type.name == "VARCHAR" for f in self.fields)
+
+    @cached_property
     def has_sequence(self) -> bool:
         """Whether events have a sequence number that is large enough for those of the gateway."""
         return any((f.name, f.kind, f.high) == (SEQUENCE, "integer", 2**63 - 1) for f in self.fields)
@@ -178,6 +182,8 @@ class EventValidator:
         with ``prefix``.
         """
         columns, invalid = self._objects.read(objects)
+        if self._has_text_sequence:
+            _refuse_numbered(objects, invalid)
         return self.from_columns(columns, now_ms, invalid, prefix=prefix)
 
     def from_json_lines(self, body: bytes, now_ms: int, *, prefix: KeyPrefix = "") -> ValidatedBatch | None:
@@ -377,3 +383,10 @@ def event_validator(
     )
     validator.warm_up()
     return validator
+
+
+def _refuse_numbered(objects: Sequence[Any], invalid: InvalidRows) -> None:
+    """The client adds a ``sequence`` of its own until a gateway refuses it. That number is none of the table's texts."""
+    for row, event in enumerate(objects):
+        if isinstance(event, Mapping) and type(event.get(SEQUENCE)) is int:
+            invalid.mark_row(row, f"{SEQUENCE}: not a text (put the number in quotes)")
