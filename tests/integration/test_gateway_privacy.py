@@ -101,7 +101,7 @@ def test_author_is_stored_nowhere_in_plain_text(
     if broker is not None:
         with broker.client() as client:
             valid_post = {k: v for k, v in post(author).items() if k not in ("author_id", "network")}
-            for payload in (valid_post, {**valid_post, "text": 5}, f"rubbish of {author}"):
+            for payload in (valid_post, {**valid_post, "text": [5]}, f"rubbish of {author}"):
                 client.publish(f"posts/{NETWORK}/{author}", json.dumps(payload), qos=1).wait_for_publish(30)
             rejected = gateway.folder / "mqtt.rejected.ndjson"
             until(lambda: rejected.exists() and len(rejected.read_text().splitlines()) == 2, 300)

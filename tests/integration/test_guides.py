@@ -85,8 +85,8 @@ def test_queries_print_the_documented_rows(commands: Commands) -> None:
 @needs_curl
 def test_readings_of_devices_reach_the_table(commands: Commands, settings: Settings) -> None:
     page = DOCS / "ingest.md"
-    [mqtt_message] = steps(page)
-    follow(mqtt_message, commands)
+    for mqtt_message in steps(page):
+        follow(mqtt_message, commands)
 
     http_section = Section(page, "Send events over HTTP")
     add_key = list_blocks(http_section, "console")[0].splitlines()[0].removeprefix("$ fluvial ")

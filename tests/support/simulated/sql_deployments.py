@@ -28,7 +28,9 @@ from fluvial.stream_apps.checkpoints.stamps import STAMPS
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
+from fluvial.stream_apps.checkpoints.view_lists import locate_view_list
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder
 from fluvial.stream_apps.views.storage.workspace import Workspace, open_workspace
 from fluvial.testing.inputs import encode_rows
 from fluvial.testing.kafka import HEARTBEAT_SECONDS
@@ -205,6 +207,10 @@ class SqlDeployment(SimulatedDeployment):
                 needed_names.update(file.name for file in table.files.values())
                 needed_names.update(table.locate_groups(folder))
                 needed_names.update(name for name in self.store.files if f"{folder}/{LISTS}/{table.version}" in name)
+        for path in storage.list_folders(storage.views_folder):
+            view = ViewFolder(storage, path.rpartition("/")[2])
+            needed_names.add(locate_view_list(path, view.version))
+            needed_names.update(file.name for file in (SavedView(view.saved, storage).files if view.saved else ()))
         if missing_names := needed_names - self.store.files.keys():
             raise ViolationError(f"{len(missing_names)} needed files are missing, such as {min(missing_names)}")
         if unused_names := self.store.files.keys() - needed_names:

@@ -340,7 +340,7 @@ def prepare_cached(session: Any, cql: str) -> Any:
 def _find_table(session: Any, statement: Any) -> Any:
     """Return the driver's description of a statement's table, which it replaces after each change; None if it has none."""
     columns = getattr(statement, "column_metadata", None) or getattr(statement, "result_metadata", None)
-    if not columns:
+    if not columns or not isinstance(columns, list):
         return None
     keyspace, name, *_ = columns[0]
     tables = getattr(session.cluster.metadata.keyspaces.get(keyspace), "tables", None)
