@@ -28,10 +28,6 @@ class ProvisioningError(FluvialError):
     """A topic, subject or table exists with settings that differ from the declaration."""
 
 
-class MissingTopicError(ProvisioningError):
-    """A topic does not exist."""
-
-
 class SchemaError(FluvialError):
     """A schema is unknown, unsupported or incompatible with the reader's schema."""
 

@@ -147,7 +147,7 @@ class Recorder:
     def _run_round(self):
         """Write marks and read all logs to their end; return whether there was anything to read."""
         worker = self._worker
-        worker.write_sink_progress()
+        worker.write_marks()
         has_work = bool(worker.list_unread_places())
         while places := worker.list_unread_places():
             place = self._rng.choice(places)

@@ -134,7 +134,7 @@ class ViewWorker:
                     del self.rows[row_key]
         return list(self._encode(stage, output))
 
-    def write_sink_progress(self):
+    def write_marks(self):
         pacer = EpochPacer(self.deployment.plans, self._partitions)
         for barriers in pacer.list_barriers(
             [] if self.list_unread_places() else self.stages.values(), Flush(FlushReason.END_OF_RUN)

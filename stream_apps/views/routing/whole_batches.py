@@ -30,7 +30,7 @@ SAMPLED_RECORDS = 16
 def replace_whole_batches(
     records: RecordColumns, batches: EncodedBatches, max_bytes: int, chooser: TaskChooser, schemas: SchemaSource
 ) -> tuple[RecordColumns, I64 | None]:
-    """Return the arguments of `Merge.add` for a fetch, with stand-ins for some batches of at most ``max_bytes``.
+    """Return the arguments of `RecordMerge.add` for a fetch, with stand-ins for some batches of at most ``max_bytes``.
 
     Raises:
         RegistryUnavailableError: a writer's schema is not known yet.

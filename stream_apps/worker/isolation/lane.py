@@ -153,7 +153,7 @@ class Lane:
         async with self.state.lock:
             self._replace_branches(outcome)
 
-    async def write_sink_progress(self) -> None:
+    async def write_marks(self) -> None:
         """Let its views ask for the refreshes that are due."""
         if self._stage is not None and not self.has_ended and not self._main_stage.is_backlog:
             clients = self._context.clients

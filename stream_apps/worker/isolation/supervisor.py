@@ -247,7 +247,7 @@ class ViewIsolation:
             partition.slow_views.take_group_laps(lane.stopwatch, lane.kind.slow_group)
         if any(_find_kind(partition, branch) != lane.kind for branch in lane.branches):
             lane.end()
-        await lane.write_sink_progress()
+        await lane.write_marks()
         if self._can_return(lane):
             await asyncio.wait([self._context.start_visit(lane.state, lambda _: self._return_views(lane, partition))])
         if not lane.has_work and not lane.has_ended:

@@ -95,7 +95,7 @@ class Tour:
         while places := self.worker.list_unread_places():
             for place in places:
                 self._process_record(place)
-            self.worker.write_sink_progress()
+            self.worker.write_marks()
 
     def _process_record(self, place):
         topic, partition = place

@@ -42,7 +42,7 @@ from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.group_kinds import request_protocols, request_share_offsets
 from fluvial.base.transport.group_members import GroupDescription, request_description
 from fluvial.base.transport.offsets import PartitionId, list_offsets
-from fluvial.errors import MissingTopicError, ProvisioningError, TransportError
+from fluvial.errors import ProvisioningError, TransportError
 from fluvial.settings import DEFAULT_CLIENTS, Clients, KafkaSettings
 
 ANSWER_SECONDS = 30.0
@@ -79,6 +79,10 @@ def admin_client(kafka: KafkaSettings, options: Mapping[str, Any] | None = None)
     """Return an admin client with additional librdkafka options. Keep a reference until its responses have arrived."""
     create = kafka.clients.kafka_admin or AdminClient
     return create({**librdkafka_config(kafka), **_ADMIN_OPTIONS, **(options or {})})
+
+
+class MissingTopicError(ProvisioningError):
+    """A topic does not exist."""
 
 
 class KafkaRequestError(TransportError):

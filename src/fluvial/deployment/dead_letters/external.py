@@ -2,7 +2,7 @@
 
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.dead_letters.letters import TOO_LARGE_TO_KEEP, Failure, StoredDeadLetter
+from fluvial.deployment.dead_letters.letters import TOO_LARGE_TO_KEEP, RedriveFailure, StoredDeadLetter
 from fluvial.producers.external.conversion import Conversion, Converter, new_converter
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
@@ -22,14 +22,14 @@ class ExternalLetters:
         """Return whether the topic of a dead letter's record stands for an external one."""
         return topic in self._topics
 
-    def failure(self, letter: StoredDeadLetter) -> Failure | None:
+    def failure(self, letter: StoredDeadLetter) -> RedriveFailure | None:
         """Return why a letter would fail again; None if it would not."""
         if letter.payload is None:
-            return Failure(
+            return RedriveFailure(
                 TOO_LARGE_TO_KEEP if letter.left_out else "the record was not kept, because it has private fields"
             )
         errors = self.convert(letter).errors
-        return Failure(f"{errors[0].stage}, {errors[0].error_type}", errors[0].message) if errors else None
+        return RedriveFailure(f"{errors[0].stage}, {errors[0].error_type}", errors[0].message) if errors else None
 
     def convert(self, letter: StoredDeadLetter) -> Conversion:
         """Return what the record of a letter becomes now."""

@@ -21,7 +21,7 @@ from fluvial.deployment.dead_letters.external import ExternalLetters
 from fluvial.deployment.dead_letters.letters import (
     DeadLetterError,
     DeadLetterLog,
-    Failure,
+    RedriveFailure,
     Resolution,
     State,
     StoredDeadLetter,
@@ -85,7 +85,7 @@ class DeadLetterCheck:
         """Whether records of the topic can be checked: a declaration contains it."""
         return topic in self._external or self._decoder(topic) is not None
 
-    def failures(self, letters: Sequence[StoredDeadLetter]) -> list[Failure | None]:
+    def failures(self, letters: Sequence[StoredDeadLetter]) -> list[RedriveFailure | None]:
         """Return why each letter would fail again; None if it would succeed or cannot be checked. All have one topic.
 
         Raises:
@@ -106,7 +106,7 @@ class DeadLetterCheck:
             upstream = sum(map(self._partition_count, plan.upstream_topics))
             errors = find_unusable(records, events, plan, max_ahead_ms=self._max_ahead_ms, upstream_partitions=upstream)
         for e in errors:
-            reasons[e.row] = reasons[e.row] or Failure(f"{e.stage}, {e.error_type}", e.message)
+            reasons[e.row] = reasons[e.row] or RedriveFailure(f"{e.stage}, {e.error_type}", e.message)
         return reasons
 
     def _partition_count(self, topic: str) -> int:
@@ -154,11 +154,11 @@ def dead_letter_details(
     return out
 
 
-def _permanent_failure(letter: StoredDeadLetter) -> Failure | None:
+def _permanent_failure(letter: StoredDeadLetter) -> RedriveFailure | None:
     if letter.unsendable_reason:
         return letter.unsendable_reason
     if letter.stage == "aggregate":
-        return Failure(
+        return RedriveFailure(
             f"aggregate, {letter.error_type}",
             "other pipelines would count the event twice; correct the declaration instead",
         )

@@ -45,7 +45,7 @@ class DeadLetterError(FluvialError):
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class RedriveFailure:
     """Why a dead letter would fail again. Those of one ``kind`` are counted together."""
 
     kind: str
@@ -96,14 +96,14 @@ class StoredDeadLetter:
         return self.record, self.error_message if self.is_report else ""
 
     @property
-    def unsendable_reason(self) -> Failure | None:
+    def unsendable_reason(self) -> RedriveFailure | None:
         """Why it has no record that could be sent again, if so."""
         if self.is_report:
-            return Failure(
+            return RedriveFailure(
                 f"aggregate, {self.error_type}",
                 "it only reports a row that a view leaves out; correct the view, and discard it",
             )
-        return Failure(TOO_LARGE_TO_KEEP) if self.left_out else None
+        return RedriveFailure(TOO_LARGE_TO_KEEP) if self.left_out else None
 
     @property
     def attempts(self) -> int:

@@ -25,7 +25,7 @@ from fluvial.deployment.dead_letters.letters import (
     DeadLetterLog,
     DeadLetterSummary,
     Deduplicator,
-    Failure,
+    RedriveFailure,
     Resolution,
     StoredDeadLetter,
     TopicConfigs,
@@ -76,7 +76,7 @@ class RedriveOutcome:
 class DeadLetterChecker(Protocol):
     """Checks whether dead letters of one topic would fail again; see `DeadLetterCheck`."""
 
-    def failures(self, letters: Sequence[StoredDeadLetter]) -> Sequence[Failure | None]: ...
+    def failures(self, letters: Sequence[StoredDeadLetter]) -> Sequence[RedriveFailure | None]: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -143,10 +143,14 @@ def _apply(
     return Doubles(values, valid) if kind == "double" else Longs(values, valid)
 
 
+class _IntegerForBooleanError(Exception):
+    """The cause of a `TypeError` if a condition has returned integers, as it does for a boolean field."""
+
+
 def _hint_for(error: Exception) -> str:
     if "truth value of an array" in str(error):
         return "it gets whole columns: write (a) & (b), (a) | (b), ~(a) and np.where instead of and, or, not and if"
-    if "returned int64, declared is boolean" in str(error):
+    if isinstance(error.__cause__, _IntegerForBooleanError):
         return 'compare the number; a boolean field is 0 or 1: events["name"] == 1'
     return "correct the function; a worker skips no event meanwhile"
 
@@ -169,7 +173,8 @@ def _column(result: Any, kind: str, null: Mask) -> Column:
     if array.shape != null.shape:
         raise TypeError(f"returned an array of shape {array.shape} for {len(null)} events")
     if array.dtype.kind not in KINDS[kind]:
-        raise TypeError(f"returned {array.dtype}, declared is {kind}")
+        cause = _IntegerForBooleanError() if kind == "boolean" and array.dtype == np.int64 else None
+        raise TypeError(f"returned {array.dtype}, declared is {kind}") from cause
     if kind == "string":
         spans = _spans(array)
         return Spans(spans.buffer, spans.start, np.where(null, -1, spans.length))

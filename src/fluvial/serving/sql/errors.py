@@ -6,13 +6,14 @@ from fluvial.base.query.plan import QueryError, QueryTooLargeError
 class StatementError(QueryError):
     """A statement is invalid, does more than read, or fails on its data.
 
-    ``position`` is the index of the cause in its text, if that is known. ``problem`` is the message without line and column.
+    ``position`` is the index of the cause in its text, if that is known.
     """
 
-    def __init__(self, message: str, *, hint: str = "", position: int | None = None, problem: str = "") -> None:
+    def __init__(self, message: str, *, hint: str = "", position: int | None = None) -> None:
         super().__init__(message, hint=hint)
         self.position = position
-        self.problem = problem or message
+        # The message without line and column.
+        self.problem = message
 
 
 class NotUnderstoodError(StatementError):

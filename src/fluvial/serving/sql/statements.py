@@ -177,7 +177,9 @@ def located_error(statement: str, error: Node) -> StatementError:
     column = message.partition('Referenced column "')[2].partition('"')[0]
     if column and f'"{column}"' in statement:
         hint = f"if you mean a text, write '{column}': double quotes name a column; DESCRIBE lists the columns"
-    return NotUnderstoodError(message, hint=hint, position=position, problem=problem)
+    located = NotUnderstoodError(message, hint=hint, position=position)
+    located.problem = problem
+    return located
 
 
 def nested_too_deeply(position: int | None = None) -> StatementError:

@@ -132,7 +132,7 @@ def test_own_marks_and_shuffles_lead_to_the_rows_of_the_release(recording):
             for place in places:
                 for record in worker.process(place):
                     worker.append(record)
-            worker.write_sink_progress()
+            worker.write_marks()
         assert sorted(worker.rows.values()) == sorted(recording["rows"].values())
 
 

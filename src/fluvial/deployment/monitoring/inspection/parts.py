@@ -3,14 +3,13 @@
 from collections.abc import Iterator
 
 from fluvial.base.cassandra import connected
-from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.admin import KafkaAdmin, MissingTopicError, partitions_of
 from fluvial.base.transport.deployment import APPLY_HINT, deployment_topic
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.monitoring.observations import Problem
 from fluvial.deployment.monitoring.problems import join_names
 from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS, table_sizes
 from fluvial.deployment.provision.topics import topic_specs
-from fluvial.errors import MissingTopicError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.plan.graph import Catalog
