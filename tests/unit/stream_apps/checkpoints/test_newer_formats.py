@@ -81,7 +81,7 @@ def test_list_of_a_newer_state_is_refused_without_its_checkpoint():
 PROGRAM_OF_0_4 = """
 import asyncio, json
 from fluvial.settings import KafkaSettings
-from fluvial.base.archive.locations import file_client_at
+from fluvial.storage.archive.locations import file_client_at
 from fluvial.stream_apps.checkpoints.reading import group_by_place
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
