@@ -20,11 +20,11 @@ from fluvial.base.formats.avro.sql_types import (
 )
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.transport.registry import Registry
-from fluvial.pipelines.plan.lineage import event_topics_of
-from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.producers.files.source_files import ImportFileError
 from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.lineage import event_topics_of
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 
 # "typed" are the SQL types that none of the others has: decimals, dates, times of day, UUID, BLOB, JSON, enums,
 # intervals and nested ones.
@@ -227,25 +227,18 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
     labels = {name for name in fields if name.endswith("_id")}
     if model is None:
         return EventTopic(topic, schema, key, "event_time", not_empty, declared=False, labels=frozenset(labels))
-    readers = [p for p in catalog.pipelines if {topic, model.name} & set(event_topics_of(p, catalog.pipelines))]
+    readers = [
+        p for p in catalog.engine.pipelines if {topic, model.name} & set(event_topics_of(p, catalog.engine.pipelines))
+    ]
     identities = _find_identities(model, readers, set(fields))
-    labels.update(name for pipeline in readers for name in _label_fields(pipeline))
+    labels.update(name for pipeline in readers for name in pipeline.label_fields)
     labels.update(name for identity in identities for name in (*identity.scope, *identity.choices))
     return EventTopic(
         topic, schema, key, model.event_time, not_empty, declared is not None, frozenset(labels), identities
     )
 
 
-def _label_fields(pipeline: PlannedPipeline) -> set[str]:
-    """Return the fields by which a pipeline groups, counts or joins events."""
-    names = {*pipeline.key, pipeline.distinct, pipeline.top}
-    names.update(lookup.event_field or lookup.key for lookup in pipeline.join)
-    if pipeline.rekey is not None and pipeline.rekey.join is not None:
-        names.update(pipeline.rekey.join.left.on, pipeline.rekey.join.right.on)
-    return set(filter(None, names))
-
-
-def _find_identities(topic: Topic, readers: Sequence[PlannedPipeline], fields: set[str]) -> tuple[EventIdentity, ...]:
+def _find_identities(topic: Topic, readers: Sequence[PipelineOutline], fields: set[str]) -> tuple[EventIdentity, ...]:
     """Return the identities that consist of an event's own fields."""
     rules = [(topic.identity_scope, topic.identity_choices, topic.identity_has_time)]
     rules += [((*p.key, *p.identity_scope), p.identity, p.identity_has_time) for p in readers]
@@ -257,7 +250,7 @@ def _find_identities(topic: Topic, readers: Sequence[PlannedPipeline], fields: s
     return tuple(dict.fromkeys(identities))
 
 
-def completing_pipelines(catalog: Catalog, into: EventTopic) -> tuple[PlannedPipeline, ...]:
+def completing_pipelines(catalog: Catalog, into: EventTopic) -> tuple[PipelineOutline, ...]:
     """Return the pipelines whose windows an import can complete: all declared ones.
 
     Raises:
@@ -267,7 +260,7 @@ def completing_pipelines(catalog: Catalog, into: EventTopic) -> tuple[PlannedPip
         raise ImportFileError(
             f"--complete: no pipeline reads topic {into.topic}, so it has no windows", hint="remove --complete"
         )
-    return () if into.event_time == RECORD_TIME else catalog.pipelines
+    return () if into.event_time == RECORD_TIME else catalog.engine.pipelines
 
 
 def _directory(catalog: Catalog, event: str) -> Path:

@@ -17,9 +17,9 @@ from fluvial.base.query import QueryTable
 from fluvial.base.query.cells import RawPage
 from fluvial.base.query.key_ranges import KeyRange
 from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader
-from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.settings import SinkSettings
 from fluvial.sinks.tables import readings_target
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 
 Result = TypeVar("Result")
 
@@ -54,7 +54,7 @@ class TimeSlice:
         return (row for page in self.read_pages(session, selection, partition) for row in page.decode_rows())
 
 
-def table_lifetimes(pipelines: Iterable[PlannedPipeline], sink: SinkSettings) -> dict[str, Lifetime]:
+def table_lifetimes(pipelines: Iterable[PipelineOutline], sink: SinkSettings) -> dict[str, Lifetime]:
     """Return the lifetime of the rows of each declared table; its retention is 0 if they do not expire."""
     tables = [(pipeline.table, pipeline.window.length_ms) for pipeline in pipelines]
     tables.append((readings_target(sink.raw_retention_days).table, 0))

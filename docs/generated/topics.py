@@ -92,7 +92,7 @@ def page() -> str:
 def _pipelines(catalog: Catalog) -> Iterator[str]:
     yield "| pipeline and table | reads | key | window | time | lateness | identity | aggregates | bucket |"
     yield "|---|---|---|---|---|---|---|---|---|"
-    for p in catalog.pipelines:
+    for p in catalog.engine.pipelines:
         key = ", ".join(f"`{n}`" for n in p.key)
         cells = (
             f"`{p.name}`",

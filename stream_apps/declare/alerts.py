@@ -12,3 +12,7 @@ SUPPRESSED = "suppressed"
 
 # The state of an alert that does not follow from the corrected rows.
 WITHDRAWN = "withdrawn"
+
+
+# The header of a request to correct the alerts of a pipeline's key, or of its answer.
+CORRECTION_HEADER = "fluvial-alert-correction"

@@ -7,9 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluvial.base.formats.parsing.arguments import CheckedArguments, as_tuple_of
 from fluvial.errors import PipelineError
-from fluvial.pipelines.declare.alert_rules import AlertRule
-from fluvial.pipelines.declare.lookups import Lookup
-from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.declare.opaque import AlertRule, Lookup, Pipeline
 from fluvial.stream_apps.declare.sql.definitions import Macro, SqlTable, View
 from fluvial.stream_apps.declare.sql.functions import Function, as_functions
 

@@ -162,3 +162,8 @@ SHIPPED_TABLES = frozenset(
         "author_sessions",
     }
 )
+
+
+def starts_topic(group: str) -> str:
+    """Return the topic in which a worker group records how many versions each pipeline has known at its start."""
+    return f"{group}.lookup-starts"

@@ -7,12 +7,10 @@ Output: graph.tables["readings"], and "team-readings" in graph.event_topics and 
 from dataclasses import replace
 
 from fluvial.errors import PipelineError
-from fluvial.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.declare.sql.definitions import SqlTable, View, check_topic_name
 from fluvial.stream_apps.declare.sql.problems import Problems
-from fluvial.stream_apps.declare.topics import Topic
-from fluvial.stream_apps.plan.drafts import GraphDraft, sources_of
-from fluvial.stream_apps.plan.views.table_schemas import find_event_time, table_schema, table_topic
+from fluvial.stream_apps.plan.drafts import GraphDraft
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 
 _SYSTEM_TABLES = ("alerts", "replays", "schema_migrations", "series", "series_catalogue", "store_marks")
 
@@ -35,14 +33,10 @@ def collect_tables(graph: GraphDraft) -> None:
             graph.event_topics[table.topic] = table_topic(table)
         except PipelineError as error:
             table.location.refuse(error.message, error.hint)
-    for pipeline in graph.declared.values():
-        _check_reader(graph, pipeline, views)
 
 
 def _check_names(graph: GraphDraft, statements: list[SqlTable | View]) -> None:
-    owners = {pipeline.name.lower(): "a pipeline" for pipeline in graph.declared.values()}
-    owners |= {lookup.name.lower(): "a lookup" for pipeline in graph.declared.values() for lookup in pipeline.join}
-    owners |= {lookup.name.lower(): "a lookup" for declaration in graph.declarations for lookup in declaration.lookups}
+    owners = graph.describe_reserved_names()
     problems = Problems()
     for statement in statements:
         with problems.collect():
@@ -59,26 +53,3 @@ def _claim_name(statement: SqlTable | View, owners: dict[str, str]) -> None:
         statement.location.refuse(f"{statement.name} is also the name of {owner}", f"rename one{shipped}")
     kind = "view" if isinstance(statement, View) else "table"
     owners[statement.name.lower()] = f"the {kind} at {statement.location}"
-
-
-def _check_reader(graph: GraphDraft, pipeline: Pipeline, views: list[View]) -> None:
-    """Refuse a pipeline that reads rows which change, or that describes a table differently."""
-    hint = "pipelines read events: write it as a view"
-    stated = {graph.kafka.topic(origin.name): origin for origin in sources_of(pipeline) if isinstance(origin, Topic)}
-    for view in views:
-        if pipeline.source in (view.name, f"fluvial.{view.name}") and not stated and not pipeline.event:
-            view.location.refuse(f"pipeline {pipeline.name} cannot read view {view.name}", hint)
-    for table in graph.tables.values():
-        if table.primary_key and table.topic in (graph.find_input(pipeline), *stated):
-            table.location.refuse(f"pipeline {pipeline.name} cannot read the changing table {table.name}", hint)
-        if find_event_time(table) is None and table.topic in (graph.find_input(pipeline), *stated):
-            table.location.refuse(
-                f"pipeline {pipeline.name} cannot read table {table.name}, whose time is no timestamp",
-                "give the table a TIMESTAMPTZ as its time, or write the pipeline as a view",
-            )
-        topic = replace(graph.event_topics[table.topic], name=table.name, source=None)
-        if table.topic in stated and replace(stated[table.topic], name=table.name) != topic:
-            table.location.refuse(
-                f"pipeline {pipeline.name} declares the topic of table {table.name} differently",
-                f'rename one, or use source="{table.name}", or in a Join {topic!r}',
-            )

@@ -4,30 +4,29 @@ from collections.abc import Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
+from fluvial.base.facets import Facet
 from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.formats.division import PACK_SCHEMA, Division, is_task_topic, remove_division_number
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.pipelines.declare.lookups import Lookup
-from fluvial.pipelines.plan.lineage import select_pipelines
-from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.pipelines.plan.record_keys import IsDeployed
-from fluvial.pipelines.plan.result_table import PipelineResult
-from fluvial.pipelines.plan.row_schemas import version_schema
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.sql.definitions import Macro, SavedQuery, SqlTable
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
-from fluvial.stream_apps.plan.drafts import GraphDraft
-from fluvial.stream_apps.plan.planner import GRAPH_PASSES
-from fluvial.stream_apps.plan.plans import TopicPlan, plan_topics
+from fluvial.stream_apps.plan.drafts import IsDeployed, Late, Workload
+from fluvial.stream_apps.plan.engine import PlanFacet
+from fluvial.stream_apps.plan.lineage import select_pipelines
+from fluvial.stream_apps.plan.outlines import PipelineOutline, UnitOutline
+from fluvial.stream_apps.plan.plans import TopicPlan, plan_workload
 from fluvial.stream_apps.plan.results import ResultTable
 from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.plan.views.result_table import ViewResult
 
 Role = Literal["events", "rekeyed", "results", "alerts", "late", "dead-letter", "lookup"]
+_Facet = TypeVar("_Facet", bound=Facet)
+
 LATE_EVENT = "fluvial.LateEvent"
 DEAD_LETTER = "fluvial.DeadLetter"
 
@@ -50,10 +49,8 @@ class Catalog:
     """The checked graph of one deployment. Its topics have their full names: ``kafka`` may define a prefix.
 
     Attributes:
-        pipelines: the planned pipelines. Tables that declare no retention have ``retention_days``.
+        engine: its pipelines, lookups and alert rules.
         event_topics: the topics to which producers publish, by name.
-        alerts: the alert rules.
-        lookups: by name.
         tables: what views can read, by name.
         views: the planned materialized views.
         saved_views, macros: by their names in lower case.
@@ -73,7 +70,7 @@ class Catalog:
         retention_days: int = 0,
         is_deployed: IsDeployed = lambda _: False,
         *,
-        late: Literal["declared", "drop"] = "declared",
+        late: Late = "declared",
     ) -> None:
         """Plan the declarations.
 
@@ -81,20 +78,16 @@ class Catalog:
         """
         self.declarations = tuple(declarations)
         self.kafka = kafka or KafkaSettings()
-        graph = GraphDraft(self.declarations, self.kafka, retention_days, is_deployed)
-        for run_pass in GRAPH_PASSES:
-            run_pass(graph)
+        has_pipelines = any(one.pipelines or one.alerts or one.lookups for one in self.declarations)
+        planner = PlanFacet.load() if has_pipelines else PlanFacet()
+        graph = planner.plan(self.declarations, self.kafka, retention_days, is_deployed, late)
         for topic in filter(is_task_topic, graph.schemas):
             raise PipelineError(
                 f"topic {topic}: names that end in .fluvial-tasks.NUMBER are reserved for the task topics of tables",
                 hint="choose another name; with source=External(…), it can be a copy of that topic",
             )
-        self.pipelines = graph.pipelines
-        if late == "drop":
-            self.pipelines = tuple(replace(pipeline, late="drop") for pipeline in self.pipelines)
+        self.engine = graph.engine
         self.event_topics: Mapping[str, Topic] = graph.event_topics
-        self.lookups: Mapping[str, Lookup] = graph.lookups
-        self.alerts = tuple(graph.alerts.values())
         self.tables: Mapping[str, SqlTable] = graph.tables
         self.views = tuple(graph.views.values())
         self.saved_views: Mapping[str, SavedQuery] = graph.saved_views
@@ -105,6 +98,10 @@ class Catalog:
         self.division = Division()
         self._schemas = graph.schemas
         self._newest: Catalog | None = None
+
+    def load_facet(self, kind: type[_Facet]) -> _Facet:
+        """Return the engine's implementation of a facet, or the default one if nothing is declared for the engine."""
+        return self.engine.load_facet(kind)
 
     @property
     def newest(self) -> "Catalog":
@@ -155,7 +152,7 @@ class Catalog:
                 vars(catalog).pop(name, None)
         return catalog
 
-    def select(self, names: str) -> tuple[PlannedPipeline, ...]:
+    def select(self, names: str) -> tuple[PipelineOutline, ...]:
         """Return the named pipelines (comma separated; empty: all) and those that feed them.
 
         Raises:
@@ -167,7 +164,11 @@ class Catalog:
                     f"{saved.name} is a saved query, which has no table and which no worker runs",
                     hint=f'name a materialized view, or read it with fluvial sql "FROM {saved.name}"',
                 )
-        return select_pipelines(self.pipelines, names, [*(view.name for view in self.views), *self.tables])
+        return select_pipelines(self.engine.pipelines, names, [*(view.name for view in self.views), *self.tables])
+
+    def select_units(self, names: str) -> Mapping[str, UnitOutline]:
+        """Return the units of the pipelines of `select` by name, each after those that it reads."""
+        return self.engine.list_units(self.select(names))
 
     def select_views(self, names: str) -> tuple[PlannedView, ...]:
         """Return the views among the names that `select` takes."""
@@ -192,23 +193,23 @@ class Catalog:
     @cached_property
     def results(self) -> Mapping[str, ResultTable]:
         """The tables of all pipelines and views, by name."""
-        tables = [PipelineResult(one, self._schemas[one.result_topic], self.pipelines) for one in self.pipelines]
+        tables = self.engine.list_results(self._schemas)
         return {table.name: table for table in (*tables, *map(ViewResult, self.views))}
 
     @cached_property
     def alert_sources(self) -> Mapping[str, str]:
         """The pipeline or view of each rule, by its name. A view that is an alert is a rule of the same name."""
         of_views = {view.name: view.name for view in self.views if view.declared.alert}
-        return {rule.name: rule.pipeline for rule in self.alerts} | of_views
+        return {rule.name: rule.pipeline for rule in self.engine.alerts} | of_views
 
     def plans(self, names: str = "") -> dict[str, TopicPlan]:
         """Return how a worker that runs these pipelines (see `select`) processes each topic."""
         return self.plans_with(self.select(names), names)
 
-    def plans_with(self, pipelines: Sequence[PlannedPipeline], names: str = "") -> dict[str, TopicPlan]:
+    def plans_with(self, pipelines: Sequence[PipelineOutline], names: str = "") -> dict[str, TopicPlan]:
         """Like `plans`, with these pipelines beside the named tables and views."""
         tables = [(table, self.event_topics[table.topic].event_time) for table in self.select_tables(names)]
-        return plan_topics(pipelines, self.alerts, self.select_views(names), tables)
+        return plan_workload(Workload(self.engine, pipelines, self.select_views(names), tables))
 
     def external_topics(self, names: str = "") -> tuple[Topic, ...]:
         """Return the event topics with a ``source`` that these pipelines (see `select`) read."""
@@ -219,12 +220,6 @@ class Catalog:
     def changing_topics(self) -> frozenset[str]:
         """The topics of tables with a primary key. A record of any age can be a current row, so Kafka must not expire it."""
         return frozenset(table.topic for table in self.tables.values() if table.primary_key)
-
-    @property
-    def rekeys(self) -> tuple[PlannedRekey, ...]:
-        """What writes each rekeyed topic."""
-        rekeys = {p.source: p.rekey for p in self.pipelines if p.rekey is not None}.values()
-        return (*rekeys, *(rekey.join_input for rekey in rekeys if rekey.join))
 
     @cached_property
     def event_schemas(self) -> Mapping[str, dict[str, Any]]:
@@ -258,7 +253,10 @@ class Catalog:
         names = [remove_division_number(topic.name) for topic in topics if topic.name not in self.routed_tables]
         names += [name + SOURCE_SUFFIX for name, topic in self.event_topics.items() if topic.source]
         dead = [KafkaTopic(name + DEAD_LETTER_SUFFIX, "dead-letter", load_schema(DEAD_LETTER)) for name in names]
-        lookups = [KafkaTopic(self.kafka.topic(t.topic), "lookup", version_schema(t)) for t in self.lookups.values()]
+        lookups = [
+            KafkaTopic(self.kafka.topic(t.topic), "lookup", self.schema_of(t.topic))
+            for t in self.engine.lookups.values()
+        ]
         return (*topics, *late, *dead, *lookups)
 
     @property
@@ -269,7 +267,7 @@ class Catalog:
     @property
     def _windowed_topics(self) -> list[str]:
         """The topics in which events can be late: those of windows and of joins."""
-        return list(dict.fromkeys(topic for p in self.pipelines for topic in p.copy_topics or (p.source,)))
+        return list(dict.fromkeys(topic for p in self.engine.pipelines for topic in p.copy_topics or (p.source,)))
 
     def schema_of(self, topic: str) -> dict[str, Any]:
         """Return the Avro schema of an event, rekeyed, result or lookup topic. For a task topic, that of the packed records.

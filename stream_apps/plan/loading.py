@@ -10,20 +10,18 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
 from types import ModuleType
-from typing import Literal
 
 from fluvial.errors import PipelineError, SettingsError
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.plan.fingerprints import digest_of
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.opaque import Pipeline
 from fluvial.stream_apps.declare.sql.definitions import Location
 from fluvial.stream_apps.declare.sql.functions import list_functions
 from fluvial.stream_apps.declare.sql.problems import Problems, find_location
 from fluvial.stream_apps.declare.topics import REPARTITION_SUFFIX
 from fluvial.stream_apps.plan.deployed_subjects import DeployedSubjects, HasSubject
+from fluvial.stream_apps.plan.drafts import Late
+from fluvial.stream_apps.plan.engine import PlanFacet
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.shipped_need import needs_shipped
 
@@ -123,17 +121,18 @@ def _build_catalog(
     has_shipped = bool(settings.worker.shipped)
     if settings.worker.shipped == "auto" and names and not given and all(map(_is_for_sql, names, declarations)):
         has_shipped = needs_shipped(settings, declarations, has_subject)
-    late: Literal["declared", "drop"] = "declared" if settings.worker.repair else "drop"
-    if has_shipped and not declarations:
-        return _plan_shipped(settings.kafka, settings.sink.retention_days, late)
+    late: Late = "declared" if settings.worker.repair else "drop"
+    shipped = PlanFacet.load().find_shipped() if has_shipped else None
+    if shipped and not declarations:
+        return _plan_shipped(shipped, settings.kafka, settings.sink.retention_days, late)
     catalog = Catalog(
-        [DECLARATION, *declarations] if has_shipped else declarations,
+        [shipped, *declarations] if shipped else declarations,
         settings.kafka,
         settings.sink.retention_days,
         partial(_is_deployed, settings, has_subject),
         late=late,
     )
-    if not catalog.pipelines and not catalog.views and not catalog.event_topics:
+    if not catalog.engine.pipelines and not catalog.views and not catalog.event_topics:
         if names:
             raise SettingsError(f"nothing is declared in {', '.join(names)}", hint="add a table and a view")
         raise SettingsError("worker.shipped is false, and no other pipeline is declared", hint=_HINT)
@@ -141,9 +140,9 @@ def _build_catalog(
 
 
 @lru_cache(maxsize=16)
-def _plan_shipped(kafka: KafkaSettings, retention_days: int, late: Literal["declared", "drop"]) -> Catalog:
+def _plan_shipped(shipped: Declaration, kafka: KafkaSettings, retention_days: int, late: Late) -> Catalog:
     """The shipped pipelines agree on their record keys, so their plan does not depend on what is deployed."""
-    return Catalog([DECLARATION], kafka, retention_days, late=late)
+    return Catalog([shipped], kafka, retention_days, late=late)
 
 
 def try_user_code(catalog: Catalog) -> None:
@@ -152,11 +151,7 @@ def try_user_code(catalog: Catalog) -> None:
     Raises:
         PipelineError: one of them fails, or cannot be compiled.
     """
-    shipped = {pipeline.name for pipeline in DECLARATION.pipelines}
-    if pipelines := [p for p in catalog.pipelines if p.name not in shipped and _has_user_code(p)]:
-        from fluvial.services.warm_up import try_pipelines  # takes seconds to import
-
-        try_pipelines(catalog, pipelines)
+    catalog.load_facet(PlanFacet).try_user_code(catalog)
 
 
 def _is_given(loaded: Declaration, name: str, given: Sequence[Declaration]) -> bool:
@@ -179,17 +174,10 @@ def _is_given(loaded: Declaration, name: str, given: Sequence[Declaration]) -> b
 def _is_same(one: Declaration, other: Declaration) -> bool:
     # A file that is loaded twice has other objects for its functions and classes, so only their digests are equal.
     return (
-        [p.table for p in one.pipelines] == [p.table for p in other.pipelines]
-        and (one.alerts, one.lookups, one.schemas) == (other.alerts, other.lookups, other.schemas)
+        (one.alerts, one.lookups, one.schemas) == (other.alerts, other.lookups, other.schemas)
         and (one.tables, one.views, one.macros) == (other.tables, other.views, other.macros)
-        and digest_of(one.pipelines) == digest_of(other.pipelines)
+        and (one.pipelines == other.pipelines == () or PlanFacet.load().have_same_pipelines(one, other))
     )
-
-
-def _has_user_code(pipeline: PlannedPipeline) -> bool:
-    selection = pipeline.rekey.selection if pipeline.rekey and pipeline.rekey.selection else pipeline
-    has_functions = selection.where is not None or bool(selection.computed or selection.filters)
-    return has_functions or not all(part.is_built_in for part in pipeline.named_aggregates.parts())
 
 
 def _is_deployed(settings: Settings, has_subject: HasSubject, pipeline: Pipeline) -> bool | None:

@@ -1,17 +1,13 @@
 """What workers do with each topic, for some of the pipelines of a `fluvial.stream_apps.plan.graph.Catalog`."""
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import cached_property
-from typing import Self
 
 from fluvial.base.formats.division import remove_division_number
-from fluvial.pipelines.declare.alert_rules import AlertRule
-from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.pipelines.plan.steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, WindowStep
-from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX
 from fluvial.stream_apps.plan.drafts import Placement, Workload
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.planner import STEP_PASSES
 from fluvial.stream_apps.plan.steps import Step
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -35,9 +31,9 @@ class TopicPlan:
     steps: tuple[Step, ...]
 
     @cached_property
-    def pipelines(self) -> tuple[PlannedPipeline, ...]:
+    def pipelines(self) -> tuple[PipelineOutline, ...]:
         """The pipelines that aggregate its events."""
-        return tuple(step.pipeline for step in self.steps if isinstance(step, WindowStep))
+        return tuple(pipeline for step in self.steps if (pipeline := step.windowed_pipeline))
 
     @cached_property
     def views(self) -> tuple[PlannedView, ...]:
@@ -77,26 +73,9 @@ class TopicPlan:
         return [step.view for step in steps if not self.is_routed and step.view.needs_keys_together(step.place)]
 
     @cached_property
-    def forwards(self) -> Mapping[str, tuple[PlannedRekey, ...]]:
-        """What copies the final rows of its pipelines, by the names of those that have readers."""
-        return {step.name: step.forwards for step in self.steps if isinstance(step, WindowStep) and step.forwards}
-
-    @cached_property
-    def alerts(self) -> Mapping[str, tuple[AlertRule, ...]]:
-        """The rules on its pipelines, by the names of those that have any."""
-        return {step.name: step.rules for step in self.steps if isinstance(step, WindowStep) and step.rules}
-
-    @cached_property
-    def join(self) -> PlannedPipeline | None:
-        """The pipeline for which its records are joined, if it has both sides of a join."""
-        return next((step.pipeline for step in self.steps if isinstance(step, JoinStep)), None)
-
-    def for_pipeline(
-        self, pipeline: PlannedPipeline, readers: Iterable[PlannedRekey] = (), rules: Iterable[AlertRule] = ()
-    ) -> Self:
-        """Return a plan that only computes this pipeline, and passes its rows to ``readers`` and ``rules``."""
-        followers = (*map(CopyRowsStep, readers), *map(AlertStep, rules))
-        return replace(self, steps=(WindowStep(pipeline, followers=followers),))
+    def is_joined(self) -> bool:
+        """Whether it has the copies of both sides of a join."""
+        return any(step.joins_sides for step in self.steps)
 
     @property
     def output_topics(self) -> tuple[str, ...]:
@@ -126,17 +105,11 @@ class TopicPlan:
     def rekeyed_topics(self) -> tuple[str, ...]:
         """The topics to which its events and rows are copied."""
         steps = [step for head in self.steps for step in (head, *head.followers)]
-        return tuple(step.rekey.topic for step in steps if isinstance(step, CopyStep))
+        return tuple(topic for step in steps for topic in step.rekeyed_topics)
 
 
-def plan_topics(
-    pipelines: Iterable[PlannedPipeline],
-    alerts: Iterable[AlertRule] = (),
-    views: Iterable[PlannedView] = (),
-    tables: Iterable[tuple[SqlTable, str]] = (),
-) -> dict[str, TopicPlan]:
-    """Return the plan of every topic that the pipelines read, by topic; rules on other pipelines are ignored."""
-    workload = Workload(tuple(pipelines), tuple(alerts), tuple(views), tuple(tables))
+def plan_workload(workload: Workload) -> dict[str, TopicPlan]:
+    """Return the plan of every topic that a workload reads, by topic."""
     placements: dict[str, list[Placement]] = {pipeline.source: [] for pipeline in workload.pipelines}
     writers: dict[str, list[str]] = {}
     for place_steps in STEP_PASSES:

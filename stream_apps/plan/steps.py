@@ -4,6 +4,8 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from fluvial.stream_apps.plan.outlines import PipelineOutline
+
 
 @dataclass(frozen=True)
 class Step(ABC):
@@ -16,6 +18,7 @@ class Step(ABC):
         needs_ticks: whether the time of an event topic must advance for it without events.
         flushes_rows: False if a flush of its operator takes hardly any time, so that it needs no thread.
         can_be_isolated: whether a worker may pause it, or run it apart from the other steps. It must have no followers.
+        joins_sides: whether its topic has the copies of both sides of a join.
         followers: the steps that read its rows in the same partition.
     """
 
@@ -24,6 +27,7 @@ class Step(ABC):
     needs_ticks: ClassVar[bool] = True
     flushes_rows: ClassVar[bool] = True
     can_be_isolated: ClassVar[bool] = False
+    joins_sides: ClassVar[bool] = False
     followers: tuple["Step", ...] = field(default=(), kw_only=True)
 
     @property
@@ -56,6 +60,21 @@ class Step(ABC):
 
         Naming one here does not create it: it must be among the `Catalog.topics`.
         """
+        return ()
+
+    @property
+    def rekeyed_topics(self) -> tuple[str, ...]:
+        """The `output_topics` to which it copies events or rows with another record key."""
+        return ()
+
+    @property
+    def windowed_pipeline(self) -> PipelineOutline | None:
+        """The pipeline whose windows it computes."""
+        return None
+
+    @property
+    def rule_names(self) -> tuple[str, ...]:
+        """The alert rules that it evaluates over the rows of a pipeline."""
         return ()
 
     @property

@@ -12,12 +12,11 @@ from faust.types import TP
 from fluvial.base.transport.admin import TopicShape
 from fluvial.base.transport.reading import open_log_reader
 from fluvial.errors import CheckpointError, StorageUnavailableError
-from fluvial.pipelines.operators.windows.in_stage import awaits_identity, identify_from
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.worker.context import WorkerContext
 from fluvial.stream_apps.worker.moved_sources import require_same_sources
-from fluvial.stream_apps.worker.operators.protocol import ignore_progress
+from fluvial.stream_apps.worker.operators.protocol import Operator, ignore_progress
 from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.table_starts import build_table_starter
@@ -89,7 +88,7 @@ class Assignment:
         self._loads = [load for load in self._loads if not load.done()]
         if lacks_checkpoints and self.check_stores is not None:
             await asyncio.to_thread(self.check_stores)
-        await self._start_identities()
+        await self._note_log_ends()
         stages = {tp: stage for tp, stage in self.context.stages.items() if tp in new}
         for topic in sorted({tp.topic for tp in stages}):
             starts = {tp.partition: stage.live_offset for tp, stage in stages.items() if tp.topic == topic}
@@ -231,7 +230,6 @@ class Assignment:
                 component["arrays"] = arrays_of(component["arrays"])
             await self._restore_stage(stage, snapshot, seeds)
             stage.branches[:0] = [one for one in former.branches if one.step.name not in former.plan.erasing_steps]
-            stage.repairs = former.repairs
             stage.unread_offsets = former.unread_offsets
             stage.newest_record_ms = former.newest_record_ms
             if stage.branches:
@@ -251,15 +249,16 @@ class Assignment:
         for state in self.list_outdated():
             self._drop(state.tp)
 
-    async def _start_identities(self) -> None:
-        """Let pipelines that have got an identity use it after all records whose rows earlier workers may have written."""
-        waiting = {tp: state for tp, state in self.context.states.items() if awaits_identity(state.stage)}
+    async def _note_log_ends(self) -> None:
+        """Tell the operators that need it where the records end whose rows earlier workers may have written."""
+        waiting = {tp: state for tp, state in self.context.states.items() if _list_awaiting_log_end(state.stage)}
         if not waiting:
             return
         async with open_log_reader(self.context.kafka, {tp.topic for tp in waiting}) as reader:
             bounds = await reader.bounds(waiting)
         for tp, state in waiting.items():
-            identify_from(state.stage, bounds[tp][1])
+            for operator in _list_awaiting_log_end(state.stage):
+                operator.note_log_end(bounds[tp][1])
             # The partition's next owner must not choose another offset.
             state.checkpointed = -1
             await self.checkpoints.write(state)
@@ -282,3 +281,8 @@ class Assignment:
 
     def _topic_id(self, tp: TP) -> str:
         return self.context.app.topic_ids.get(tp.topic, "")
+
+
+def _list_awaiting_log_end(stage: PartitionStage) -> list[Operator]:
+    heads = (branch.head for branch in stage.branches if branch.repeats is None)
+    return [head for head in heads if head.awaits_log_end]

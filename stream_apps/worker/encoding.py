@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -15,6 +14,7 @@ from fluvial.base.formats.record_batches import GENERATION_HEADER, TICK_HEADER, 
 from fluvial.base.transport.deletions import DELETED_HEADER, blank_fields
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.stream_apps.declare.alerts import ALERT_ROW, ALERTS_TOPIC, ROW_HEADER
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.operators.protocol import (
     CollectedRecords,
@@ -24,9 +24,6 @@ from fluvial.stream_apps.worker.operators.protocol import (
     StageOutput,
     TopicColumns,
 )
-
-if TYPE_CHECKING:
-    from fluvial.pipelines.plan.planned import PlannedPipeline
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,13 +101,13 @@ def _encode_copies(
         yield EncodedColumns(rekey.topic, record_keys(copies.columns, rekey.key), values)
     if copies.watermark is not None:
         numbers = {TICK_HEADER: copies.watermark, UPSTREAM_HEADER: copies.partition}
-        if rekey.selection is not None:
+        if rekey.announces_generation:
             numbers[GENERATION_HEADER] = copies.generation
         headers = tuple((name, b"%d" % number) for name, number in numbers.items())
         yield EncodedRecords(rekey.topic, [ProducerRecord(None, None, headers, partition=p) for p in range(partitions)])
 
 
-def encode_deletions(pipeline: "PlannedPipeline", encoder: Encoder, rows: Mapping[str, Column]) -> EncodedRecords:
+def encode_deletions(pipeline: PipelineOutline, encoder: Encoder, rows: Mapping[str, Column]) -> EncodedRecords:
     """Return the records that delete rows. ``encoder`` is that of the pipeline's result topic.
 
     ``rows`` has the key fields, ``window_start`` and ``window_end`` of the rows, and the ``generation``, ``source_partition``

@@ -3,22 +3,19 @@
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from faust.types import TP
 
 from fluvial.base.diagnostics import metrics
 from fluvial.base.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily, MetricSpec
-from fluvial.base.formats.columnar.records import Longs, Spans
+from fluvial.base.formats.columnar.records import Column, Longs, Spans
 from fluvial.base.transport.dead_letters import named_pipelines
-from fluvial.pipelines.operators.alerts.corrections.service import pending_corrections
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.stream_apps.worker.stage import PartitionStage
-
-if TYPE_CHECKING:
-    from fluvial.pipelines.repair.protocol import Correction
 
 # Outcomes of records in the ledger, and the label values of the metric.
 OUTCOMES = {
@@ -45,6 +42,15 @@ PARTITION_GAUGES = (
     *(metrics.OPEN_WINDOWS, metrics.JOIN_EVENTS, metrics.REPAIR_PENDING),
     *(metrics.VIEW_BYTES, metrics.TABLE_BYTES, metrics.VIEW_ISOLATED, metrics.VIEW_PAUSED),
 )
+
+
+class CorrectedRows(Protocol):
+    """Rows that replace those in a pipeline's table."""
+
+    @property
+    def pipeline(self) -> PipelineOutline: ...
+    @property
+    def rows(self) -> Mapping[str, Column]: ...
 
 
 @dataclass(slots=True)
@@ -109,14 +115,16 @@ class WorkerMetrics:
                     self._add(metric, 0, *labels)
             for view in now.view_cpu_seconds:
                 self._add(metrics.VIEW_CPU, 0, view)
+            correcting = {one.step.owner for one in stage.branches if one.head.count_corrections() is not None}
             for pipeline in now.ledger:
                 for outcome in OUTCOMES.values():
                     self._add(metrics.EVENTS, 0, stage.plan.topic, pipeline, outcome)
-                for outcome in REPAIR_OUTCOMES if pipeline in stage.repairs else ():
+                for outcome in REPAIR_OUTCOMES if pipeline in correcting else ():
                     self._add(metrics.REPAIRS, 0, pipeline, outcome)
-                for rule in stage.plan.alerts.get(pipeline, ()):
+                followers = (one for step in stage.plan.steps if step.owner == pipeline for one in step.followers)
+                for rule in (name for follower in followers for name in follower.rule_names):
                     for state in ("firing", "resolved", "withdrawn"):
-                        self._add(metrics.ALERTS, 0, rule.name, state)
+                        self._add(metrics.ALERTS, 0, rule, state)
 
     def revoked(self, tp: TP) -> None:
         """Remove a partition that was revoked."""
@@ -175,7 +183,7 @@ class WorkerMetrics:
     def _add(self, metric: MetricSpec, amount: float, *labels: str) -> None:
         self._counters.setdefault(metric, LabelledCounter(metric)).add(amount, *labels)
 
-    def repair(self, stage: PartitionStage, corrections: Sequence["Correction"]) -> None:
+    def repair(self, stage: PartitionStage, corrections: Sequence[CorrectedRows]) -> None:
         """Count a finished job of the repair."""
         ledger = stage.ledger()
         with self._lock:
@@ -239,7 +247,7 @@ def _partition_status(stage: PartitionStage) -> _PartitionStatus:
         stage.newest_ms,
         stage.skipped,
         [*stage.gauges(), *_list_isolation_gauges(stage)],
-        pending_corrections(stage),
+        stage.count_open_requests(),
         _find_views_behind(stage),
         {view: meter.total.cpu_seconds for view, meter in stage.usage.meters.items()},
     )

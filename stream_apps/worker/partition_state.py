@@ -9,13 +9,12 @@ from faust.types import TP
 
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.joined_batches import can_join
-from fluvial.pipelines.operators.windows.silent_keys import SilentKeys
 from fluvial.stream_apps.worker.stage import PartitionStage
 
 T = TypeVar("T")
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class PartitionState:
     """The stage of an assigned partition: running tasks, unacknowledged output, and the offset of its last checkpoint."""
 
@@ -47,10 +46,6 @@ class PartitionState:
     queue: asyncio.Lock = field(default_factory=asyncio.Lock)
     # Held by the batch that is next in the queue.
     next_in_queue: asyncio.Lock = field(default_factory=asyncio.Lock)
-    silent_keys: SilentKeys = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.silent_keys = SilentKeys(self.stage)
 
     @property
     def tp(self) -> TP:
@@ -67,7 +62,6 @@ class PartitionState:
         self.checkpointed_erasures += _count_erasures(stage) - _count_erasures(self.stage)
         self.checkpointed = -1
         self.stage = stage
-        self.silent_keys = SilentKeys(stage)
 
     def can_join(self, batch: FetchedBatch, most_bytes: int) -> bool:
         """Return whether a batch may be added to the waiting ones. Those of a backlog are as large as they should be."""

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import numpy as np
 
@@ -27,6 +27,7 @@ from fluvial.stream_apps.worker.isolation.suspended import Pause, can_pause
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch, Unpacked, take_batch
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.worker.operators.protocol import (
+    EngineTables,
     Flow,
     Follower,
     Operator,
@@ -40,10 +41,6 @@ from fluvial.stream_apps.worker.rebuilds import StageRebuilds
 from fluvial.stream_apps.worker.stage_state import BranchCodec
 from fluvial.stream_apps.worker.usage import USAGE
 from fluvial.stream_apps.worker.validation import EventDecoder, Rejection, decode_and_validate
-
-if TYPE_CHECKING:
-    from fluvial.pipelines.operators.lookup.enrichment import Lookups
-    from fluvial.pipelines.repair.protocol import Repairs
 
 __all__ = ["Branch", "EventDecoder", "PartitionStage"]
 
@@ -69,7 +66,7 @@ class PartitionStage:
         upstream_partitions: int = 0,
         partitioning: Partitioning | None = None,
         rebuilds: StageRebuilds | None = None,
-        lookups: "Lookups | None" = None,
+        lookups: EngineTables | None = None,
         partitions: Mapping[str, int] | None = None,
         settings: WorkerSettings | None = None,
         branches: Sequence[Branch] | None = None,
@@ -120,10 +117,6 @@ class PartitionStage:
         if branches is None:
             branches = [self.new_branch(step, predecessors.get(step.name)) for step in plan.steps]
         self.branches: list[Branch] = list(branches)
-        #: The invalidations of the operators that have any, by the owner of their step.
-        self.repairs: dict[str, Repairs] = {
-            branch.step.owner: branch.head.repairs for branch in self.branches if branch.head.repairs is not None
-        }
 
     def operators_of(self, kind: type[_Operator]) -> list[_Operator]:
         """Return the publishing operators of a class, for the background tasks that belong to it."""
@@ -432,9 +425,18 @@ class PartitionStage:
                     "dead_lettered": branch.dead_lettered,
                     "skipped": branch.skipped,
                     **({"moved": branch.moved} if branch.moved else {}),
-                    **({} if branch.head.repairs is None else branch.head.repairs.counts),
+                    **(branch.head.count_corrections() or {}),
                 }
         return ledger
+
+    def count_open_requests(self) -> int:
+        """Return those of all followers, unless a rebuild keeps their owner's rows out of its table."""
+        return sum(
+            count
+            for branch in self.branches
+            for follower in branch.followers
+            if (count := follower.count_open_requests()) and not self.rebuilds.deployment.is_held(branch.step.owner)
+        )
 
     def gauges(self) -> list[tuple[MetricSpec, str, float]]:
         """Return the operators' metrics, each with the owner of its step and its value."""

@@ -8,10 +8,10 @@ from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.erased import ErasedOffsets
 from fluvial.base.transport.passed_ranges import NOTHING_PASSED, PassedRanges
-from fluvial.pipelines.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.first_offsets import FirstOffsets, TableLogs
+from fluvial.stream_apps.worker.operators.protocol import EngineTables
 from fluvial.stream_apps.worker.placement import Partitioning
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds
 from fluvial.stream_apps.worker.stage import PartitionStage
@@ -40,7 +40,7 @@ class StageFactory:
     deployment: DeploymentRecord
     key_fields: Mapping[str, str] = field(default_factory=dict)
     erased_for_rebuilds: ErasedOffsets = field(default_factory=dict)
-    lookups: Lookups = field(default_factory=lambda: NO_LOOKUPS)
+    lookups: EngineTables | None = None
     skipped_by_views: Mapping[str, ErasedOffsets] = field(default_factory=dict)
     first_offsets: FirstOffsets = field(default_factory=dict)
     table_logs: TableLogs = field(default_factory=TableLogs)

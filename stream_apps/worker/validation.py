@@ -99,7 +99,7 @@ def validate_records(
     refuse(events.ok & (time.values < EARLIEST_MS), "BeforeYearOne", message)
     if upstream_partitions:
         # The partitions of the two sides of a join have the even and the odd numbers.
-        numbers = upstream_partitions * (1 if plan.join is None else 2)
+        numbers = upstream_partitions * (2 if plan.is_joined else 1)
         is_named = upstream.valid & (upstream.values >= 0) & (upstream.values < numbers)
         message = f"a tick of a rekeyed topic has no key and names one of {upstream_partitions} upstream partitions"
         refuse(tick.valid & (~is_named | (records.key.length >= 0)), "BadTick", message)

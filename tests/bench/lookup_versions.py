@@ -26,4 +26,4 @@ def fill(settings: Settings, catalog: Catalog) -> None:
         VALID_FROM: np.zeros(KEYS, np.int64),
         DELETED: np.zeros(KEYS, np.bool_),
     }
-    store_versions(settings, catalog.lookups[SENSORS.name], pa.table(columns))
+    store_versions(settings, catalog.engine.lookups[SENSORS.name], pa.table(columns))

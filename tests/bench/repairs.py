@@ -135,7 +135,7 @@ def measure_latency(log: Log) -> str:
         return read(self, topic, partition, span)
 
     def is_written() -> bool:
-        positions = progress.positions(log.settings.sink.group, {log.catalog.pipelines[0].result_topic})
+        positions = progress.positions(log.settings.sink.group, {log.catalog.engine.pipelines[0].result_topic})
         return all(position.committed >= position.end for position in positions)
 
     async def measure(worker: Worker) -> None:

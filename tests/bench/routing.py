@@ -28,7 +28,8 @@ from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.routing.merging import Merged
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.routing.reading import MergeReader
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
+from support.settings import configured
 
 START_US = 1_700_000_000_000_000
 EVENTS_PER_CALL = 50_000

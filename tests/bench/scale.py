@@ -34,6 +34,7 @@ from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.pipelines.operators.windows.in_stage import aggregations_of
+from fluvial.pipelines.plan.graph import plan_topics
 from fluvial.pipelines.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
@@ -41,7 +42,6 @@ from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.plans import plan_topics
 from fluvial.stream_apps.worker.operators.batch import StageBatch
 from fluvial.stream_apps.worker.stage import PartitionStage
 
@@ -91,7 +91,7 @@ def _texts(sensors: int) -> Spans:
 
 async def seed(settings: Settings, sensors: int) -> None:
     """Write a checkpoint of the first minutes for each partition."""
-    partitions, plan = settings.kafka.partitions, plan_topics(CATALOG.pipelines)[TOPIC]
+    partitions, plan = settings.kafka.partitions, plan_topics(CATALOG.engine.pipelines)[TOPIC]
     store = CheckpointStore(settings.kafka, checkpoint_topic(settings.worker.group), partitions)
     partition_of, stored = partition_for(_texts(sensors)[:sensors], partitions), 0
     async with Publisher(settings.kafka) as publisher:
@@ -127,7 +127,7 @@ class ScaleTrial:
     def start_worker(self) -> None:
         """Start ``fluvial worker`` as a new member."""
         name = f"worker-{len(self.started)}"
-        pipelines = ",".join(p.name for p in CATALOG.pipelines)
+        pipelines = ",".join(p.name for p in CATALOG.engine.pipelines)
         command = [sys.executable, "-m", "fluvial", "worker", "--pipelines", pipelines, "--instance-id", name]
         with (FOLDER / f"{name}.log").open("wb") as log:
             environment = os.environ | {"FLUVIAL_CLUSTER_DIR": str(FOLDER / "cluster")}

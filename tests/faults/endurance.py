@@ -9,10 +9,10 @@ import pytest
 
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.operations.cluster.java import JAVA_OPTIONS, QUICK_START
-from support.deployment import configured
 from support.minio import minio_server
 from support.old_releases import RELEASE_0_4
 from support.servers import OPTIMISING_COMPILER, own_cluster
+from support.settings import configured
 from support.trials.endurance import EnduranceTrial
 from support.trials.long_trial import LongTrial
 from support.trials.report import RECORD, ROOT, SEED

@@ -17,9 +17,10 @@ from fluvial.base.transport.registry import Registry
 from fluvial.pipelines.oracle.comparison import TableReader
 from support import joins
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.joins import HOUR, MINUTE, ORDERS, PAYMENTS, SCHEMAS, START, order, payment, random_events, table_by_sql
 from support.programs import FLUVIAL
+from support.settings import configured
 from support.sql import differences
 from support.trials.processes import Processes
 from support.trials.report import SEED

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.trial]

@@ -12,8 +12,9 @@ from cassandra.query import SimpleStatement
 from fluvial.base.cassandra import connected
 from fluvial.base.diagnostics.progress import no_report
 from fluvial.errors import AuditError
-from fluvial.operations.audit.auditor import Audit, Auditor
+from fluvial.operations.audit.auditor import Auditor
 from fluvial.operations.audit.options import RowAuditOptions
+from fluvial.operations.audit.results import Audit
 from fluvial.operations.cluster import LocalCluster
 from fluvial.pipelines.audit.tables import views
 from fluvial.pipelines.oracle.comparison import NODE_LOCAL

@@ -9,8 +9,9 @@ from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.pipelines.shipped import SITE_DAY
 from fluvial.settings import Settings
 from support.commands import Commands, environment
-from support.deployment import BASE, MINUTE, configured, declare, deployment, reading_record
+from support.deployment import BASE, MINUTE, declare, deployment, reading_record
 from support.oracle_tables import read_table
+from support.settings import configured
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 

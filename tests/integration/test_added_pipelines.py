@@ -9,9 +9,11 @@ from fluvial.base.cassandra import connected
 from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment, stop
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
+from support.pipeline_sql import table_sql
 from support.real_data import microclimate
-from support.sql import differences, query, table_sql
+from support.settings import configured
+from support.sql import differences, query
 from support.waiting import until
 
 pytestmark = [pytest.mark.extended, pytest.mark.integration]

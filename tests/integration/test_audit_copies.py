@@ -13,18 +13,18 @@ from fluvial.base.diagnostics.progress import no_report
 from fluvial.base.formats.avro.schema import DatumWriter
 from fluvial.base.transport.registry import Registry
 from fluvial.cli.audit import _audit_as_json, _audit_as_text
-from fluvial.operations.audit.auditor import Audit
 from fluvial.operations.audit.copies import AuditedCopy, audit_copies
 from fluvial.operations.audit.copy_comparison import CopyOutcome
+from fluvial.operations.audit.results import Audit
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.producers.external.positions import read_positions
 from fluvial.services.external import open_copiers
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.copy_names import position_topic
 from fluvial.stream_apps.plan.loading import load_catalog
-from support.deployment import configured
 from support.external import NOON_MS, schema_with
 from support.other_systems import CopyDeployment, copy_deployment, source_topic
+from support.settings import configured
 
 pytestmark = pytest.mark.integration
 

@@ -13,10 +13,10 @@ import pyarrow as pa
 import pytest
 
 from support.commands import stop
-from support.deployment import configured
 from support.markdown import DOCS, Command, File, Section, list_blocks, steps, tutorial_views
 from support.other_systems import SourceTopic, source_topic
 from support.programs import FLUVIAL
+from support.settings import configured
 from support.view_deployments import DEFAULT_PARTITIONS, ViewDeployment, deployed_views
 
 pytestmark = [pytest.mark.extended, pytest.mark.integration]

@@ -10,8 +10,8 @@ from fluvial import Fluvial
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.deployment.monitoring.paused_views import read_paused_views
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from support.deployment import configured
 from support.metrics_port import free_port
+from support.settings import configured
 from support.task_watch import TaskWatch
 from support.transport import fresh_topic
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views

@@ -18,7 +18,7 @@ from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.log.bounds import read_logs
 from support.commands import Commands
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import deployed_views
 from support.waiting import until
 

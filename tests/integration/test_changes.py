@@ -25,8 +25,9 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import CommandOutput, Commands, environment
-from support.deployment import MINUTE, READING, configured, separate_deployment
+from support.deployment import MINUTE, READING, separate_deployment
 from support.oracle_tables import read_table
+from support.settings import configured
 from support.sql import differences, query
 from support.waiting import until
 

@@ -7,8 +7,8 @@ import pytest
 
 from fluvial.base.transport.admin import KafkaAdmin
 from support.commands import stop
-from support.deployment import configured
 from support.old_releases import IMPORT_MAIN, RELEASE_0_4, build_command, extract_release, started_release
+from support.settings import configured
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 

@@ -15,15 +15,16 @@ from fluvial.pipelines.declare.pipelines import Pipeline
 from fluvial.pipelines.oracle.batch import batch_rows
 from fluvial.pipelines.oracle.comparison import as_table, identity
 from fluvial.pipelines.oracle.oracle import OracleResult, Row, run
+from fluvial.pipelines.plan.graph import plan_topics
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog
-from fluvial.stream_apps.plan.plans import plan_topics
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.kafka_oracle import partitions_of, read_partition, registry
 from support.oracle_tables import compare, read_table
 from support.programs import FLUVIAL
 from support.real_data import MICROCLIMATE_MEASURES, lorawan_frames, microclimate, wikipedia_edits
+from support.settings import configured
 from support.waiting import until
 
 pytestmark = [pytest.mark.extended, pytest.mark.integration]
@@ -39,7 +40,7 @@ class Deployment:
     @cached_property
     def pipelines(self) -> tuple[Pipeline, ...]:
         """The shipped pipelines, with the topics that the planner has chosen for them."""
-        return load_catalog(self.settings).pipelines
+        return load_catalog(self.settings).engine.pipelines
 
     def fluvial(self, *arguments: str) -> str:
         """Run a command to its end and return its stdout."""

@@ -18,8 +18,9 @@ from fluvial.base.transport.connection import librdkafka_config
 from fluvial.cli import build_app
 from fluvial.serving.api.app import document
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.metrics_port import free_port, get
+from support.settings import configured
 from support.waiting import until
 
 pytestmark = pytest.mark.integration

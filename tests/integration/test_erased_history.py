@@ -16,7 +16,7 @@ from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.log.bounds import read_logs
 from support.browsing import served_api
 from support.commands import Commands, environment
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import ViewDeployment, deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

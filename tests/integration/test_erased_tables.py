@@ -17,7 +17,7 @@ from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.log.bounds import read_logs
 from support.commands import stop
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 

@@ -24,9 +24,10 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from support.commands import Commands, environment
-from support.deployment import READING, configured
+from support.deployment import READING
 from support.messages import read_to_end
 from support.servers import drop_keyspace, unique_keyspace
+from support.settings import configured
 from support.waiting import until
 
 pytestmark = pytest.mark.integration

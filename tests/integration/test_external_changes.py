@@ -19,11 +19,12 @@ from fluvial.producers.external.positions import read_position
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.copy_names import copier_id, position_topic
 from support.commands import CommandOutput, Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.external import NOON_MS, schema_with
 from support.messages import read_to_end
 from support.oracle_tables import read_table
 from support.other_systems import SourceTopic, source_topic
+from support.settings import configured
 from support.waiting import until
 
 pytestmark = pytest.mark.integration

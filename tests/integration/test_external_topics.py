@@ -28,11 +28,12 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog
 from support import sql
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.external import NOON_MS
 from support.other_systems import CopyDeployment, SourceTopic, copy_deployment, source_topic
 from support.protobuf import compile_file
 from support.real_data import invoice_lines
+from support.settings import configured
 
 pytestmark = pytest.mark.integration
 

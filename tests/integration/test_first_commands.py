@@ -15,8 +15,9 @@ from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import Settings
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.markdown import File, steps
+from support.settings import configured
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

@@ -7,9 +7,9 @@ import pytest
 
 from fluvial.services.following import NotAppliedError, require_rebuilt
 from fluvial.stream_apps.plan.loading import load_catalog
-from support.deployment import configured
 from support.gateway_process import GatewayProcess
 from support.ports import PORTS
+from support.settings import configured
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 

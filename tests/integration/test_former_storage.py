@@ -11,7 +11,7 @@ from fluvial.base.transport.admin import admin_client
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from support.commands import Commands
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

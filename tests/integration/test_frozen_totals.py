@@ -17,7 +17,7 @@ from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_firs
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.marks import mark_record
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

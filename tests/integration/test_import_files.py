@@ -125,7 +125,7 @@ def assert_windows_are_closed(found: dict[int, list[Record]], catalog: Catalog, 
         assert kinds[first:] == ["keyed_tick"] * len(keyed) + ["tick"] * bool(first)
         assert {r.key for r in keyed} == {r.key for r in records[:first]}
         ticks += len(kinds) - first
-        for pipeline in catalog.pipelines if len(records) < MAX_ORACLE_RECORDS or partition == smallest else ():
+        for pipeline in catalog.engine.pipelines if len(records) < MAX_ORACLE_RECORDS or partition == smallest else ():
             result = run(pipeline, records, partition=partition, exhausted=True)
             assert all(row["final"] for row in result.rows)
             assert result.ledger.dead_lettered == 0

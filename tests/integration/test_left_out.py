@@ -13,7 +13,7 @@ from fluvial.base.transport.messages import write_records
 from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_topic
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import ViewDeployment, deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

@@ -10,9 +10,10 @@ import pytest
 
 from fluvial import Count, Declaration, Fluvial, Lookup, Max, Pipeline
 from fluvial.errors import PipelineError, ProvisioningError
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.markdown import DOCS, Section, steps, tutorial_views
 from support.rooms import MINUTE, NOON, READINGS, ROOM_MINUTE, ROOMS, SCHEMA
+from support.settings import configured
 
 pytestmark = pytest.mark.integration
 

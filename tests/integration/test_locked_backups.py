@@ -5,8 +5,8 @@ import shutil
 import pytest
 
 from support.commands import Commands
-from support.deployment import configured
 from support.object_store import BucketRules, s3_server
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

@@ -13,7 +13,7 @@ from fluvial.operations.doctor import list_problems
 from fluvial.operations.doctor.state import check_saved_rows
 from fluvial.stream_apps.views.saved import saving
 from fluvial.stream_apps.views.scheduling import expiry_pacing as pacing
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = pytest.mark.extended

@@ -27,8 +27,9 @@ from fluvial.services.sink import build_sink
 from fluvial.services.worker import build_worker
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from support.deployment import BASE, MINUTE, Deployment, configured, create_topics, deployment, reading
+from support.deployment import BASE, MINUTE, Deployment, create_topics, deployment, reading
 from support.messages import read_to_end
+from support.settings import configured
 from support.transport import committed, eventually, running
 from support.waiting import until
 

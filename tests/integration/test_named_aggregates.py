@@ -23,8 +23,9 @@ from fluvial.settings import ApiSettings, Settings
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.api import api_client
 from support.commands import Commands, environment
-from support.deployment import READING, configured
+from support.deployment import READING
 from support.servers import drop_keyspace, unique_keyspace
+from support.settings import configured
 
 pytestmark = pytest.mark.integration
 

@@ -27,8 +27,8 @@ from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, MARK_KEY, REF
 from fluvial.stream_apps.views.scheduling import trimming
 from fluvial.stream_apps.views.scheduling.copier_watch import MAX_LAG_MS
 from fluvial.stream_apps.views.scheduling.trimming import trim_topics
-from support.deployment import configured
 from support.other_systems import source_topic
+from support.settings import configured
 from support.transport import change_topic_setting
 from support.view_deployments import deployed_views
 from support.waiting import until

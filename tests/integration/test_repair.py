@@ -23,8 +23,9 @@ from fluvial.services.together import run_until_caught_up
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.oracle_tables import read_table
+from support.settings import configured
 from support.waiting import until
 
 pytestmark = pytest.mark.integration

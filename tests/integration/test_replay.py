@@ -28,10 +28,10 @@ from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
-from support.deployment import configured
 from support.kafka_oracle import registry, run_oracle
 from support.oracle_tables import read_table
 from support.servers import drop_keyspace, unique_keyspace
+from support.settings import configured
 from support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -64,7 +64,7 @@ class Deployment:
 
     @property
     def pipeline(self) -> Pipeline:
-        return self.catalog.pipelines[-2]
+        return self.catalog.engine.pipelines[-2]
 
     def replay(self, *, dry: bool = False, resume: bool = False, **options: Any) -> ReplaySummary:
         request = ReplayRequest(**({"pipeline": self.pipeline.name, "begin": NOON, "end": NOON + HOUR // 3} | options))

@@ -19,7 +19,8 @@ from fluvial.pipelines.replay.writing import RowWriter
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.replays import ReplayRecords
 from support.commands import Commands, environment
-from support.deployment import BASE, MINUTE, Deployment, configured, deployment, reading_record
+from support.deployment import BASE, MINUTE, Deployment, deployment, reading_record
+from support.settings import configured
 from support.waiting import until
 
 pytestmark = pytest.mark.integration

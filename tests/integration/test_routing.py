@@ -19,8 +19,9 @@ from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.rooms import NOON, ROOM_MINUTE, SCHEMA
+from support.settings import configured
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 

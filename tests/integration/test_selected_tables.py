@@ -16,8 +16,8 @@ from fluvial.serving.sql import Database
 from fluvial.stream_apps.views.deployment.table_reader import DeletedRecordsError
 from support import mysql
 from support.chromium import chromium
-from support.deployment import configured
 from support.ports import PORTS
+from support.settings import configured
 from support.view_deployments import deployed_views
 from support.waiting import until
 

@@ -14,7 +14,8 @@ from fluvial.deployment.provision.deployment import provision
 from fluvial.services.together import run_together
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
-from support.deployment import READING, configured, reading, separate_deployment
+from support.deployment import READING, reading, separate_deployment
+from support.settings import configured
 from support.transport import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::DeprecationWarning")]

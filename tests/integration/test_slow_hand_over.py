@@ -15,7 +15,7 @@ from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.registry import Registry
 from fluvial.services.worker import build_worker
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from support.deployment import configured
+from support.settings import configured
 from support.transport import committed, eventually, failure_of, running
 from support.view_deployments import deployed_views
 

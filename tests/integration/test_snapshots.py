@@ -21,10 +21,11 @@ from fluvial.services.snapshot_tasks import SnapshotTasks
 from fluvial.settings import Clients
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.fake_registry import fake_registry
 from support.minio import minio_server
 from support.servers import disposable_cluster
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

@@ -21,10 +21,12 @@ from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
-from support.deployment import MINUTE, READING, configured
+from support.deployment import MINUTE, READING
 from support.oracle_tables import read_table
+from support.pipeline_sql import table_sql
 from support.servers import drop_keyspace, unique_keyspace
-from support.sql import differences, query, table_sql
+from support.settings import configured
+from support.sql import differences, query
 
 pytestmark = pytest.mark.integration
 

@@ -9,7 +9,7 @@ from fluvial.base.transport.admin import admin_client
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.registry import Registry
 from support.commands import stop
-from support.deployment import configured
+from support.settings import configured
 from support.transport import fresh_topic
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until

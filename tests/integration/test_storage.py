@@ -13,9 +13,9 @@ from fluvial.base.transport.admin import admin_client
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.table_lists import read_list
 from support.commands import Commands
-from support.deployment import configured
 from support.many_files import use_small_groups
 from support.minio import minio_server
+from support.settings import configured
 from support.storage_recipes import query_files, read_recipe
 from support.view_deployments import deployed_views
 from support.waiting import until

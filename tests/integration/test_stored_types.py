@@ -13,8 +13,8 @@ from fluvial import Fluvial
 from fluvial.base.formats.avro.intervals import parse_interval
 from fluvial.deployment.changes.deployed import delete_checkpoints
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
-from support.deployment import configured
 from support.extreme_values import FLAT_VALUES, NESTED_VALUES, TWICE_NESTED_VALUES, choose_value
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

@@ -24,8 +24,8 @@ from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.marks import mark_record
 from support.commands import Commands, environment
-from support.deployment import configured
 from support.other_systems import source_topic
+from support.settings import configured
 from support.table_edits import EditedTable
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until

@@ -10,7 +10,8 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.dead_letters.letters import DeadLetterLog
 from fluvial.deployment.monitoring.servers import read_status
 from fluvial.settings import Settings
-from support.deployment import READING, configured
+from support.deployment import READING
+from support.settings import configured
 from support.waiting import until
 
 pytestmark = pytest.mark.integration

@@ -9,7 +9,7 @@ from confluent_kafka import Consumer, TopicPartition
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.views.scheduling.trimming import trim_topics
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

@@ -8,8 +8,8 @@ import duckdb
 import pytest
 
 from fluvial.stream_apps.views.deployment.deployed_plans import record_digests
-from support.deployment import configured
 from support.horizons import set_horizon
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

@@ -9,7 +9,8 @@ import pytest
 from fluvial.base.cassandra import connected
 from fluvial.settings import Settings
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
+from support.settings import configured
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

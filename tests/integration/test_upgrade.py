@@ -21,9 +21,10 @@ from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic, mani
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.horizons import set_horizon
 from support.old_releases import RELEASE_0_4, RELEASE_0_5, extract_release, started_release
+from support.settings import configured
 from support.upgrade_steps import follow_upgrade_steps
 from support.view_deployments import ViewDeployment
 from support.waiting import until

@@ -7,8 +7,8 @@ import httpx
 import pytest
 
 from support.commands import stop
-from support.deployment import configured
 from support.metrics_port import free_port, scrape
+from support.settings import configured
 from support.view_deployments import deployed_views
 from support.waiting import until
 

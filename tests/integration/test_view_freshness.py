@@ -15,8 +15,8 @@ from fluvial import Fluvial
 from fluvial.errors import StaleViewError
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from support.deployment import configured
 from support.ports import PORTS
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

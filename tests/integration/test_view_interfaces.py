@@ -13,8 +13,8 @@ from playwright.sync_api import expect
 from fluvial import Fluvial
 from support import mysql
 from support.chromium import chromium
-from support.deployment import configured
 from support.ports import PORTS
+from support.settings import configured
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 
 __all__ = ["chromium"]

@@ -23,7 +23,7 @@ from fluvial.stream_apps.views.saved import current, saving, schedule
 from fluvial.stream_apps.views.saved.current import CurrentRows
 from fluvial.stream_apps.views.saved.folder import list_required_views
 from fluvial.stream_apps.views.scheduling import expiry_pacing
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import deployed_views
 from support.view_values import VALUES
 from support.waiting import until

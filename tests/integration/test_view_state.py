@@ -11,7 +11,7 @@ from fluvial.deployment.provision.topics import delete_topics
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.segments import segment_topic
-from support.deployment import configured
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

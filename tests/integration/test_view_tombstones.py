@@ -15,8 +15,8 @@ from fluvial.sinks.tables import prepare_insert
 from fluvial.stream_apps.declare.tables import Table
 from support import mysql
 from support.bulk_loads import stream_row_deletions
-from support.deployment import configured
 from support.ports import PORTS
+from support.settings import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration]

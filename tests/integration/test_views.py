@@ -12,8 +12,8 @@ import pytest
 from fluvial import Fluvial
 from fluvial.deployment.monitoring.pipeline import PipelineObserver
 from fluvial.stream_apps.plan.views.database import open_database
-from support.deployment import configured
 from support.metrics_port import free_port, scrape, undocumented_metrics
+from support.settings import configured
 from support.view_deployments import deployed_views
 from support.view_values import VALUES
 from support.waiting import until

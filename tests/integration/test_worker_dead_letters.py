@@ -51,7 +51,7 @@ def test_bad_records_and_late_events_are_published_with_their_reasons(kafka: Kaf
         ledger = isolated.process()
         dead = decoded_values(isolated, f"{isolated.topic}.dead-letter", "fluvial.DeadLetter")
         [late] = decoded_values(isolated, f"{isolated.topic}.late", "fluvial.LateEvent")
-        pipeline = isolated.catalog.pipelines[0]
+        pipeline = isolated.catalog.engine.pipelines[0]
         results = list(read_to_end(isolated.settings.kafka, pipeline.result_topic, 1))
         schema = isolated.catalog.schema_of(pipeline.result_topic)
         rows = [read_datum(m.value(), schema) for m in results]

@@ -15,8 +15,8 @@ from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.testing.inputs import encode_rows
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import PARTITIONS, Fault
-from support.deployment import configured
 from support.seeds import mark_as_trials
+from support.settings import configured
 from support.simulated.expiring_shop import CUSTOMERS, TABLES, ExpiringShop, declare_views
 from support.simulated.stored_tables import _draw_plan
 from support.simulated.view_operations import declare

@@ -11,7 +11,7 @@ from fluvial.operations.apply.run import Application
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
-from support.deployment import configured
+from support.settings import configured
 from support.simulated.expiring_shop import (
     CUSTOMERS,
     RETENTION_SECONDS,

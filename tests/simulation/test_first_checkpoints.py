@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from fluvial.operations.apply.planning.plan import plan_changes
-from support.deployment import configured
+from support.settings import configured
 from support.simulated.operations import OperatedDeployment
 from support.simulated.view_operations import OperatedViews
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from cassandra import ConsistencyLevel
 
+from fluvial.pipelines.testing.checks import PipelineChecks
 from fluvial.testing.cassandra import ReplicaConditions
-from fluvial.testing.checks import Checks
 from fluvial.testing.simulation import Simulation
 from support.simulated.planted_bugs import PLANTS
 from support.simulated.runs import Outcome, Plan, draw_plan, run_plan, simulated
@@ -79,12 +79,12 @@ class UnrepairedSimulation(Simulation):
         self.cassandra.conditions = self.plan.replica_conditions
 
 
-def run_unrepaired(seed: int, consistency: int) -> tuple[Simulation, Checks]:
+def run_unrepaired(seed: int, consistency: int) -> tuple[Simulation, PipelineChecks]:
     plan = replace(draw_plan(seed), faults=(), replica_conditions=ReplicaConditions(lost=0.4), corrected_at=None)
     simulation = simulated(plan, kind=UnrepairedSimulation, consistency=consistency)
     simulation.run()
     assert simulation.stuck is None
-    return simulation, Checks(simulation)
+    return simulation, PipelineChecks(simulation)
 
 
 def test_writes_at_one_are_found_by_reads_at_quorum_but_not_at_one() -> None:

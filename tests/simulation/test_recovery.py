@@ -15,9 +15,9 @@ from fluvial.operations.apply.planning import early_tasks
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.stream_apps.views.routing.positions import set_router_start
 from support.deletions import select_events
-from support.deployment import configured
 from support.expiring import START_MS
 from support.seeds import choose_for_ci, mark_as_trials
+from support.settings import configured
 from support.simulated.command_line import SYSTEMS
 from support.simulated.recovery import BACKUP, RECENT_DAYS, Recovery
 

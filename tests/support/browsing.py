@@ -14,9 +14,9 @@ from fluvial.services.api import run_api
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.chromium import ARGUMENTS, CHROMIUM
-from support.deployment import configured
 from support.page_layout import overflow_px
 from support.ports import PORTS
+from support.settings import configured
 
 SHOWN = ".readout tbody tr:visible, .ranking .item, .parts tbody tr, .fleet tbody tr, .result tbody tr"
 

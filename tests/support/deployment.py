@@ -48,17 +48,12 @@ from support.commands import variables
 from support.fake_registry import FakeRegistry, fake_registry
 from support.messages import read_to_end
 from support.servers import absent_cassandra, drop_keyspace, unique_keyspace
+from support.settings import configured
 from support.waiting import rest
 
 MINUTE = 60_000
 BASE = 1_700_000_000_000 // MINUTE * MINUTE
 READING = load_schema("fluvial.iot.SensorReading")
-
-
-def configured(settings: Settings, **sections: dict[str, Any]) -> Settings:
-    """Return settings with some values of some sections changed."""
-    changed = {name: getattr(settings, name).model_copy(update=values) for name, values in sections.items()}
-    return settings.model_copy(update=changed)
 
 
 def declare(pipelines: Sequence[Pipeline], folder: Path) -> tuple[dict[str, str], Catalog]:
@@ -125,7 +120,7 @@ class Deployment:
     @property
     def minute(self) -> Pipeline:
         """The first pipeline."""
-        return self.catalog.pipelines[0]
+        return self.catalog.engine.pipelines[0]
 
     @property
     def topic(self) -> str:
@@ -264,7 +259,7 @@ def _created_tables(settings: Settings, catalog: Catalog) -> Iterator[None]:
         ensure_keyspace(session, settings.cassandra)
         try:
             session.set_keyspace(keyspace)
-            for p in catalog.pipelines:
+            for p in catalog.engine.pipelines:
                 ensure_table(
                     session,
                     TableDefinitions(session, keyspace, p.name),

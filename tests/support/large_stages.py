@@ -8,7 +8,7 @@ from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, s
 from fluvial.base.formats.columnar.records import EventColumns
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.pipelines.operators.windows.in_stage import aggregations_of
-from fluvial.stream_apps.plan.plans import plan_topics
+from fluvial.pipelines.plan.graph import plan_topics
 from fluvial.stream_apps.worker.operators.batch import StageBatch
 from fluvial.stream_apps.worker.stage import PartitionStage
 from support.shipped import SENSOR_MINUTE

@@ -14,14 +14,15 @@ from fluvial.base.formats.durations import MINUTE_MS
 from fluvial.pipelines.operators.lookup.enrichment import mark_record
 from fluvial.pipelines.operators.windows.in_stage import lacks_versions
 from fluvial.pipelines.oracle.comparison import TableReader
+from fluvial.pipelines.testing.memory import append_versions, lookups_in_memory
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
-from fluvial.testing.memory import _primary_key, _rows, append_versions, lookups_in_memory
+from fluvial.testing.memory import _primary_key, _rows
 from support import sql
 from support.commands import Commands, environment
-from support.deployment import configured
 from support.repairs import Place, SteppedWorker
+from support.settings import configured
 
 Version = Mapping[str, Any]
 
@@ -107,7 +108,7 @@ class LookupWorker(SteppedWorker):
 
     def __init__(self, declaration: Declaration, versions: Mapping[str, Sequence[Version]] | None = None) -> None:
         super().__init__(declaration)
-        self.lookups = self._deployment.catalog.lookups
+        self.lookups = self._deployment.catalog.engine.lookups
         self.versions = {name: list((versions or {}).get(name, ())) for name in self.lookups}
         self._lookups = lookups_in_memory(self._deployment, self.versions)
         self._written: dict[tuple[Any, ...], dict[str, Any]] = {}
@@ -186,7 +187,7 @@ class DeployedLookup:
         """Compare the tables with SQL."""
         tables, problems = {"readings": self.readings, "meters": versions_table(METERS, self.versions)}, []
         with connected(self.settings.cassandra, "read") as session:
-            for pipeline in load_catalog(self.settings).pipelines:
+            for pipeline in load_catalog(self.settings).engine.pipelines:
                 statement = sql.table_sql(pipeline, joined_sql("SELECT DISTINCT * FROM readings", [METERS]))
                 expected = sql.query(statement, **tables)
                 rows = [

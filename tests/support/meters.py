@@ -6,7 +6,8 @@ from pathlib import Path
 import pyarrow as pa
 
 from fluvial import Declaration, Pipeline, Topic
-from support.sql import query, table_sql
+from support.pipeline_sql import table_sql
+from support.sql import query
 
 SCHEMAS = Path(__file__).parents[1] / "data" / "meters"
 READINGS = Topic("meter.readings", event="meters.Reading", key="meter", event_time="at", identity="sequence")

@@ -16,10 +16,11 @@ from fluvial.base.transport.connection import librdkafka_config
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog
-from support.deployment import configured, create_topics, separate_deployment
+from support.deployment import create_topics, separate_deployment
 from support.external import schema_with
 from support.messages import read_to_end
 from support.servers import unique_topic
+from support.settings import configured
 from support.waiting import until
 
 

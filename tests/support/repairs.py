@@ -9,19 +9,21 @@ from typing import Any
 import pytest
 
 from fluvial import Declaration, testing
-from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.formats.columnar.records import Column, RecordColumns
 from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.repair.corrections import CorrectionEncoder
 from fluvial.pipelines.repair.offline import answer_requests
-from fluvial.pipelines.repair.protocol import Correction, Job, Outcome, Repairs
+from fluvial.pipelines.repair.protocol import Job, Outcome, Repairs, repairs_in
 from fluvial.pipelines.repair.slices import Offsets, StartRange, Surroundings
+from fluvial.pipelines.testing.memory import PipelineWorker
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.worker.encoding import encode_output
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.stream_apps.worker.stage import PartitionStage
-from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker, _primary_key, _rows
+from fluvial.testing.memory import PARTITIONS, Deployment, _primary_key, _rows
 
 Place = tuple[str, int]
 Tables = Mapping[str, Sequence[Mapping[str, Any]]]
@@ -29,7 +31,7 @@ Tables = Mapping[str, Sequence[Mapping[str, Any]]]
 ORIGIN = ("source_partition", "source_offset", "generation")
 
 
-class SteppedWorker(MemoryWorker):
+class SteppedWorker(PipelineWorker):
     """``read_offsets`` counts what repairs have read. They cannot read event topics before ``first_offset``.
 
     With ``is_live``, it has a clock, like a worker that is not bounded: see `wait`.
@@ -98,7 +100,7 @@ class SteppedWorker(MemoryWorker):
             stage = self._stages[place]
             if len(self._logs[place]) > stage.next_offset:
                 self._process(place)
-            for repairs in stage.repairs.values():
+            for repairs in repairs_in(stage).values():
                 if rng.random() < 0.5 and (job := repairs.take_job()) is not None:
                     if len(self._logs[place]) > stage.next_offset:
                         self._process(place)
@@ -154,13 +156,12 @@ class SteppedWorker(MemoryWorker):
     def _read_log(self, stage: PartitionStage, offsets: Offsets) -> list[RecordColumns]:
         ((first, _),) = self._surroundings(stage).available
         begin, end = offsets
-        assert first <= begin < end <= max(repairs.next_offset for repairs in stage.repairs.values())
+        assert first <= begin < end <= max(repairs.next_offset for repairs in repairs_in(stage).values())
         self.read_offsets += end - begin
         return super()._read_log(stage, offsets)
 
-    def _delete_rows(self, correction: Correction) -> None:
-        pipeline = correction.pipeline
-        for row in _rows(correction.deleted, self._deployment.schemas[pipeline.result_topic]):
+    def _delete_rows(self, pipeline: PlannedPipeline, deleted: Mapping[str, Column]) -> None:
+        for row in _rows(deleted, self._deployment.schemas[pipeline.result_topic]):
             key = pipeline.name, _primary_key(pipeline, row)
             self._tombstones[key] = max(self._tombstones.get(key, 0), row["source_offset"])
         self._apply_tombstones()

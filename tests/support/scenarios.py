@@ -22,8 +22,8 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from support.commands import stop
-from support.deployment import configured
 from support.horizons import set_horizon
+from support.settings import configured
 from support.sql_cases import FUNCTIONS, divide_into_rounds, evaluate_rows, read_cases
 from support.view_deployments import DEFAULT_PARTITIONS, ViewDeployment, deployed_views
 

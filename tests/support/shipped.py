@@ -3,7 +3,7 @@
 from fluvial.pipelines.shipped import DECLARATION
 from fluvial.stream_apps.plan.graph import Catalog
 
-PIPELINES = Catalog([DECLARATION]).pipelines
+PIPELINES = Catalog([DECLARATION]).engine.pipelines
 _BY_NAME = {pipeline.name: pipeline for pipeline in PIPELINES}
 
 SENSOR_MINUTE = _BY_NAME["sensor_minute"]

@@ -355,7 +355,7 @@ def sql_api(
     catalog = energy_catalog()
     reader = StoreReader({name: list(rows) for name, rows in store.rows.items()})
     api = create_api(reader, grants=None if grants is None else grants.get, by_id=series_by_id(catalog, ""), pool=pool)
-    api.sql, api.windows = StatementRunner(database), {p.table.name: p.window for p in catalog.pipelines}
+    api.sql, api.windows = StatementRunner(database), {p.table.name: p.window for p in catalog.engine.pipelines}
     return api
 
 

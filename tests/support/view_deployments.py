@@ -34,7 +34,8 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import list_python_files, list_sql_files, load_catalog
 from fluvial.stream_apps.plan.views.database import open_database
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
+from support.settings import configured
 from support.waiting import until
 
 # Leaves the setting alone, as most users do. Tables then have one partition, which workers decode ahead.

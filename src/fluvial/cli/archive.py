@@ -165,7 +165,7 @@ def _row_formats(
 
     registry = held.enter_context(open_registry(settings.registry))
     catalog = load_catalog(settings)
-    aggregates = {p.result_topic: p.short_form_columns for p in catalog.pipelines}
+    aggregates = {p.result_topic: p.short_form_columns for p in catalog.engine.pipelines}
     aggregates |= {view.result_topic: () for view in catalog.views}
     _, erased = read_erased_rows(settings.kafka, aggregates)
     found = {

@@ -19,9 +19,8 @@ from fluvial.errors import FluvialError
 
 if TYPE_CHECKING:
     from fluvial.deployment.ledger.balance import LedgerLine
-    from fluvial.operations.audit.auditor import Audit
-    from fluvial.pipelines.audit.tables import AuditedRows
-    from fluvial.pipelines.oracle.comparison import RowDifference
+    from fluvial.operations.audit.differences import RowDifference
+    from fluvial.operations.audit.results import Audit, AuditedRows
 
 WRONG, UNKNOWN = 1, 2
 SINK_SECONDS = 30.0

@@ -15,8 +15,8 @@ from fluvial.cli.preloading import WorkerPreloader, preload_parser
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
+    from fluvial.operations.apply.outcome import Applied
     from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
-    from fluvial.operations.apply.run import Applied
     from fluvial.settings import Settings
     from fluvial.stream_apps.plan.graph import Catalog
 

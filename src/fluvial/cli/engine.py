@@ -1,8 +1,16 @@
 """What the engine of pipelines adds to the command line."""
 
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
 import typer
 
 from fluvial.base.facets import Facet
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.plan.graph import Catalog
+    from fluvial.stream_apps.plan.outlines import PipelineOutline
+
 
 # The groups of `fluvial.cli` to which the engine adds commands.
 EXTENDED_GROUPS = ("alerts",)
@@ -15,3 +23,13 @@ class CommandsFacet(Facet):
 
     def register(self, app: typer.Typer) -> None:
         """Add the commands that only serve pipelines."""
+
+    def describe_readers(
+        self, catalog: "Catalog", pipelines: "Sequence[PipelineOutline]", topic: str
+    ) -> list[dict[str, Any]]:
+        """Return those of some pipelines that read a topic as plain values, each with its own readers."""
+        return []
+
+    def format_readers(self, readers: list[dict[str, Any]]) -> list[str]:
+        """Return a result of `describe_readers` as the lines of a tree."""
+        return []

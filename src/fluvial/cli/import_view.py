@@ -10,11 +10,11 @@ from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.avro.sql_arrow import sql_array
 from fluvial.base.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.base.output.text_tables import aligned_lines
-from fluvial.pipelines.plan.lineage import event_topics_of
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.events import EventRows
 from fluvial.producers.files.importing import ImportedSeries
+from fluvial.stream_apps.plan.lineage import event_topics_of
 
 if TYPE_CHECKING:
     from fluvial.producers.files.suggest.commands import ImportSuggestion
@@ -38,7 +38,7 @@ def suggestion_text(command: Sequence[str], suggestions: Sequence["ImportSuggest
 
 def late_event_lines(catalog: "Catalog", topic: str) -> Iterator[str]:
     """Yield a note if pipelines of a topic would leave out imported events whose windows are closed."""
-    readers = [p for p in catalog.pipelines if topic in event_topics_of(p, catalog.pipelines)]
+    readers = [p for p in catalog.engine.pipelines if topic in event_topics_of(p, catalog.engine.pipelines)]
     if dropping := [p.name for p in readers if p.window.becomes_final and not p.is_repaired]:
         yield f"Note: late events are dropped by {', '.join(dropping)}. `fluvial ledger` counts them, `fluvial replay` adds them."
 

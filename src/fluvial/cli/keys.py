@@ -146,7 +146,7 @@ def _by_id(settings: "Settings", tables: tuple[str, ...]) -> tuple[str, ...]:
     wildcards = {ALL_TABLES: (*sorted(by_id - raw_by_id), "alerts"), ALL_RAW_TABLES: sorted(raw_by_id)}
     if ALL_TABLES in tables:
         tables = (ALL_TABLES, *(name for name in tables if name.startswith(RAW_PREFIX)))
-    declared = {*(pipeline.name for pipeline in catalog.pipelines), *map(raw_permission, catalog.tables)}
+    declared = {*(pipeline.name for pipeline in catalog.engine.pipelines), *map(raw_permission, catalog.tables)}
     # Tables that are not declared here are checked by the API.
     whole = [t for t in tables if t == "pipeline" or (t not in by_id and t in declared)]
     if whole:

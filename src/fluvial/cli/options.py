@@ -269,7 +269,7 @@ def declared_windows(settings: "Settings", request: QueryRequest) -> "dict[str, 
     from fluvial.stream_apps.plan.loading import load_catalog
 
     try:
-        return {pipeline.table.name: pipeline.window for pipeline in load_catalog(settings).pipelines}
+        return {pipeline.table.name: pipeline.window for pipeline in load_catalog(settings).engine.pipelines}
     except FluvialError as error:
         if request.fill:
             raise

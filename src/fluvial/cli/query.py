@@ -165,7 +165,7 @@ def report_expired_rows(settings: "Settings", query: "Query") -> None:
     from fluvial.base.query import iso
     from fluvial.stream_apps.plan.loading import load_catalog
 
-    for pipeline in load_catalog(settings).pipelines:
+    for pipeline in load_catalog(settings).engine.pipelines:
         days = pipeline.table.retention_days
         if pipeline.table.name == query.table.name and days:
             kept_since = datetime.now(UTC) - timedelta(days=days)
@@ -529,7 +529,7 @@ def series(
         )
 
         rejected = 0
-        lifetimes = table_lifetimes(load_catalog(settings).pipelines, settings.sink)
+        lifetimes = table_lifetimes(load_catalog(settings).engine.pipelines, settings.sink)
         for done in rebuild_series(settings.cassandra, table, lifetimes):
             rejected += done.rejected
             lacking = f"; Cassandra rejects {done.rejected:,} more" if done.rejected else ""

@@ -32,12 +32,11 @@ from fluvial.library.publishing import EventPublisher
 from fluvial.library.services import catch_up, run_services
 from fluvial.library.threads import run_in_own_loop
 from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
-from fluvial.pipelines.declare.lookups import Lookup
-from fluvial.pipelines.declare.pipelines import Pipeline
 from fluvial.serving.freshness import wait_for_views
 from fluvial.serving.sql import Database, Options
 from fluvial.settings import Settings, settings_from
 from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.opaque import Lookup, Pipeline
 from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
 

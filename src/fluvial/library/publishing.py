@@ -10,14 +10,14 @@ from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.base.transport.registry import open_registry
 from fluvial.errors import PipelineError
 from fluvial.library.events import EventData, EventRecords, encode_events
-from fluvial.pipelines.lookups import find_lookup
-from fluvial.pipelines.lookups.validation import version_validators
 from fluvial.producers.convert.privacy import check_private_fields
 from fluvial.producers.event_topics import event_topic
 from fluvial.producers.gateway.validation import EventValidator, event_validator
-from fluvial.producers.ticks import LatestTimes, completion_ticks, event_clock, publish_completion
+from fluvial.producers.ticks import LatestTimes, event_clock, publish_completion
+from fluvial.services.engine import ServicesFacet
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.lookups import find_lookup
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +35,7 @@ class EventPublisher:
     def __init__(self, settings: Settings, catalog: Catalog) -> None:
         self._settings = settings
         self._catalog = catalog
+        self._engine = catalog.load_facet(ServicesFacet)
         self._destinations: dict[str, _Destination] = {}
         self._publisher: Publisher | None = None
         self._connections = AsyncExitStack()
@@ -47,7 +48,9 @@ class EventPublisher:
 
     async def update_lookup(self, name: str, versions: EventData) -> int:
         """See `Fluvial.update_lookup`."""
-        return await self._publish(self._settings.kafka.topic(find_lookup(self._catalog, name).topic), versions)
+        return await self._publish(
+            self._settings.kafka.topic(find_lookup(self._catalog.engine.lookups, name).topic), versions
+        )
 
     async def _publish(self, topic: str, events: EventData) -> int:
         async with self._turn:
@@ -68,8 +71,8 @@ class EventPublisher:
             latest = LatestTimes()
             await asyncio.to_thread(latest.add, records.keys, records.times)
             keys, times = latest.result()
-            pipelines, now_ms = self._catalog.pipelines, destination.now_ms()
-            completion = completion_ticks(keys, times, topic, pipelines, destination.partitions, now_ms)
+            pipelines, now_ms = self._catalog.engine.pipelines, destination.now_ms()
+            completion = self._engine.plan_completion(keys, times, topic, pipelines, destination.partitions, now_ms)
             await publish_completion(publisher, topic, completion)
         return len(records.values)
 
@@ -111,6 +114,8 @@ class EventPublisher:
                 )
             else:
                 validator = next(
-                    v for v in version_validators(settings, catalog, registry).values() if v.topic == topic
+                    v
+                    for v in self._engine.list_version_validators(settings, catalog, registry).values()
+                    if v.topic == topic
                 )
         return _Destination(validator, partitions[topic], event_clock(settings.kafka, partitions))

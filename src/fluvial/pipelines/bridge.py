@@ -4,8 +4,8 @@ Such a view includes the pipeline, as it includes other views. The result topic 
 the rows that a rebuild removes, and its other consumers do not expect the marks of a view.
 """
 
-from collections.abc import Mapping
-from typing import NoReturn
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, NoReturn
 
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.quoting import quote_name, quote_text
@@ -14,13 +14,45 @@ from fluvial.pipelines.declare.lookups import Lookup
 from fluvial.pipelines.declare.pipelines import Pipeline
 from fluvial.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling
 from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.declare.sql.definitions import SqlTable, View
 from fluvial.stream_apps.declare.topics import Topic
+from fluvial.stream_apps.plan.drafts import PipelineQuery
 from fluvial.stream_apps.plan.views.nodes import is_number
 from fluvial.stream_apps.plan.views.references import Reference
+from fluvial.stream_apps.plan.views.table_schemas import sql_name
+
+if TYPE_CHECKING:
+    from fluvial.pipelines.plan.drafts import PipelineGraphDraft
+
 
 _LOOKUP_TYPES = {"string": "VARCHAR", "long": "BIGINT", "double": "DOUBLE", "boolean": "BOOLEAN"}
 _FUNCTIONS: Mapping[type, str] = {Sum: "sum", Mean: "avg", Min: "min", Max: "max", StdDev: "stddev_pop"}
+
+
+def translate_name(
+    graph: "PipelineGraphDraft", reference: Reference, add_topic: Callable[[str], SqlTable]
+) -> PipelineQuery | None:
+    """See `GraphDraft.translate_name`."""
+    name = reference.name.lower()
+    pipeline = {one.name.lower(): one for one in graph.pipelines}.get(name)
+    if pipeline is None:
+        if lookup := {one.name.lower(): one for one in graph.lookups.values()}.get(name):
+            refuse_lookup(lookup, reference)
+        return None
+    declared = graph.declared[pipeline.result_topic]
+    topic = graph.kafka.topic(declared.source)
+    if obstacle := find_obstacle(declared, pipeline, graph.event_topics.get(topic)):
+        events = ", ".join(sql_name(one.removeprefix(graph.kafka.topic_prefix)) for one in graph.event_topics)
+        reference.location.refuse(
+            f"a view cannot read pipeline {pipeline.name}, which {obstacle}",
+            f"write it as a view over its events ({events}), or read its table with `fluvial sql`",
+        )
+    table = add_topic(topic)
+    select, missing = translate_pipeline(pipeline, table)
+    hint = f"views only get the plain counts and statistics of pipeline {pipeline.name}: compute it from {table.name}"
+    hints = {column.lower(): hint for column in (*missing, "duplicates")}
+    hints["final"] = "remove it: for a view, no row is ever final"
+    return PipelineQuery(View(pipeline.name, select, location=reference.location), hints)
 
 
 def find_obstacle(declared: Pipeline, planned: PlannedPipeline, topic: Topic | None) -> str:

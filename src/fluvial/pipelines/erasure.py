@@ -17,16 +17,19 @@ from fluvial.base.archive.rewriting import locked_files, rewrite_file, row_group
 from fluvial.base.formats.avro.fields import field_kind, without_null
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedWindows, store_erased
 from fluvial.operations.erase.archives import read_content
+from fluvial.operations.erase.engine import AggregateErasure
 from fluvial.operations.erase.remaining import UNTIL_DELETED, Found, Remaining
-from fluvial.operations.erase.topics import Subject, upstream_topics
+from fluvial.operations.erase.topics import Subject
 from fluvial.pipelines.aggregates.base import FieldValue
+from fluvial.pipelines.plan.graph import graph_of
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.topics import RIGHT_PREFIX
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.lineage import upstream_topics
 
 
-class AggregateErasure:
+class PipelineAggregateErasure(AggregateErasure):
     """Blocking; methods raise a `FluvialError` if Kafka does not answer, or an archive cannot be rewritten.
 
     Attributes:
@@ -40,10 +43,14 @@ class AggregateErasure:
         self._archives = archives
         self.columns: list[tuple[PlannedPipeline, str]] = []
 
+    @property
+    def open_ms(self) -> int:
+        return max((pipeline.idle_timeout_ms for pipeline, _ in self.columns), default=0)
+
     def find(self, topics_with_id: Collection[str], shortened_topics: Collection[str]) -> Iterator[Found]:
         """Choose the columns. Yield those that can name the id although Kafka has no record of it any more."""
-        for pipeline in self._catalog.pipelines:
-            upstream = set(upstream_topics(self._catalog, pipeline))
+        for pipeline in graph_of(self._catalog).pipelines:
+            upstream = set(upstream_topics(pipeline, graph_of(self._catalog).pipelines))
             if upstream.isdisjoint({*topics_with_id, *shortened_topics}):
                 continue
             names = list(columns_naming(self._catalog, pipeline, self._subject.field))
@@ -76,7 +83,7 @@ class AggregateErasure:
     def list_topics(self) -> list[str]:
         """Return the topics that have these columns: the results, and their copies for rollups."""
         topics = {pipeline.result_topic for pipeline, _ in self.columns}
-        return sorted(topics | {rekey.topic for rekey in self._catalog.rekeys if rekey.source in topics})
+        return sorted(topics | {rekey.topic for rekey in graph_of(self._catalog).rekeys if rekey.source in topics})
 
 
 def columns_naming(catalog: Catalog, pipeline: PlannedPipeline, field: str) -> Iterator[str]:
@@ -84,7 +91,7 @@ def columns_naming(catalog: Catalog, pipeline: PlannedPipeline, field: str) -> I
     if field in pipeline.key:
         return
     id_fields = {field, RIGHT_PREFIX + field}
-    for source in catalog.pipelines:
+    for source in graph_of(catalog).pipelines:
         if pipeline.rekey is not None and pipeline.rekey.source == source.result_topic:
             id_fields.update(columns_naming(catalog, source, field))
     types = {

@@ -134,7 +134,7 @@ def _declare(api: Api, reader: CassandraReader, session: Any, settings: Settings
     """Set what the next requests know of the declarations."""
     api.access_control.by_id = series_by_id(catalog, settings.gateway.pseudonyms)
     api.rules = partial(reader.alert_rules, catalog)
-    api.windows = {pipeline.table.name: pipeline.window for pipeline in catalog.pipelines}
+    api.windows = {pipeline.table.name: pipeline.window for pipeline in catalog.engine.pipelines}
     api.declaration = describe_declaration(settings, catalog)
     observer = FreshnessObserver(settings, catalog, catalog.views, copies=list_copies(catalog))
     api.freshness = FreshnessService(observer, catalog)

@@ -23,7 +23,7 @@ def topic_encoders(
     if any(step.owner in catalog.alert_sources.values() for plan in plans.values() for step in plan.steps):
         schemas[alerts] = load_schema(ALERT)
     for plan in plans.values():
-        if plan.join or plan.pipelines:
+        if plan.is_joined or plan.pipelines:
             schemas[plan.late_topic] = late
     encoders = {topic: Encoder(s, registry.schema_id(f"{topic}-value", s)) for topic, s in schemas.items()}
     dead = load_schema("fluvial.DeadLetter")

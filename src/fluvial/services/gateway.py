@@ -19,7 +19,6 @@ from fluvial.base.web.access_log import access_log, begin_request, observed_logi
 from fluvial.base.web.http_server import HttpServer
 from fluvial.base.web.loopback import is_loopback, loopback_only
 from fluvial.errors import FluvialError, SettingsError
-from fluvial.pipelines.lookups.validation import version_validators
 from fluvial.producers.convert.mapping import load_mappings
 from fluvial.producers.gateway.auth import authenticator
 from fluvial.producers.gateway.grpc_service import LoopbackInterceptor, grpc_server, set_serving
@@ -33,6 +32,7 @@ from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_routes
 from fluvial.producers.gateway.sparkplug import BirthFile
 from fluvial.producers.gateway.validation import EventValidator, event_validators
 from fluvial.producers.ticks import event_clock
+from fluvial.services.engine import ServicesFacet
 from fluvial.services.following import following_declarations, require_registered, require_stored
 from fluvial.services.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
 from fluvial.services.timed_garbage import collect_garbage_by_time
@@ -70,7 +70,9 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
     mappings = load_mappings(gateway.mqtt_mappings, gateway.mqtt_time_zone)
     with open_registry(settings.registry) as registry:
         topics = await asyncio.to_thread(event_validators, settings, catalog, registry)
-        lookups = await asyncio.to_thread(version_validators, settings, catalog, registry)
+        lookups = await asyncio.to_thread(
+            catalog.load_facet(ServicesFacet).list_version_validators, settings, catalog, registry
+        )
         full_names = {validator.topic for validator in topics.values()}
         counted = await asyncio.to_thread(partition_counts, settings.kafka, full_names)
         clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)

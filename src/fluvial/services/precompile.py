@@ -5,7 +5,6 @@ classes of users remain to be compiled.
 """
 
 import json
-from datetime import timedelta
 from uuid import UUID
 
 import numpy as np
@@ -19,26 +18,20 @@ from fluvial.base.formats.columnar.records import RecordColumns, Spans, StringLi
 from fluvial.base.formats.record_batches import null_value_longs
 from fluvial.base.query.cells import load
 from fluvial.base.transport.partitioner import partition_for
-from fluvial.pipelines.aggregates import Count, Max
-from fluvial.pipelines.declare.alert_rules import AlertRule, Silence, Threshold, ZScore
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
-from fluvial.pipelines.engine.regions import Regions
 from fluvial.producers.convert.usual_values import warm_up_usual_values
 from fluvial.producers.event_topics import sql_field
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.gateway.validation import EventValidator
+from fluvial.services.engine import ServicesFacet
 from fluvial.services.warm_up import compile_all
 from fluvial.sinks.bulk.row_format import TimeBase, convert_rows
 from fluvial.sinks.bulk.schema import TableSchema
 from fluvial.sinks.rows import InsertPlan, RowTimestamps, group_keys, row_batches, rows_as_bytes, string_list_cells
-from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.external import External
 from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.plan.graph import Catalog
 
-HOUR = timedelta(hours=1)
 SCHEMA = {
     "type": "record",
     "name": "Sample",
@@ -66,33 +59,13 @@ TOPIC = Topic("samples", event="Sample", key="id", identity=("number",), source=
 
 def compile_services() -> None:
     """Compile for worker, sink, gateway, copier and API. No server is contacted. Blocking."""
-    catalog = Catalog([_sample_declaration()])
-    compile_all(catalog)
-    Regions.of_entries(*np.zeros((3, 1), np.int64))  # `Top` needs it only after many items
+    ServicesFacet.load().compile_samples(TOPIC, SCHEMA)
+    compile_all(Catalog([]))
     _read_ticks()
     _run_gateway()
-    _run_copier(catalog)
+    _run_copier()
     _run_sink()
     load()
-
-
-def _sample_declaration() -> Declaration:
-    """Return each kind of window and alert rule, a rollup, a key that extends another, and a repartition by a number."""
-    aggregates = {"count": Count(), "peak": Max("value")}
-    windows = Tumbling(HOUR), Hopping(2 * HOUR, HOUR), Calendar("day", "UTC"), Session(HOUR), Latest()
-    pipelines = [
-        Pipeline(source=TOPIC, key="id", window=window, aggregates=aggregates, table=f"sample_{i}")
-        for i, window in enumerate(windows)
-    ]
-    by_state = Pipeline(source=TOPIC, key=("id", "state"), window=windows[0], aggregates=aggregates, table="by_state")
-    by_number = Pipeline(source=TOPIC, key="number", window=windows[0], aggregates=aggregates, table="by_number")
-    rollup = Pipeline(source=pipelines[0], key=(), window=windows[2], aggregates={"peak": Max("peak")}, table="rollup")
-    rules = (
-        AlertRule("high", "sample_0", Threshold(above=-1.0), column="peak"),
-        AlertRule("unusual", "sample_0", ZScore(), column="peak"),
-        AlertRule("silent", "sample_0", Silence(after_ms=10_000_000)),
-    )
-    return Declaration((*pipelines, by_state, by_number, rollup), alerts=rules, schemas=SCHEMA)
 
 
 def _read_ticks() -> None:
@@ -118,11 +91,10 @@ def _run_gateway() -> None:
     partition_for(repeat_text("a", 1), 2)
 
 
-def _run_copier(catalog: Catalog) -> None:
-    [topic] = catalog.external_topics("")
+def _run_copier() -> None:
     values = repeat_text(json.dumps(EVENT), 1)
     zero = np.zeros(1, np.int64)
-    Converter(topic, SCHEMA, JsonFormat(), 1).convert(RecordColumns(topic.name, 0, zero, zero, values, values, zero, 1))
+    Converter(TOPIC, SCHEMA, JsonFormat(), 1).convert(RecordColumns(TOPIC.name, 0, zero, zero, values, values, zero, 1))
 
 
 def _run_sink() -> None:

@@ -20,21 +20,21 @@ from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.services import settings_with_only
 from fluvial.deployment.monitoring.health import ReadinessCheck, monitored
-from fluvial.pipelines.operators.alerts.corrections.service import pending_corrections
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.tasks.extension import PipelineTasks
 from fluvial.producers.ticks import Ticker
+from fluvial.services.engine_tasks import EngineTasks
 from fluvial.services.external import Copiers, open_copiers
 from fluvial.services.lifecycle import run_apps, service_metrics
 from fluvial.services.overtaken import run_without_overtaken
 from fluvial.services.reloading import FollowRevisions, ignore_revisions
 from fluvial.services.sink import WatchedSink, build_sink
+from fluvial.services.split_keys import SplitKeyTasks
 from fluvial.services.ticker import live_topics, new_ticker
 from fluvial.services.under_traffic import catch_up_under_traffic
 from fluvial.services.worker import building_worker, reload_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.views.routing.extension import Routers
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.views.saved.task import RowSaver
@@ -189,12 +189,12 @@ async def _worker_and_sink(
                 )
                 clients.callback(sink.close)
             worker.assignment.check_stores = None  # the sink has just made this check, and repeats it
-            sink.expects_more = partial(_should_collect, worker, {p.result_topic: p for p in catalog.pipelines})
+            sink.expects_more = partial(_should_collect, worker, {p.result_topic: p for p in catalog.engine.pipelines})
             async with follow(settings, [partial(sink.follow, registry), partial(reload_worker, worker, registry)]):
                 yield worker, sink
 
 
-def _should_collect(worker: Worker, pipelines: Mapping[str, PlannedPipeline], result_topic: str) -> bool:
+def _should_collect(worker: Worker, pipelines: Mapping[str, PipelineOutline], result_topic: str) -> bool:
     """Return whether writing a topic's rows now would take processor time that the worker needs more urgently."""
     if (pipeline := pipelines.get(result_topic)) is None:
         return False
@@ -222,8 +222,8 @@ async def _caught_up(
     # Open windows are published last. They belong into the same batches as the other rows of their keys.
     sink.expects_more = lambda topic: not _is_correcting_alerts(worker)
     await worker.assigned.wait()
-    pipelines = worker.extension(PipelineTasks)
-    await pipelines.lookup_marker.mark_new_versions()
+    pipelines = worker.extension(EngineTasks)
+    await pipelines.mark_new_versions()
     # The worker's own position counts, not the committed offsets: with a new generation or pipeline it is behind them.
     wait_for_worker = partial(
         _wait_for_no_lag,
@@ -238,12 +238,12 @@ async def _caught_up(
         await wait_for_worker()
         if await pipelines.close_overtaken_windows():
             continue
-        if pending := sum(repairs.pending for stage in worker.stages.values() for repairs in stage.repairs.values()):
+        if pending := pipelines.count_pending_repairs():
             report(ProgressUpdate("worker", f"repairing the rows of {pending:,} late events"))
         await pipelines.repair_all()
         if pipelines.repair_jobs == repair_jobs:  # otherwise, corrections may be on their way to other pipelines
             break
-    while pending := sum(map(pending_corrections, worker.stages.values())):
+    while pending := sum(stage.count_open_requests() for stage in worker.stages.values()):
         report(ProgressUpdate("worker", f"correcting the alerts of {pending:,} keys"))
         await asyncio.sleep(POLL_SECONDS)
     await worker.finish()
@@ -263,7 +263,7 @@ async def _caught_up(
             "sink",
             report,
         )
-    await pipelines.split_watch.check_now()
+    await worker.extension(SplitKeyTasks).watch.check_now()
     log.info("caught up: everything that was in the topics is in Cassandra")
 
 
@@ -290,7 +290,7 @@ def _list_sink_offsets(sink: Sink) -> dict[TP, int]:
 
 def _is_correcting_alerts(worker: Worker) -> bool:
     """Return whether corrections of alerts are pending. Unlike repairs, they read rows, so the sink must not hold any back."""
-    return any(map(pending_corrections, worker.stages.values()))
+    return any(stage.count_open_requests() for stage in worker.stages.values())
 
 
 async def _wait_for_no_lag(

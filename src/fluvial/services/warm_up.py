@@ -7,7 +7,7 @@ stuck with its partitions for that time.
 import dataclasses
 import gc
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
@@ -25,19 +25,7 @@ from fluvial.base.transport.fetch import compile_kernels
 from fluvial.base.transport.gapless import compile_partitioner
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.errors import SchemaError
-from fluvial.pipelines import aggregates
-from fluvial.pipelines.aggregates.named import NamedAggregates, state_column
-from fluvial.pipelines.declare.windows import Tumbling
-from fluvial.pipelines.engine.accumulators import Accumulators
-from fluvial.pipelines.engine.layout import CLOSE, ROW, STEP
-from fluvial.pipelines.engine.session_windows import SessionWindows
-from fluvial.pipelines.engine.tape import Tape
-from fluvial.pipelines.operators.copy.repartition import copy_events
-from fluvial.pipelines.operators.join.matching import join_events, left_events, right_events
-from fluvial.pipelines.operators.windows.in_stage import aggregations_of
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.plan.steps import JoinStep
-from fluvial.pipelines.repair.ranges import compile_search
+from fluvial.services.engine import ServicesFacet
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.format import block_hashes
 from fluvial.stream_apps.checkpoints.snapshots import Blocks, arrays_of, blocks_of
@@ -71,27 +59,15 @@ def compile_all(catalog: Catalog) -> None:
     """Like `compile_declared`, and also views and all built-in aggregates, so that no other declaration has to wait later."""
     compile_declared(catalog)
     compile_views()
-    compile_built_in_aggregates()
+    ServicesFacet.load().compile_aggregates()
 
 
 def compile_declared(catalog: Catalog) -> None:
     """Fill the cache with the compiled code that workers of a catalog need. No server is contacted. Blocking."""
-    _warm_up_plans(catalog, catalog.plans())
+    warm_up_plans(catalog, catalog.plans())
     compile_kernels()
     compile_partitioner()
-    compile_search()
-
-
-def try_pipelines(catalog: Catalog, pipelines: Collection[PlannedPipeline]) -> None:
-    """Run the topics of some pipelines on generated events, to find mistakes in their functions and aggregates. Blocking.
-
-    Raises:
-        PipelineError: one of these fails, or cannot be compiled.
-    """
-    topics = {p.source for p in pipelines} | {p.rekey.source for p in pipelines if p.rekey is not None}
-    topics |= {p.source for p in catalog.pipelines if p.result_topic in topics}
-    with announced_compilation(log.info):
-        _warm_up_plans(catalog, {topic: plan for topic, plan in catalog.plans().items() if topic in topics})
+    catalog.load_facet(ServicesFacet).compile_repairs()
 
 
 def _sample_writers(catalog: Catalog) -> TopicEncoders:
@@ -103,7 +79,7 @@ def _sample_writers(catalog: Catalog) -> TopicEncoders:
 def warm_up(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSettings) -> None:
     """Process some generated records of each topic. No server is contacted. Blocking."""
     with announced_compilation(log.info):
-        _warm_up_plans(catalog, {topic: _keep_first_view(plan) for topic, plan in plans.items()}, settings)
+        warm_up_plans(catalog, {topic: _keep_first_view(plan) for topic, plan in plans.items()}, settings)
         compile_partitioner()
 
 
@@ -123,7 +99,7 @@ def announced_compilation(say: Callable[[str], object]) -> Iterator[None]:
     with install_listener("numba:compile", listener):
         yield
     if listener.has_started:
-        compile_built_in_aggregates()
+        ServicesFacet.load().compile_aggregates()
         gc.collect()  # a service keeps all objects that exist at the end of its start
 
 
@@ -143,28 +119,9 @@ class _FirstCompilation(Listener):  # type: ignore[misc]
         """Do nothing."""
 
 
-@cache
-def compile_built_in_aggregates() -> None:
-    """Fill the cache with the kernels of every built-in aggregate. They depend neither on fields nor on arguments."""
-    samples: dict[str, aggregates.Aggregate] = {}
-    for name in aggregates.__all__:
-        kind = getattr(aggregates, name)
-        if hasattr(kind, "result") or kind is aggregates.Top:
-            required = [
-                f.name for f in dataclasses.fields(kind) if f.default is dataclasses.MISSING or f.name == "field"
-            ]
-            samples[name] = kind(*("field" if argument in kind.inputs else 1 for argument in required))
-            if hasattr(kind, "merge"):
-                samples[f"merged{name}"] = dataclasses.replace(samples[name], merges_states=True)
-    accumulators = Accumulators(NamedAggregates(samples), pipeline="built-in", overlap_ms=0)
-    steps, no_events = np.array([(CLOSE, 0, 0)], STEP), np.empty(0, np.int64)
-    accumulators.run(Tape(steps, no_events, no_events, np.zeros(1, ROW), 1, slots=1, keys=1), accumulators.no_inputs())
-    accumulators.settle(no_events, Tumbling(1), partition_time=0, disorder_ms=1)
-    for ordered in accumulators.ordered:
-        ordered.opened(ordered.states_at(no_events, no_events, ordered.open_readings()), no_events)
-
-
-def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSettings | None = None) -> None:
+def warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSettings | None = None) -> None:
+    """Process generated records with each plan, and restore the resulting state."""
+    engine = catalog.load_facet(ServicesFacet)
     schemas = {topic.name: dict(topic.schema) for topic in catalog.topics}
     partitions = dict.fromkeys(schemas, 1)
     writers = _sample_writers(catalog)
@@ -176,7 +133,7 @@ def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: W
             continue
         schema = schemas[topic]
         try:
-            records = _records(plan, schema)
+            records = _records(plan, schema, engine.list_state_fields(plan))
         except SchemaError:  # no records can be generated: its loops are compiled at its first real record
             continue
         first, restarted = (
@@ -194,11 +151,7 @@ def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: W
             for _ in range(2)
         )
         encode_output(first.process(records), plan, writers, partitions)
-        if plan.join is not None:
-            _join_samples(first, records, writers)
-        for aggregation in aggregations_of(first).values():
-            if isinstance(aggregation.windows, SessionWindows):
-                aggregation.windows.settle(np.empty(0, np.int64))
+        engine.warm_up_stage(first, records, writers)
         encode_output(first.flush(Flush(FlushReason.END_OF_RUN)), plan, writers, partitions)
         snapshot = first.state(first.snapshot_buffer())
         for component in snapshot["components"].values():
@@ -235,22 +188,10 @@ def compile_views(settings: WorkerSettings | None = None) -> None:
         encode_output(stage.process(dataclasses.replace(records, value=values)), plan, _sample_writers(catalog), {})
 
 
-def _join_samples(stage: PartitionStage, records: RecordColumns, writers: TopicEncoders) -> None:
-    """Join records with themselves. The stage would only do that after ticks of both sides."""
-    [rekey] = [step.rekey for step in stage.plan.steps if isinstance(step, JoinStep)]
-    copies = stage.validate(records)[0].events
-    rows = np.arange(len(records))
-    assert rekey.join is not None
-    sides = left_events(rekey.join, copies, rows), right_events(rekey.join, copies, rows)
-    columns, _ = copy_events(rekey, join_events(rekey.join, *sides, rows, None).batch, rekey.event_time, 0, 0)
-    writers.encoders[rekey.topic].encode(columns)
-
-
-def _records(plan: TopicPlan, schema: Any) -> RecordColumns:
+def _records(plan: TopicPlan, schema: Any, null_fields: Iterable[str] = ()) -> RecordColumns:
     writer = DatumWriter(schema, 1)
     blank = {f["name"]: _blank(f["type"]) for f in schema["fields"]}
-    merged = [name for pipeline in plan.pipelines for name in pipeline.named_aggregates.merged_columns()]
-    blank |= dict.fromkeys(map(state_column, merged))  # arbitrary bytes are no state
+    blank |= dict.fromkeys(null_fields)
     values = [writer.write(blank | {plan.event_time: t}) for t in TIMES]
     n = len(values)
     value = spans_from_strings(values)

@@ -27,17 +27,14 @@ from fluvial.deployment.monitoring.servers import require
 from fluvial.deployment.provision.retention import raise_retentions
 from fluvial.deployment.provision.topics import required_retentions
 from fluvial.errors import FluvialError
-from fluvial.pipelines.lookups.loading import load_started_lookups
-from fluvial.pipelines.operators.alerts.corrections.evaluation import AlertHistory
-from fluvial.pipelines.rebuild.steps import plan_steps
-from fluvial.pipelines.repair.deferred_log import DeferredLog
-from fluvial.pipelines.tasks.extension import PipelineTasks
 from fluvial.services.encoders import topic_encoders
+from fluvial.services.engine import ServicesFacet
 from fluvial.services.lifecycle import run_apps, service_metrics
 from fluvial.services.memory import reuse_batch_memory
 from fluvial.services.overtaken import run_without_overtaken
 from fluvial.services.reloading import FollowRevisions, Revision, ignore_revisions
 from fluvial.services.snapshot_tasks import SnapshotTasks
+from fluvial.services.split_keys import SplitKeyTasks
 from fluvial.services.warm_up import warm_up
 from fluvial.settings import Settings, load_settings, secrets_of
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -59,7 +56,6 @@ from fluvial.stream_apps.worker.first_offsets import TableLogs, settle_first_off
 from fluvial.stream_apps.worker.placement import key_fields
 from fluvial.stream_apps.worker.rebuilds import view_generations
 from fluvial.stream_apps.worker.stage_factory import StageFactory
-from fluvial.stream_apps.worker.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.worker.tasks.topic_guard import TopicGuard
 
 log = logging.getLogger(__name__)
@@ -144,7 +140,7 @@ def building_worker(
         generation = settings.worker.generation
         erased = read_erased(settings.kafka, plans, below_generation=generation) if generation else NOTHING_ERASED
         # Only their oldest windows lack deleted events. A new view needs the consent that `fluvial apply` records.
-        pipeline_steps = plan_steps(catalog.select(settings.worker.pipelines))
+        pipeline_steps = catalog.select_units(settings.worker.pipelines)
         first_offsets = settle_first_offsets(settings, plans, pipeline_steps, deployment)
         if generation > deployment.recorded_generation:
             warming_up.result()  # declarations that fail must not be recorded
@@ -156,23 +152,19 @@ def building_worker(
             deployment = record_raised_generation(settings, catalog, registry, deployment)
         require_deployed(settings, catalog, deployment)
         factory = build_factory(settings, catalog, registry, plans, partitions, deployment)
+        engine = catalog.load_facet(ServicesFacet)
         factory = replace(
             factory,
             first_offsets={**first_offsets, **factory.first_offsets},
-            lookups=load_started_lookups(settings, registry, catalog.select(settings.worker.pipelines), deployment),
-        )
-        pipeline_tasks = partial(
-            PipelineTasks,
-            repair_log=DeferredLog(settings, catalog),
-            alert_history=_alert_history(settings) if any(plan.alerts for plan in plans.values()) else None,
-            find_split_keys=partial(_find_split_keys, settings, catalog),
+            lookups=engine.load_tables(settings, catalog, registry, deployment),
         )
         services = WorkerServices(
             extensions=(
                 ViewTasks,
                 partial(Routers, settings=settings, registry=registry, gaps=from_available),
                 partial(TaskLag, settings=settings),
-                pipeline_tasks,
+                engine.prepare_tasks(settings, catalog, plans),
+                partial(SplitKeyTasks, settings=settings, catalog=catalog),
                 partial(TopicTrimmer, settings=settings),
                 partial(RowSaver, settings=settings),
                 partial(SnapshotTasks, settings=settings),
@@ -209,7 +201,7 @@ def _prepare_reload(worker: Worker, registry: Registry, revision: Revision) -> t
     partitions = partition_counts(settings.kafka, {*plans, *rekeyed, checkpoints})
     factory = build_factory(settings, catalog, registry, plans, partitions, deployment)
     of_pipelines = {
-        name: running.first_offsets.get(name, {}) for name in plan_steps(catalog.select(settings.worker.pipelines))
+        name: running.first_offsets.get(name, {}) for name in catalog.select_units(settings.worker.pipelines)
     }
     factory = replace(factory, first_offsets={**of_pipelines, **factory.first_offsets}, lookups=running.lookups)
     factory = add_former_views(factory, running)
@@ -267,27 +259,6 @@ def _check_stores(settings: Settings, catalog: Catalog, deployment: DeploymentRe
         log.info("starting without comparing the topics with the tables: %s", e.message)
         return
     require_same_log(losses)
-
-
-def _alert_history(settings: Settings) -> AlertHistory:
-    from fluvial.pipelines.alerts.history import (
-        StoredHistory,  # slow to import, and only needed with alert rules
-    )
-
-    return StoredHistory(settings)
-
-
-def _find_split_keys(settings: Settings, catalog: Catalog) -> list[SplitWarning]:
-    from fluvial.deployment.ledger.split_keys import find_split_topics  # slow to import, and rarely needed
-
-    return [
-        SplitWarning(
-            split.topic,
-            f"{split.problem}. Cause: {split.cause}. Remedy: {split.remedy}",
-            {pipeline.pipeline: pipeline.keys for pipeline in split.pipelines},
-        )
-        for split in find_split_topics(settings, catalog)
-    ]
 
 
 @cache

@@ -5,7 +5,6 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from functools import cache, partial
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
@@ -16,36 +15,23 @@ from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas, read_datum
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.formats.columnar.columns import spans_from_strings
-from fluvial.base.formats.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
+from fluvial.base.formats.columnar.records import Column, DoubleLists, Spans, StringLists
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
 from fluvial.base.formats.record_batches import TICK_HEADER
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.partitioner import NO_KEY, partition_for
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.pipelines.declare.lookups import VALID_FROM
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.lookups import find_lookup
-from fluvial.pipelines.operators.alerts.corrections.evaluation import compute_answers
-from fluvial.pipelines.operators.alerts.corrections.messages import message_record
-from fluvial.pipelines.operators.alerts.corrections.service import correctable_operators
-from fluvial.pipelines.operators.lookup.enrichment import NO_LOOKUPS, Lookups
-from fluvial.pipelines.operators.lookup.table import LookupTable
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.repair.corrections import CorrectionEncoder, Encoded
-from fluvial.pipelines.repair.offline import run_repairs
-from fluvial.pipelines.repair.protocol import Correction, EventCorrection
-from fluvial.pipelines.repair.slices import Offsets, Surroundings
-from fluvial.pipelines.testing.alert_history import MemoryHistory
-from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.stream_apps.declare.alerts import ALERT_ROW, ALERTS_TOPIC, WITHDRAWN
 from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.opaque import Pipeline
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.stream_apps.worker.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, StageOutput
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, EngineTables, StageOutput
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
 from fluvial.testing.view_tables import MemoryViewTable
@@ -60,10 +46,10 @@ PARTITIONS = 3
 class Deployment:
     """What the workers and sinks of some pipelines need: plans, tables, encoders and decoders."""
 
-    def __init__(self, catalog: Catalog, pipelines: Sequence[PlannedPipeline] | None = None) -> None:
+    def __init__(self, catalog: Catalog, pipelines: Sequence[PipelineOutline] | None = None) -> None:
         """``pipelines`` are those that run, by default all of the catalog."""
         self.catalog = catalog
-        self.pipelines = tuple(catalog.pipelines if pipelines is None else pipelines)
+        self.pipelines = tuple(catalog.engine.pipelines if pipelines is None else pipelines)
         self.plans = catalog.plans_with(self.pipelines)
         self.schemas = {t.name: dict(t.schema) for t in catalog.topics}
         self.ids = {name: number for number, name in enumerate(self.schemas, 1)}
@@ -217,40 +203,13 @@ def encoded(
             raise SchemaError(f"{noun} {number}: {e.message}", hint=e.hint) from None
 
 
-def lookups_in_memory(deployment: Deployment, versions: Mapping[str, TopicInput]) -> Lookups:
-    """Return lookups whose versions, by name, all pipelines know from their start.
-
-    Raises:
-        LookupsError, SchemaError: a lookup is not declared, or a version does not fit it.
-    """
-    tables = {name: LookupTable(lookup) for name, lookup in deployment.catalog.lookups.items()}
-    for name, some in versions.items():
-        append_versions(deployment, tables[find_lookup(deployment.catalog, name).name], list_items(some, name))
-    starts = {(p.name, lookup.name): tables[lookup.name].end for p in deployment.pipelines for lookup in p.join}
-    return Lookups(tables, starts)
-
-
-def append_versions(deployment: Deployment, table: LookupTable, versions: Iterable[Event]) -> None:
-    """Add versions to a table, as if they were read from its topic.
-
-    Raises:
-        SchemaError: one does not fit the lookup.
-    """
-    topic = table.lookup.topic
-    noun = f"lookup {table.lookup.name}, version"
-    values = [value for _, value in encoded(deployment, topic, ({VALID_FROM: 0, **one} for one in versions), noun)]
-    plain = [PlainRecord(offset, ANY_TIME_MS, None, value) for offset, value in enumerate(values, table.end)]
-    records = columns_of(topic, 0, plain, table.end + len(plain))
-    table.extend(deployment.decoder(topic).decode(records).columns, records.offset, records.next_offset)
-
-
 class MemoryWorker:
     """All partitions of every topic with their logs, processed like a backlog by ``fluvial run --until-caught-up``."""
 
     def __init__(
         self,
         deployment: Deployment,
-        lookups: Lookups = NO_LOOKUPS,
+        lookups: EngineTables | None = None,
         clock_ms: int | None = None,
         partitions: int = PARTITIONS,
     ) -> None:
@@ -388,40 +347,12 @@ class MemoryWorker:
 
     def _repair(self) -> bool:
         """Run the repairs of all partitions; return whether any was due."""
-        due = [stage for stage in self._stages.values() if any(repairs.due for repairs in stage.repairs.values())]
-        for stage in due:
-            for correction in run_repairs(stage, self._surroundings(stage), partial(self._read_log, stage)):
-                self._write_correction(stage, correction)
-            self._write_rows(stage.flush(Flush(FlushReason.END_OF_REPAIR)))
-        return bool(due)
-
-    def _write_correction(self, stage: PartitionStage, correction: Correction | EventCorrection) -> None:
-        encoder = self._new_encoder(stage)
-        if isinstance(correction, Correction):
-            self._write_rows(StageOutput(rows=[(correction.pipeline, correction.result_rows)]))
-            self._delete_rows(correction)
-            self._append_copies(encoder.encode_alert_requests(correction, stage.partition))
-        self._append_copies(encoder.encode_copies(correction))
+        assert not self._deployment.pipelines, "pipelines need the worker of `KitFacet`"
+        return False
 
     def _correct_alerts(self) -> bool:
         """Answer the requests that repairs have made for corrections of alerts; return whether there were any."""
-        history = MemoryHistory(cache(self._read_table))
-        due = [(place, *rule) for place, stage in self._stages.items() for rule in correctable_operators(stage)]
-        for place, branch, operator in due:
-            stage = self._stages[place]
-            job = operator.correction_job(list(operator.pending_keys), branch.next_offset)
-            for answer in compute_answers(history, job):
-                record = message_record(stage.plan, stage.partition, answer)
-                self._append(place, record.key, record.value, record.headers)
-        return bool(due)
-
-    def _read_table(self, name: str) -> list[dict[str, Any]]:
-        """Return the rows of a pipeline, or the alerts, with times in epoch ms."""
-        rows = list(self._alerts.values()) if name == ALERTS_TABLE else list(self._tables[name].values())
-        return [
-            {column: ms_from_datetime(cell) if isinstance(cell, datetime) else cell for column, cell in row.items()}
-            for row in rows
-        ]
+        return False
 
     def _write_alerts(self, output: StageOutput) -> None:
         topic = self._deployment.catalog.kafka.topic(ALERTS_TOPIC)
@@ -432,19 +363,7 @@ class MemoryWorker:
                 if key not in self._alerts or self._alerts[key]["source_offset"] <= alert["source_offset"]:
                     self._alerts[key] = alert
 
-    def _new_encoder(self, stage: PartitionStage) -> CorrectionEncoder:
-        counts = dict.fromkeys(self._deployment.plans, self._partitions)
-        return CorrectionEncoder(stage.plan, self._deployment.writers, counts, stage.rebuilds.deployment)
-
-    def _surroundings(self, stage: PartitionStage) -> Surroundings:
-        return Surroundings([(0, len(self._logs[stage.plan.topic, stage.partition]))])
-
-    def _read_log(self, stage: PartitionStage, offsets: Offsets) -> list[RecordColumns]:
-        place = stage.plan.topic, stage.partition
-        begin, end = offsets
-        return [columns_of(*place, self._logs[place][begin:end], end)]
-
-    def _append_copies(self, output: Iterable[Encoded]) -> None:
+    def _append_copies(self, output: Iterable[EncodedColumns | EncodedRecords]) -> None:
         for records in output:
             if isinstance(records, EncodedColumns):
                 partitions = partition_for(records.keys, self._partitions).tolist()
@@ -461,9 +380,9 @@ class MemoryWorker:
         if (*place, offset) in self._events:
             return self._events[*place, offset]
         copy = read_datum(self._logs[place][offset].value or b"", self._deployment.schemas[place[0]])
-        source = next(rekey.source for rekey in self._deployment.catalog.rekeys if rekey.topic == place[0])
+        source = next(rekey.source for rekey in self._deployment.catalog.engine.rekeys if rekey.topic == place[0])
         partition = copy["upstream_partition"]
-        if (plan := self._deployment.plans[place[0]]).join is not None:
+        if (plan := self._deployment.plans[place[0]]).is_joined:
             source, partition = plan.upstream_topics[partition % 2], partition // 2
         return self._events.get((source, partition, copy["upstream_offset"]), (len(self._events), copy))
 
@@ -482,18 +401,17 @@ class MemoryWorker:
                 if key not in table or table[key]["source_offset"] <= row["source_offset"]:
                     table[key] = row
         for pipeline, columns in output.deleted:
-            self._delete_rows(Correction(pipeline, {}, columns))
+            self._delete_rows(pipeline, columns)
         for changes in output.changes:
             for view_table in self._views.values():
                 view_table.apply(changes)
 
-    def _delete_rows(self, correction: Correction) -> None:
-        pipeline = correction.pipeline
-        for row in _rows(correction.deleted, self._deployment.schemas[pipeline.result_topic]):
+    def _delete_rows(self, pipeline: PipelineOutline, deleted: Mapping[str, Column]) -> None:
+        for row in _rows(deleted, self._deployment.schemas[pipeline.result_topic]):
             self._tables[pipeline.name].pop(_primary_key(pipeline, row), None)
 
 
-def _primary_key(pipeline: PlannedPipeline, row: Mapping[str, Any]) -> tuple[Any, ...]:
+def _primary_key(pipeline: PipelineOutline, row: Mapping[str, Any]) -> tuple[Any, ...]:
     return tuple(row[name] for name in (*pipeline.table.partition_key, *pipeline.table.clustering_columns()))
 
 

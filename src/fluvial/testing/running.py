@@ -10,15 +10,16 @@ from typing import Any
 from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.errors import SchemaError
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.operators.lookup.enrichment import Lookups
 from fluvial.services.warm_up import announced_compilation
 from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.opaque import Pipeline
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.worker.operators.protocol import EngineTables
+from fluvial.testing.engine import KitFacet
 from fluvial.testing.inputs import InvalidEvent, TopicInput, name_inputs, read_once
-from fluvial.testing.memory import Deployment, MemoryWorker, Result, declaration_of, lookups_in_memory, milliseconds
+from fluvial.testing.memory import Deployment, MemoryWorker, Result, declaration_of, milliseconds
 from fluvial.testing.rounds import divide_into_rounds
-from fluvial.testing.timeline import Arrival, At, TimelineWorker, is_timeline, list_arrivals
+from fluvial.testing.timeline import Arrival, At, is_timeline, list_arrivals
 
 
 def run(
@@ -57,20 +58,21 @@ def run(
     for notice in deployment.catalog.notices:
         sys.stderr.write(f"fluvial: {notice}\n")
     with announced_compilation(lambda message: sys.stderr.write(f"fluvial: {message}\n")):
-        versions = lookups_in_memory(deployment, lookups or {})
+        engine = KitFacet.load() if lookups else deployment.catalog.load_facet(KitFacet)
+        versions = engine.load_versions(deployment, lookups or {})
         until_ms = milliseconds(until)
         given = read_once(events)
         if is_timeline(given):
             return _run_timeline(deployment, versions, list_arrivals(given, topic, until_ms), until_ms)
-        worker = MemoryWorker(deployment, versions, until_ms)
+        worker = engine.new_worker(deployment, versions, until_ms)
         not_copied = _publish_in_rounds(worker, deployment, name_inputs(given, topic), until_ms)
         return _finish(worker, not_copied)
 
 
 def _run_timeline(
-    deployment: Deployment, lookups: Lookups, arrivals: Sequence[Arrival], until_ms: int | None
+    deployment: Deployment, lookups: EngineTables | None, arrivals: Sequence[Arrival], until_ms: int | None
 ) -> Result:
-    worker = TimelineWorker(deployment, lookups, arrivals[0].time_ms)
+    worker = deployment.catalog.load_facet(KitFacet).new_timeline_worker(deployment, lookups, arrivals[0].time_ms)
     not_copied = []
     for arrival in arrivals:
         worker.wait_until(arrival.time_ms)

@@ -23,11 +23,6 @@ from fluvial.base.transport.fetch import FetchedBatch, batch_of
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.reading import OffsetGoneError
 from fluvial.errors import PublishError
-from fluvial.pipelines.operators.alerts.corrections.service import pending_corrections
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.tasks.extension import PipelineTasks
-from fluvial.pipelines.testing.alert_history import MemoryHistory
-from fluvial.pipelines.testing.repair_log import SimulatedRepairLog
 from fluvial.services.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, Clients, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic
@@ -51,6 +46,7 @@ from fluvial.testing.cassandra import (
     SimulatedSession,
     VersionWatch,
 )
+from fluvial.testing.engine import KitFacet
 from fluvial.testing.kafka import FencedError, Group, NetworkConditions, SimulatedKafka, SimulatedPublisher, one_span
 from fluvial.testing.loop import NO_PROCESS, Process, ProcessKilled, StuckError, Trace, VirtualLoop, current_process
 from fluvial.testing.memory import Deployment
@@ -244,6 +240,7 @@ class Simulation:
 
         ``other_topics`` get the ticks too, and the messages that name them.
         """
+        self._engine = (corrected or deployment).catalog.load_facet(KitFacet)
         self.topics = (topic, *other_topics)
         self.plan, self.deployment, self.corrected = plan, deployment, corrected or deployment
         self.topic, self.messages, self.ticks, self.close_ms = topic, messages, ticks, close_ms
@@ -397,16 +394,9 @@ class Simulation:
                 current = [s for tp, s in stages if tp == TP(topic, partition) and s.next_offset == log.end]
                 if log.end and not current:
                     unfinished.append(f"no worker has processed {topic}[{partition}]")
-                elif any(pending_corrections(s) or any(r.due for r in s.repairs.values()) for s in current):
+                elif any(s.count_open_requests() or self._engine.has_due_repairs(s) for s in current):
                     unfinished.append(f"{topic}[{partition}] has pending repairs")
         return unfinished
-
-    async def _wait_until_written(self, pipeline: PlannedPipeline) -> None:
-        """Wait until the sinks have committed the current rows of a pipeline, and the current alerts."""
-        topics = {topic: self.kafka.topics[topic] for topic in (pipeline.result_topic, ALERTS_TOPIC)}
-        ends = {TP(topic, p): log.end for topic, logs in topics.items() for p, log in enumerate(logs)}
-        while any(self.group(SINKS_GROUP).committed.get(tp, 0) < end for tp, end in ends.items()):  # noqa: ASYNC110 (polls)
-            await asyncio.sleep(1.0)
 
     async def _stop_all(self) -> None:
         for process in self.zombies:
@@ -555,12 +545,7 @@ class Simulation:
         """Run a worker. It takes nothing over from an earlier process, as if each start had lost its disk."""
         d = self.corrected if service.generation else self.deployment
         factory = self.new_stage_factory(service.generation, self._instance_id(service))
-        pipeline_tasks = partial(
-            PipelineTasks,
-            repair_log=SimulatedRepairLog(self.kafka, self.fetching) if self.plan.repairs else None,
-            alert_history=MemoryHistory(self.cassandra.read_rows, self._wait_until_written),
-        )
-        services = WorkerServices(extensions=(ViewTasks, pipeline_tasks))
+        services = WorkerServices(extensions=(ViewTasks, *self._engine.list_extensions(self)))
         worker = Worker(KAFKA.with_clients(self._clients(process)), factory, d.writers, services)
         service.app = worker.app
         self._workers.append((process, service.generation, worker))

@@ -3,11 +3,11 @@
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import NoReturn
 
 from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.formats.quoting import quote_name
-from fluvial.pipelines.bridge import find_obstacle, refuse_lookup, translate_pipeline
 from fluvial.stream_apps.declare.sql.definitions import SqlTable, View
 from fluvial.stream_apps.declare.sql.options import suggest_name
 from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS
@@ -42,7 +42,7 @@ def list_source_columns(graph: GraphDraft) -> dict[str, list[str]]:
     """Return the columns of all that views can read besides each other, by name. All names are in lower case."""
     schemas = {topic.name: load_schema(topic.event) for topic in SHIPPED_TOPICS}
     schemas |= {topic.removeprefix(graph.kafka.topic_prefix): graph.schemas[topic] for topic in graph.event_topics}
-    schemas |= {pipeline.name: graph.schemas[pipeline.result_topic] for pipeline in graph.pipelines}
+    schemas |= {pipeline.name: graph.schemas[pipeline.result_topic] for pipeline in graph.engine.pipelines}
     columns = {sql_name(name): [one["name"] for one in schema["fields"]] for name, schema in schemas.items()}
     columns |= {name: [column.name for column in table.columns] for name, table in graph.tables.items()}
     return {name.lower(): [column.lower() for column in own] for name, own in columns.items()}
@@ -58,8 +58,7 @@ class ViewResolver:
         self._graph = graph
         self._declared: dict[str, SqlTable | View] = {one.name.lower(): one for one in graph.tables.values()}
         self._declared |= {view.name.lower(): view for view in views}
-        self._pipelines = {pipeline.name.lower(): pipeline for pipeline in graph.pipelines}
-        self._lookups = {name.lower(): lookup for name, lookup in graph.lookups.items()}
+        self._pipelines = {pipeline.name.lower(): pipeline for pipeline in graph.engine.pipelines}
         self._topics = {graph.kafka.topic(topic.name): topic for topic in SHIPPED_TOPICS} | graph.event_topics
         self._resolved: dict[str, ResolvedView] = {}
         # By pipeline and column: why its query lacks the column.
@@ -101,10 +100,9 @@ class ViewResolver:
             self._refuse_unknown(reference)
         if name in self._declared:
             return self._declared[name]
-        if name in self._pipelines:
-            return self._include_pipeline(name, reference)
-        if name in self._lookups:
-            refuse_lookup(self._lookups[name], reference)
+        if translation := self._graph.translate_name(reference, partial(self._add_topic, reference=reference)):
+            self._missing_hints[translation.view.name] = translation.missing_hints
+            return translation.view
         topics = [topic for topic in self._topics if self._table_name(topic).lower() == sql_name(name)]
         if not topics:
             self._refuse_unknown(reference)
@@ -131,26 +129,6 @@ class ViewResolver:
             graph.schemas[topic] = load_schema(self._topics[topic].event)
         graph.tables[name] = topic_table(name, graph.event_topics[topic], graph.schemas[topic])
         return graph.tables[name]
-
-    def _include_pipeline(self, name: str, reference: Reference) -> View:
-        pipeline = self._pipelines[name]
-        graph = self._graph
-        declared = graph.declared[pipeline.result_topic]
-        topic = graph.kafka.topic(declared.source)
-        if obstacle := find_obstacle(declared, pipeline, graph.event_topics.get(topic)):
-            events = ", ".join(map(self._table_name, graph.event_topics))
-            reference.location.refuse(
-                f"a view cannot read pipeline {pipeline.name}, which {obstacle}",
-                f"write it as a view over its events ({events}), or read its table with `fluvial sql`",
-            )
-        table = self._add_topic(topic, reference)
-        select, missing = translate_pipeline(pipeline, table)
-        hint = (
-            f"views only get the plain counts and statistics of pipeline {pipeline.name}: compute it from {table.name}"
-        )
-        self._missing_hints[pipeline.name] = {name.lower(): hint for name in (*missing, "duplicates")}
-        self._missing_hints[pipeline.name]["final"] = "remove it: for a view, no row is ever final"
-        return View(pipeline.name, select, location=reference.location)
 
     def _refuse_unknown(self, reference: Reference) -> NoReturn:
         if _FILE.search(reference.name.lower()):

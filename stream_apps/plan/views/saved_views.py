@@ -63,8 +63,8 @@ class _SavedChecker:
         self._saved: dict[str, SavedQuery] = {}
         self._stand_ins: set[str] = set()
         self._unbound_functions = {"fill_gaps"}
-        pipelines = [name for pipeline in graph.pipelines for name in (pipeline.name, pipeline.table.name)]
-        self._readers_tables = {name.lower() for name in (*pipelines, *graph.lookups)}
+        pipelines = [name for pipeline in graph.engine.pipelines for name in (pipeline.name, pipeline.table.name)]
+        self._readers_tables = {name.lower() for name in (*pipelines, *graph.engine.lookups)}
 
     def check_view(self, view: View, readers: tuple[str, ...] = ()) -> SavedQuery:
         """Return a saved query with what it reads. ``readers`` are those that wait for it."""

@@ -21,7 +21,7 @@ workers may briefly run the same partition.
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Protocol, Self
 
 from numpy.typing import NDArray
 
@@ -34,17 +34,12 @@ from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.plan.digests import Fingerprint
+from fluvial.stream_apps.plan.outlines import PipelineOutline, RekeyOutline
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.operators.batch import StageBatch
 from fluvial.stream_apps.worker.operators.flush import Flush
 from fluvial.stream_apps.worker.usage import PartitionUsage
 from fluvial.stream_apps.worker.validation import Rejection
-
-if TYPE_CHECKING:
-    from fluvial.pipelines.engine.windows import Aggregated
-    from fluvial.pipelines.operators.lookup.enrichment import Lookups
-    from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-    from fluvial.pipelines.repair.protocol import Repairs
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -61,7 +56,7 @@ class Copies:
         watermark: the time (epoch ms) to announce to every partition of the topic after the records, if there is one.
     """
 
-    rekey: "PlannedRekey"
+    rekey: RekeyOutline
     partition: int
     generation: int
     columns: Mapping[str, Column]
@@ -120,14 +115,14 @@ class ResultChanges(ABC):
 class StageOutput:
     """The output of a batch. Publish all of it before acknowledging the batch or writing a checkpoint that covers it."""
 
-    rows: list[tuple["PlannedPipeline", dict[str, Column]]] = field(default_factory=list)
+    rows: list[tuple[PipelineOutline, dict[str, Column]]] = field(default_factory=list)
     late: list[tuple[Spans, dict[str, Column]]] = field(default_factory=list)
     dead: list[DeadLetter] = field(default_factory=list)
     rekeyed: list[Copies] = field(default_factory=list)
     alerts: list[Mapping[str, Column]] = field(default_factory=list)
     records: int = 0
     # Rows to delete, as `encoding.encode_deletions` takes them.
-    deleted: list[tuple["PlannedPipeline", dict[str, Column]]] = field(default_factory=list)
+    deleted: list[tuple[PipelineOutline, dict[str, Column]]] = field(default_factory=list)
     # Records for any output topic, encoded with that topic's schema. A new operator usually needs only these.
     plain: list[TopicColumns | CollectedRecords] = field(default_factory=list)
     changes: list[ResultChanges] = field(default_factory=list)
@@ -141,6 +136,22 @@ class StageOutput:
 
 def ignore_progress() -> None:
     """Do nothing: outside a worker, nobody watches a stage."""
+
+
+class HeadRows(Protocol):
+    """What an operator has made of a batch. Only its followers know the rest of it."""
+
+    @property
+    def columns(self) -> Mapping[str, Column]:
+        """The rows."""
+
+
+class EngineTables(Protocol):
+    """The tables that the engine of pipelines has loaded for all its operators in a worker."""
+
+    @property
+    def tables(self) -> Mapping[str, object]:
+        """The tables by name."""
 
 
 @dataclass(slots=True)
@@ -164,7 +175,7 @@ class Flow:
     batch: StageBatch
     log_end: int
     output: StageOutput
-    aggregated: "Aggregated | None" = None
+    aggregated: HeadRows | None = None
     rejections: list[Rejection] = field(default_factory=list)
     report_progress: Callable[[], None] = ignore_progress
     computed: Any = None
@@ -199,7 +210,7 @@ class OperatorContext:
     generation: int
     upstream_partitions: int
     deployment: DeploymentRecord
-    lookups: "Lookups | None"
+    lookups: EngineTables | None
     partitions: Mapping[str, int]
     settings: WorkerSettings
     head: "Operator | None" = None
@@ -214,8 +225,6 @@ class Operator(ABC):
         name: that of the step.
         fingerprint: a digest of all that gives the state its meaning, such as ``Fingerprint(digest_of(step))``. A worker
             refuses a checkpoint with another one.
-        repairs: its invalidations: the keys and times whose published rows later records have made outdated. `process` adds
-            to them, and the repair service recomputes them from the log. None if `process` leaves no row outdated.
         lag_metric: the gauge for the age of the oldest record that it has not read or published, if it has one.
         dirty_since_ms: for that, Kafka's timestamp of the oldest processed record that its output does not cover yet.
         has_temporary_files: whether a checkpoint would now upload much that it is about to discard.
@@ -225,7 +234,6 @@ class Operator(ABC):
 
     name: str
     fingerprint: Fingerprint
-    repairs: "Repairs | None" = None
     lag_metric: MetricSpec | None = None
     dirty_since_ms: int | None = None
     has_temporary_files = False
@@ -300,6 +308,23 @@ class Operator(ABC):
         Each counts once, as ``ticks``, ``aggregated``, ``duplicates``, ``late`` or ``filtered``. The counts belong to the state.
         """
         return None
+
+    def count_corrections(self) -> dict[str, int] | None:
+        """Return further counts for the ledger, if it corrects published rows outside `process`; otherwise None."""
+        return None
+
+    def count_open_requests(self) -> int:
+        """Return for how many keys a follower waits for an answer from a background task."""
+        return 0
+
+    @property
+    def awaits_log_end(self) -> bool:
+        """Whether it needs `note_log_end` after `restore`."""
+        return False
+
+    def note_log_end(self, offset: int) -> None:
+        """Take an offset that no worker has processed yet. A checkpoint follows at once."""
+        return
 
     def list_counters(self) -> list[tuple[MetricSpec, tuple[str, ...]]]:
         """Return the metrics and label values of its `StageOutput.counts`, so that these start at 0."""

@@ -9,14 +9,14 @@ from fluvial.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_ro
 from fluvial.pipelines.oracle.comparison import bits
 from fluvial.pipelines.oracle.oracle import Oracle, Record
 from fluvial.pipelines.plan.steps import CopyStep
+from fluvial.pipelines.testing.checks import PipelineChecks
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
-from fluvial.testing.checks import Checks
 from fluvial.testing.simulation import PARTITIONS
 from support.alert_rules import silence_records
 from support.silence_oracle import changes_of_silence
 
 
-class AllChecks(Checks):
+class AllChecks(PipelineChecks):
     """All checks of one finished run."""
 
     def all(self) -> Iterator[str]:
@@ -78,14 +78,14 @@ class AllChecks(Checks):
         allowed = {
             (rule.name, ",".join(c.key), c.start, generation, p, c.offset): c
             for generation, declared in self.generations.items()
-            for rule in declared.catalog.alerts
+            for rule in declared.catalog.engine.alerts
             for pipeline in declared.pipelines
             if pipeline.name == rule.pipeline
             for p in range(PARTITIONS)
             for c in self._changes(rule, pipeline, p, generation)
         }
         # After a correction, the alerts of a rule on rows depend on when it was done: see `corrected_alerts`.
-        rules = self.simulation.deployment.catalog.alerts
+        rules = self.simulation.deployment.catalog.engine.alerts
         exact = {r.name for r in rules if isinstance(r.condition, Silence) or not self.simulation.plan.repairs}
         missing = {at for at in allowed if at[3] == self.newest and at[0] in exact}
         fields = ("rule", "key", "window_start", "generation", "source_partition", "source_offset")
@@ -109,7 +109,7 @@ class AllChecks(Checks):
         """Check that the table of alerts has exactly those that follow from the corrected final rows."""
         pipelines = {pipeline.name: pipeline for pipeline in self.simulation.deployment.pipelines}
         stored = self.simulation.cassandra.read_rows("alerts")
-        for rule in self.simulation.deployment.catalog.alerts if self.simulation.plan.repairs else ():
+        for rule in self.simulation.deployment.catalog.engine.alerts if self.simulation.plan.repairs else ():
             if isinstance(rule.condition, Silence):
                 continue
             pipeline = pipelines[rule.pipeline]

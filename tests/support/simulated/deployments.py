@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
@@ -58,7 +59,7 @@ from fluvial.testing.simulation import (
     Service,
     Simulation,
 )
-from support.deployment import configured
+from support.settings import configured
 from support.simulated import blocking, cql_session, kafka_clients
 from support.simulated.cql import CqlCassandra
 from support.simulated.polled_rows import StoredViews
@@ -334,4 +335,4 @@ def _find_references(original: Any) -> list[tuple[ModuleType, str]]:
 def _import_all() -> list[ModuleType]:
     """A module that is first imported during a run would get the originals, or keep the replacements."""
     names = [module.name for module in pkgutil.walk_packages(fluvial.__path__, "fluvial.")]
-    return [importlib.import_module(name) for name in names if name != "fluvial.__main__"]
+    return [importlib.import_module(name) for name in names if name != "fluvial.__main__" and find_spec(name)]

@@ -20,12 +20,13 @@ from fluvial.pipelines.replay.plan import ReplayRequest
 from fluvial.pipelines.replay.run import ReplayRun
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing.loop import Trace
-from fluvial.testing.simulation import FAR_MS, Message, Plan, draw_plan
+from fluvial.testing.simulation import FAR_MS, Message
 from support.deployment import READING
+from support.pipeline_sql import table_sql
 from support.simulated import blocking
 from support.simulated.deployments import SimulatedDeployment
-from support.simulated.runs import START_MS
-from support.sql import differences, query, table_sql
+from support.simulated.long_plans import START_MS, draw_long_plan
+from support.sql import differences, query
 
 READINGS = Topic("readings", event="fluvial.iot.SensorReading", key="sensor_id", identity="sequence")
 SENSORS = ("a", "b", "d", "e")
@@ -34,8 +35,6 @@ TABLES_BY_SENSOR = ("windows", "visits", "newest")
 EVENTS = 90
 LATE_SHARE = 0.3
 TOTALS_MS = 60_000
-# Commands take a while, so the faults of a plan are spread over a longer time.
-STRETCH = 3
 
 
 @dataclass(frozen=True)
@@ -59,19 +58,6 @@ def declare(variant: Variant) -> Catalog:
     newest = by_sensor(window=Latest(), aggregates={"value": Last("value")}, table="newest")
     totals = Pipeline(windows, key=(), window=Tumbling(TOTALS_MS), aggregates={"sum": Sum("sum")}, table="totals")
     return Catalog([Declaration((windows, visits, newest, totals))])
-
-
-def draw_long_plan(seed: int) -> Plan:
-    plan = draw_plan(seed)
-    faults = tuple(replace(fault, at=STRETCH * fault.at) for fault in plan.faults)
-    return replace(
-        plan,
-        duration=STRETCH * plan.duration,
-        faults=faults,
-        failpoint_probability=plan.failpoint_probability / STRETCH,
-        corrected_at=None,
-        repairs=True,
-    )
 
 
 class OperatedDeployment(SimulatedDeployment):

@@ -6,7 +6,8 @@ from dataclasses import replace
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.testing.kafka import NetworkConditions
 from fluvial.testing.simulation import Fault, FaultKind
-from support.simulated.runs import START_MS, Plan
+from support.simulated.long_plans import START_MS
+from support.simulated.runs import Plan
 from support.simulated.topologies import REPARTITIONS
 
 

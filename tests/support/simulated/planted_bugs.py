@@ -43,7 +43,8 @@ from fluvial.stream_apps.worker.publishing import Publishers
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.loop import Process, current_process
 from support.simulated import plan_filters
-from support.simulated.runs import START_MS, Plan
+from support.simulated.long_plans import START_MS
+from support.simulated.runs import Plan
 
 
 @dataclass(frozen=True, slots=True)

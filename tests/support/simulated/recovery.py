@@ -27,8 +27,8 @@ from fluvial.stream_apps.checkpoints.table_lists import read_list
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.loop import NO_PROCESS, current_process
 from support.deletions import select_events
-from support.deployment import configured
 from support.expiring import START_MS
+from support.settings import configured
 from support.simulated.command_line import CommandLineDeployment
 from support.simulated.polled_rows import compute_expected
 from support.simulated.stored_tables import _draw_plan

@@ -27,9 +27,9 @@ from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.kafka import PartitionLog
 from fluvial.testing.loop import NO_PROCESS, ProcessKilled, current_process
 from fluvial.testing.simulation import WORKERS_GROUP, Fault, Plan
-from support.deployment import configured
 from support.expiring import START_MS
 from support.resized_shop import ERASED_CUSTOMER, Fields, ResizedShop, find_differences, write_sql
+from support.settings import configured
 from support.simulated.sql_deployments import STORAGE_URL, SqlDeployment, ViolationError
 from support.simulated.stored_tables import _draw_plan
 from support.simulated.view_operations import declare

@@ -25,7 +25,6 @@ from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.kafka import NetworkConditions
 from fluvial.testing.memory import Deployment
-from support.deployment import configured
 from support.retained_views import (
     ADDED_AGGREGATE,
     RETENTION,
@@ -41,6 +40,7 @@ from support.retained_views import (
     plan_catalog,
     write_sql,
 )
+from support.settings import configured
 from support.simulated.command_line import SYSTEMS, CommandLineDeployment
 from support.simulated.sql_deployments import ViolationError
 from support.simulated.stored_tables import _draw_plan

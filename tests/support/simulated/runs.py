@@ -13,9 +13,9 @@ from fluvial.testing import simulation
 from fluvial.testing.loop import Trace
 from fluvial.testing.simulation import FAR_MS, Message, Simulation
 from support.simulated.checks import AllChecks
+from support.simulated.long_plans import START_MS
 from support.simulated.topologies import SOURCE, TOPOLOGIES, deployment
 
-START_MS = 1_760_054_400_000  # midnight UTC
 CORRECTION_MS = 8_000
 MAX_SHOWN = 8
 VALUES = (0.1, 0.2, 0.3, 1e16, -1e16, 1.0, 3.0, -0.0, 1e-9)

@@ -38,7 +38,7 @@ from fluvial.testing.loop import Process, StuckError, Trace, current_process
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS, SINKS_GROUP, Message, Plan
 from support.dataflows import shared_workspace
-from support.deployment import configured
+from support.settings import configured
 from support.simulated import blocking
 from support.simulated.deployments import SimulatedDeployment
 from support.simulated.object_store import SimulatedStore

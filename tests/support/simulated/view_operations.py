@@ -31,9 +31,8 @@ from fluvial.testing.cassandra import python_value
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS
 from support.deletions import select_events
-from support.deployment import configured
-from support.simulated.operations import draw_long_plan
-from support.simulated.runs import START_MS
+from support.settings import configured
+from support.simulated.long_plans import START_MS, draw_long_plan
 from support.simulated.shop import LABELS, TRAVELLERS, UPSTREAM, VIEWS, VISITED_REGIONS, Row, Shop, SqlFile, write_sql
 from support.simulated.sql_deployments import SqlDeployment, ViolationError
 

@@ -16,10 +16,10 @@ from fluvial.operations.audit.plain_reading import read_messages
 from fluvial.pipelines.oracle.batch import batch_rows
 from fluvial.pipelines.oracle.comparison import as_table, identity
 from fluvial.pipelines.oracle.oracle import OracleResult, Row
+from fluvial.pipelines.plan.graph import plan_topics
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.plans import plan_topics
 from support.kafka_oracle import partitions_of, read_partition, registry, run_oracle
 from support.oracle_tables import compare, read_table
 from support.trials.load import Journal

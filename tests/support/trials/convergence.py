@@ -31,8 +31,9 @@ from support.all_tables import (
     table_differences,
 )
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.programs import FLUVIAL
+from support.settings import configured
 from support.trials.plain_producer import PlainProducer
 from support.trials.readers import archived_rows, streamed_rows
 from support.trials.report import Outcome
@@ -139,7 +140,7 @@ class ConvergenceTrial(Trial):
         self._end_phase("sent")
 
     def _require_convergence(self, events: Mapping[str, Sequence[Event]], expected: dict[str, list[dict]]) -> None:
-        assert {pipeline.name for pipeline in self.catalog.pipelines} == expected.keys()
+        assert {pipeline.name for pipeline in self.catalog.engine.pipelines} == expected.keys()
         self.outcome.events = sum(map(len, events.values()))
         with connected(self.settings.cassandra, "read") as session:
             self._wait_until_converged(session, expected)
@@ -191,7 +192,7 @@ class ConvergenceTrial(Trial):
 
     def _wait_until_converged(self, session: Any, expected: dict[str, list[dict]]) -> None:
         problems: list[str] = []
-        unequal = list(self.catalog.pipelines)
+        unequal = list(self.catalog.engine.pipelines)
 
         def tables_equal_sql() -> bool:
             # One table at a time: reading all of them again and again would take the CPU from the workers.
@@ -211,7 +212,7 @@ class ConvergenceTrial(Trial):
             if self.wait_until(alerts_follow, self.size.converge_seconds):
                 self._end_phase("alerts follow")
         # Again: nothing that was still on its way may have replaced a row.
-        problems += [line for p in self.catalog.pipelines for line in self._table_problems(session, p, expected)]
+        problems += [line for p in self.catalog.engine.pipelines for line in self._table_problems(session, p, expected)]
         self.outcome.rows = sum(map(len, expected.values()))
         self.outcome.violations += [f"I8: {problem}" for problem in problems]
 
@@ -219,7 +220,7 @@ class ConvergenceTrial(Trial):
         """Check that archived results and live streams lead to the same rows, for a table with deletions and a rollup."""
         archive = self.folder / "results"
         self.commands.run("archive", "--to", str(archive), *(f"--results={name}" for name in OF_OTHER_READERS))
-        for pipeline in (p for p in self.catalog.pipelines if p.name in OF_OTHER_READERS):
+        for pipeline in (p for p in self.catalog.engine.pipelines if p.name in OF_OTHER_READERS):
             rows = {
                 "archive": archived_rows(archive, pipeline),
                 "live stream": asyncio.run(streamed_rows(self.settings, self.catalog, pipeline)),

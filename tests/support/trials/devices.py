@@ -21,11 +21,12 @@ from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from support.commands import environment
-from support.deployment import configured, create_topics, created_topics, declare, process_topic
+from support.deployment import create_topics, created_topics, declare, process_topic
 from support.gateway_process import GatewayProcess
 from support.kafka_oracle import partitions_of, reader_schema, registry
 from support.programs import FLUVIAL
 from support.proxy import Proxy
+from support.settings import configured
 from support.transport import ends
 from support.trials.device import START_MS, STEP_MS
 from support.trials.pipelines import trial_pipelines

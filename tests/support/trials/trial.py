@@ -36,9 +36,10 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
-from support.deployment import configured, created_topics, declare
+from support.deployment import created_topics, declare
 from support.programs import FLUVIAL
 from support.proxy import Proxy
+from support.settings import configured
 from support.trials import checks
 from support.trials.load import Chunk, Load, LoadPublisher, Shape
 from support.trials.pipelines import trial_pipelines
@@ -275,7 +276,7 @@ class PipelineTrial(Trial):
         clients = self._with_proxies(stack) if self.scenario.proxied else self.settings
         self._prepare(stack, clients)
         self._end_phase("prepared")
-        reader = VersionReader(self.settings.cassandra, self.catalog.pipelines)
+        reader = VersionReader(self.settings.cassandra, self.catalog.engine.pipelines)
         for name in (*self.workers, self.sink):
             self.processes.start(name, self.scenario.failpoints.get(name, ""))
         with reader, self.publisher:
@@ -388,16 +389,16 @@ class PipelineTrial(Trial):
         o.events = self.publisher.journal.events
         for topic in self.declared.sources:
             o.violations += checks.check_log(self.publisher.journal, topic, checks.read_topic(s.kafka, topic))
-        oracle = checks.run_oracles(s, self.catalog.pipelines, s.worker.generation)
+        oracle = checks.run_oracles(s, self.catalog.engine.pipelines, s.worker.generation)
         o.rows = sum(len(a.rows) for result in oracle.values() for a in result.values())
-        o.violations += checks.check_tables(s, self.catalog.pipelines, oracle)
+        o.violations += checks.check_tables(s, self.catalog.engine.pipelines, oracle)
         self._check_views()
         o.violations += reader.violations[:10]
         if reader.rounds == 0:
             self.add_violation(f"I3: no table could be read during the trial: {reader.errors[-1:]}")
         o.violations += checks.check_ledger(s, self.catalog, oracle)
-        o.violations += checks.check_late_and_dead_letters(s, self.catalog.pipelines, oracle)
-        o.violations += checks.check_rekeyed(s, self.catalog.pipelines, oracle)
+        o.violations += checks.check_late_and_dead_letters(s, self.catalog.engine.pipelines, oracle)
+        o.violations += checks.check_rekeyed(s, self.catalog.engine.pipelines, oracle)
         for r in self.groups.recoveries:
             if r.seconds is None:
                 self.add_violation(f"I6: {r.name} did not recover")

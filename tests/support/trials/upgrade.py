@@ -24,8 +24,8 @@ from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.worker.shared_state import SHARES
 from support.all_tables import EXAMPLES, expected_tables
 from support.commands import Commands, environment
-from support.deployment import configured
 from support.programs import FLUVIAL
+from support.settings import configured
 from support.trials import rides, tolls, visits
 from support.trials.convergence import RULES, ConvergenceTrial, Size
 from support.trials.plain_producer import PlainProducer

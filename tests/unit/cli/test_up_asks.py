@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
+from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import Change, ChangePlan
-from fluvial.operations.apply.run import Applied
 from fluvial.settings import DECLARATIONS_FILE, Settings
 from support.commands import Commands, environment
 

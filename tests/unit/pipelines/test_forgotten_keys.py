@@ -26,9 +26,10 @@ from fluvial.stream_apps.declare.topics import READINGS
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.memory import ANY_TIME_MS, _rows
 from support.engine import rows_of
+from support.pipeline_sql import table_sql
 from support.repairs import SteppedWorker, assert_same_tables, in_order
 from support.seeds import split_seeds
-from support.sql import differences, query, table_sql
+from support.sql import differences, query
 from support.stages import Stages, fetch, tick
 
 AGGREGATES = {"n": Count(), "total": Sum("value"), "median": Quantile("value", 0.5), "sites": Top("site", 2)}

@@ -150,7 +150,7 @@ def test_a_preview_that_follows_its_final_row_is_ignored() -> None:
     ],
 )
 def test_rollups_get_no_previews_whose_rows_could_stay_without_a_final_one(rollup: Pipeline) -> None:
-    assert not any(map(previews_in, Catalog([Declaration(rollup)]).pipelines))
+    assert not any(map(previews_in, Catalog([Declaration(rollup)]).engine.pipelines))
 
 
 @pytest.mark.extended

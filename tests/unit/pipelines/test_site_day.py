@@ -4,7 +4,7 @@ import random
 from dataclasses import replace
 
 from fluvial import Declaration
-from fluvial.pipelines.operators.windows.in_stage import aggregations_of, awaits_identity, identify_from
+from fluvial.pipelines.operators.windows.in_stage import aggregations_of
 from fluvial.pipelines.shipped import DECLARATION, SENSOR_HOUR, SITE_DAY
 from support.engine import rows_of
 from support.repairs import SteppedWorker
@@ -61,10 +61,10 @@ def test_rows_equal_those_of_the_released_worker_up_to_where_it_may_have_come():
     released = RELEASED.new(TOPIC)
     released.process(fetch(released, log, 0, 50))
     upgraded = STAGES.restart(released)
-    assert awaits_identity(upgraded)
-    identify_from(upgraded, 110)
+    [waiting] = [branch.head for branch in upgraded.branches if branch.head.awaits_log_end]
+    waiting.note_log_end(110)
     upgraded = STAGES.restart(upgraded)
-    assert not awaits_identity(upgraded)
+    assert not any(branch.head.awaits_log_end for branch in upgraded.branches)
 
     for stage in (released, upgraded):
         stage.process(fetch(stage, log, 50, 110))

@@ -14,13 +14,14 @@ from fluvial.base.transport.partitioner import partition_for
 from fluvial.pipelines.declare.pipelines import Pipeline
 from fluvial.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling
 from fluvial.pipelines.oracle.oracle import Record, run
-from fluvial.pipelines.plan.lineage import event_topic_of, lineage
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.producers.ticks import NO_TICK, LatestTimes, closing_instant, completion_ticks
+from fluvial.pipelines.tasks.completion import closing_instant, completion_ticks
+from fluvial.producers.ticks import NO_TICK, LatestTimes
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.declare.windows import Window
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.lineage import event_topic_of, lineage
 from support.shipped import (
     AUTHOR_SESSIONS,
     HASHTAG_MINUTE,
@@ -211,7 +212,7 @@ def test_latest_times_are_compacted_while_they_are_collected(monkeypatch: pytest
 def test_long_window_that_has_not_ended_stays_open(window: Window, is_rollup: bool) -> None:
     now = 1_718_454_600_000  # 2024-06-15T12:30Z
     long = Pipeline(SENSOR_HOUR if is_rollup else "iot.readings", key="sensor_id", window=window, table="long")
-    pipelines = Catalog([Declaration((SENSOR_HOUR, long))]).pipelines
+    pipelines = Catalog([Declaration((SENSOR_HOUR, long))]).engine.pipelines
     keys, past = spans_from_strings(["live", "past"]), window.last_start(now) - 5 * HOUR_MS
 
     ticks = completion_ticks(keys, np.array([now, past]), "iot.readings", pipelines, 1, now)

@@ -9,12 +9,13 @@ from unittest import mock
 import pytest
 
 from fluvial.operations.audit.views.reference import ViewReference, compare_rows, list_rows
+from fluvial.pipelines.testing.memory import PipelineWorker
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 from fluvial.stream_apps.plan.views.database import open_database
-from fluvial.testing.memory import Deployment, EncodedEvent, MemoryWorker
+from fluvial.testing.memory import Deployment, EncodedEvent
 from support.all_tables import table_differences
-from support.deployment import configured
+from support.settings import configured
 from support.trials import endurance, long_trial, plain_producer, rides, shop, visits
 from support.trials.ceilings import StateArray
 from support.trials.endurance import EnduranceTrial
@@ -29,8 +30,8 @@ def test_the_records_of_visits_and_rides_give_the_expected_tables(tmp_path, monk
     (tmp_path / "rides.sql").write_text(rides.TABLES + rides.VIEWS)
     settings = configured(Settings(), worker={"declarations": f"{tmp_path}/visits.py,{tmp_path}/rides.sql"})
     catalog = load_undeployed_catalog(settings)
-    deployment = Deployment(catalog, [p for p in catalog.pipelines if p.source in (visits.PINGS, visits.BEATS)])
-    worker = MemoryWorker(deployment)
+    deployment = Deployment(catalog, [p for p in catalog.engine.pipelines if p.source in (visits.PINGS, visits.BEATS)])
+    worker = PipelineWorker(deployment)
     client = mock.MagicMock()
     client.produce = lambda topic, value, key, on_delivery: worker.publish_records(
         topic, [EncodedEvent({}, key, value, 0)]

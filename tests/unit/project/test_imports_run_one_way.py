@@ -20,7 +20,7 @@ FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
 DATA = {
     *(
         f"fluvial.stream_apps.declare.{name}"
-        for name in ("calendars", "defaults", "external", "tables", "topics", "windows")
+        for name in ("calendars", "defaults", "external", "opaque", "tables", "topics", "windows")
     ),
     *(
         f"fluvial.{PIPELINES}.declare.{name}"
@@ -29,6 +29,8 @@ DATA = {
     "fluvial.base.formats.durations",
     f"fluvial.{PIPELINES}.plan.planned",
     "fluvial.operations.audit.options",
+    "fluvial.operations.audit.differences",
+    "fluvial.stream_apps.plan.outlines",
 }
 ORACLE = {"fluvial.pipelines.aggregates", "fluvial.pipelines.oracle", "fluvial.operations.audit.plain_reading", *DATA}
 ORACLE_LIBRARIES = {"fastavro", "confluent_kafka", "cassandra", "numpy"}

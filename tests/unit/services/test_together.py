@@ -20,7 +20,7 @@ from fluvial.services.together import (
 from fluvial.stream_apps.plan.graph import Catalog
 from support.repairs import SteppedWorker
 
-PIPELINES = {pipeline.result_topic: pipeline for pipeline in Catalog((DECLARATION,)).pipelines}
+PIPELINES = {pipeline.result_topic: pipeline for pipeline in Catalog((DECLARATION,)).engine.pipelines}
 
 
 @pytest.mark.parametrize(

@@ -1,28 +1,16 @@
 """Compare declarations with checkpoints and with the record of rebuilds. No server is contacted."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import replace
 
-from fluvial.base.formats.parsing.timestamps import ms_from_datetime
 from fluvial.base.transport.admin import TopicShape
 from fluvial.base.transport.deployment import Rebuild, RebuildInput
 from fluvial.deployment.changes.deployed import Deployed
-from fluvial.errors import PipelineError
-from fluvial.pipelines.aggregates.named import NamedAggregates
-from fluvial.pipelines.declare.alert_rules import AlertRule
-from fluvial.pipelines.plan.descriptions import declaration_digest, describe_pipeline
-from fluvial.pipelines.plan.fingerprints import (
-    digest_of,
-    pipeline_fingerprint,
-    rekey_fingerprint,
-    rule_fingerprint,
-)
-from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.pipelines.plan.steps import reader_of
-from fluvial.pipelines.rebuild.steps import writer_of
+from fluvial.deployment.changes.engine import ChangesFacet
 from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
+from fluvial.stream_apps.declare.topics import REPARTITION_SUFFIX
 from fluvial.stream_apps.plan.digests import DIGEST, SELECT_OF
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.outlines import PipelineOutline, RuleOutline
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.plan.views.duckdb_version import describe_duckdb_change
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -31,23 +19,13 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, describe_view
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"
 
 
-def has_state(pipeline: PlannedPipeline | PlannedView, deployed: Deployed) -> bool:
+def has_state(pipeline: PipelineOutline | PlannedView, deployed: Deployed) -> bool:
     """Return whether workers have computed a pipeline or view, or a rebuild of it has begun."""
     rebuild = deployed.deployment.rebuilds.get(pipeline.name)
     if rebuild is not None:
         return rebuild.status != "removed"
-    copying = [f"rekey:{pipeline.repartition_topic}"] if isinstance(pipeline, PlannedPipeline) else []
+    copying = [] if isinstance(pipeline, PlannedView) else [f"rekey:{pipeline.result_topic}{REPARTITION_SUFFIX}"]
     return any(any(deployed.stored(name)) for name in (pipeline.name, *copying))
-
-
-def pipeline_changes(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed) -> list[str]:
-    """Return why the state of a pipeline cannot be continued; nothing if it can, or if there is none."""
-    reasons = []
-    if _is_declared_otherwise(pipeline, plan, deployed):
-        reasons += describe_changes(deployed.description(pipeline.name), describe_pipeline(pipeline))
-    for rule in plan.alerts.get(pipeline.name, ()):
-        reasons += _rule_changes(rule, pipeline, deployed)
-    return reasons + (list(_rebuild_failures(pipeline, deployed)) or missed_records(pipeline.name, deployed))
 
 
 def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
@@ -82,7 +60,7 @@ def list_deployed_digests(view: PlannedView, deployed: Deployed) -> set[str]:
 
 def find_state_failures(view: PlannedView, deployed: Deployed) -> list[str]:
     """Return why workers cannot continue a view, whatever its declaration is."""
-    failures = list(_rebuild_failures(view, deployed)) or missed_records(view.name, deployed)
+    failures = list(find_rebuild_failures(view, deployed)) or missed_records(view.name, deployed)
     return failures or [*_find_lost_states(view, deployed), *_find_lost_shuffle(view.name, deployed)]
 
 
@@ -133,32 +111,6 @@ def missed_records(owner: str, deployed: Deployed) -> list[str]:
     return [f"Kafka has deleted records of {topic} while it was left out" for topic in sorted(topics)]
 
 
-def keeps_its_columns(
-    pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed, new_columns: Collection[str]
-) -> bool:
-    """Return whether the workers have computed this declaration, except for the aggregates of some new columns."""
-    aggregates = pipeline.aggregates
-    names = [name for name in aggregates if name not in new_columns]
-    if not names or not deployed.current(pipeline.name, pipeline.name):
-        return False
-    former = (
-        NamedAggregates({name: aggregates[name] for name in names}) if isinstance(aggregates, Mapping) else tuple(names)
-    )
-    try:
-        return not _is_declared_otherwise(replace(pipeline, aggregates=former), plan, deployed)
-    except PipelineError:  # such as a distinct field without its aggregate
-        return False
-
-
-def rekey_changes(rekey: PlannedRekey, deployed: Deployed) -> list[str]:
-    """Return why the copies in a declared rekeyed topic no longer follow from its declaration."""
-    rebuild = deployed.deployment.rebuilds.get(rekey.topic)
-    if rebuild is not None and rebuild.status == "removed":
-        return ["it is declared again"]
-    is_changed = _copies_differ(rekey, deployed) or (rebuild is not None and rebuild.digest != digest_of(rekey))
-    return [f"what is copied to {rekey.topic} has changed"] if is_changed else []
-
-
 def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> list[str]:
     """Return the differences between two descriptions of a pipeline that are known to differ."""
     return _list_differences(stored, declared) or [_UNDESCRIBED]
@@ -202,80 +154,30 @@ def removed_pipelines(catalog: Catalog, deployed: Deployed, committed_views: Ite
     names.update(deployed.states_by_owner, committed_views)
     names |= {name for name in rebuilds if "." not in name}
     names = {name for name in names if name not in catalog.results and not name.startswith(TABLE_PREFIX)}
-    names -= {writer_of(one) for one in catalog.pipelines}
+    names -= catalog.select_units("").keys()
     return sorted(name for name in names if name not in rebuilds or rebuilds[name].status != "removed")
 
 
-def rule_notes(plans: Mapping[str, TopicPlan], declared: Iterable[AlertRule], deployed: Deployed) -> list[str]:
-    """Return the changes of alert rules that need no rebuild."""
-    stored = {
+def list_stored_rules(plans: Mapping[str, TopicPlan], deployed: Deployed) -> set[str]:
+    """Return the alert rules that have a state in the checkpoints of some topics."""
+    return {
         name.removeprefix("alert:")
         for place, manifest in deployed.manifests.items()
         for name in manifest.values["components"]
         if name.startswith("alert:") and place.topic in plans
     }
+
+
+def rule_notes(plans: Mapping[str, TopicPlan], declared: Collection[RuleOutline], deployed: Deployed) -> list[str]:
+    """Return the changes of alert rules that need no rebuild."""
     notes = [
         f"Alert rule {name!r} is removed. Its alerts stay in the table, and those that fire are resolved."
-        for name in sorted(stored - {rule.name for rule in declared})
+        for name in sorted(list_stored_rules(plans, deployed) - {rule.name for rule in declared})
     ]
-    return notes + [
-        f"Alert rule {rule.name!r} is new. It begins at its `since`, without a rebuild."
-        for plan in plans.values()
-        for rules in plan.alerts.values()
-        for rule in rules
-        if rule.name not in stored and deployed.checkpoints_of(plan.topic) and _is_ahead(rule, plan.topic, deployed)
-    ]
+    return notes + (ChangesFacet.load().describe_new_rules(plans, deployed) if declared else [])
 
 
-def _is_declared_otherwise(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed) -> bool:
-    name = pipeline.name
-    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
-    if rebuild is not None and rebuild.status != "removed" and rebuild.digest != declaration_digest(pipeline):
-        return True
-    if pipeline.rekey is not None and pipeline.is_repartitioned:
-        if _copies_differ(pipeline.rekey, deployed):
-            return True
-    elif deployed.current(f"rekey:{pipeline.repartition_topic}", name):
-        return True
-    if plan.upstream and lost_checkpoints(plan.upstream, deployed):
-        return False  # the fingerprint depends on the number of its partitions
-    upstream_partitions = len(deployed.log(plan.upstream).end_offsets) if plan.upstream else 0
-    fingerprint = pipeline_fingerprint(pipeline, upstream_partitions, plan.forwards.get(name, ()))
-    return any(
-        state.topic != pipeline.source or not fingerprint.matches(state.fingerprint)
-        for state in deployed.current(name, name)
-    )
-
-
-def _copies_differ(rekey: PlannedRekey, deployed: Deployed) -> bool:
-    fingerprint = rekey_fingerprint(rekey)
-    return any(
-        not fingerprint.matches(s.fingerprint) for s in deployed.current(f"rekey:{rekey.topic}", reader_of(rekey))
-    )
-
-
-def _rule_changes(rule: AlertRule, pipeline: PlannedPipeline, deployed: Deployed) -> list[str]:
-    fingerprint = rule_fingerprint(rule)
-    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
-    digests = [state.fingerprint for state in deployed.current(f"alert:{rule.name}", pipeline.name)]
-    if rebuild is not None and rule.name in rebuild.rules:
-        if not all(map(fingerprint.matches, [*digests, rebuild.rules[rule.name]])):
-            return [f"alert rule {rule.name!r} has changed"]
-        if rebuild.is_unfinished:
-            return []
-    if not all(map(fingerprint.matches, digests)):
-        return [f"alert rule {rule.name!r} has changed"]
-    if digests or not deployed.current(pipeline.name, pipeline.name) or _is_ahead(rule, pipeline.source, deployed):
-        return []
-    return [f"alert rule {rule.name!r} is new and applies to the past"]
-
-
-def _is_ahead(rule: AlertRule, topic: str, deployed: Deployed) -> bool:
-    newest_ms = deployed.newest_ms(topic)
-    return rule.since is not None and (newest_ms is None or ms_from_datetime(rule.since) > newest_ms)
-
-
-def _rebuild_failures(pipeline: PlannedPipeline | PlannedView, deployed: Deployed) -> Iterator[str]:
+def find_rebuild_failures(pipeline: PipelineOutline | PlannedView, deployed: Deployed) -> Iterator[str]:
     """Yield a reason if the last rebuild is not recorded, or if records that it still needs have been deleted."""
     raised_by = deployed.deployment.raised_by(pipeline.name)
     if any(state.raised_by > raised_by for state in deployed.stored(pipeline.name)):
@@ -288,10 +190,10 @@ def _rebuild_failures(pipeline: PlannedPipeline | PlannedView, deployed: Deploye
 
 
 def _deleted_before_reading(
-    pipeline: PlannedPipeline | PlannedView, rebuild: Rebuild, deployed: Deployed
+    pipeline: PipelineOutline | PlannedView, rebuild: Rebuild, deployed: Deployed
 ) -> Iterator[str]:
     operator = pipeline.name
-    if isinstance(pipeline, PlannedPipeline) and rebuild.topic != pipeline.source:
+    if not isinstance(pipeline, PlannedView) and rebuild.topic != pipeline.source:
         operator = f"rekey:{(*pipeline.copy_topics, pipeline.source)[0]}"
     states = deployed.current(operator, pipeline.name)
     reached = {state.partition: state.next_offset for state in states if state.topic == rebuild.topic}

@@ -13,14 +13,13 @@ from fluvial.base.transport.pause_watch import PauseWatch
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.ledger.balance import has_published
 from fluvial.deployment.monitoring.paused_views import find_paused_views
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.rebuild.steps import RebuildUnit, plan_steps
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.outlines import UnitOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.views.routing.positions import count_unrouted
@@ -29,7 +28,7 @@ from fluvial.stream_apps.worker.usage import count_changed_rows
 # While a backlog stands still, the commits of the workers are searched for a bad range at this interval.
 PAUSE_CHECK_SECONDS = 5.0
 
-AwaitedStep = RebuildUnit | TableStep | PlannedView
+AwaitedStep = UnitOutline | TableStep | PlannedView
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,7 +243,7 @@ class RebuildProgress:
 
 def list_awaited_steps(catalog: Catalog, names: str) -> list[AwaitedStep]:
     """Return the steps that a worker runs for the names of `Catalog.select`, in the order that `RebuildProgress` needs."""
-    pipelines = plan_steps(catalog.select(names)).values()
+    pipelines = catalog.select_units(names).values()
     return [*pipelines, *map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
 
 
@@ -270,10 +269,4 @@ def _operators(step: AwaitedStep) -> list[tuple[str, str]]:
         return [(step.name, step.table.task_topic)]
     if isinstance(step, PlannedView):
         return [(step.name, topic) for topic in step.route]
-    declared = step.declared
-    if not isinstance(declared, PlannedPipeline):
-        return [(f"rekey:{step.name}", step.input_topic)]
-    topics = declared.copy_topics
-    copying = [(f"rekey:{topics[0]}", topic) for topic in step.input_topics] if topics else []
-    joining = [(f"rekey:{topics[1]}", topics[0])] if declared.stream_join else []
-    return [*copying, *joining, (step.name, declared.source)]
+    return step.list_operators()

@@ -22,15 +22,13 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.compare import has_state
 from fluvial.deployment.changes.deployed import Deployed, read_deployed
-from fluvial.deployment.changes.rebuilds import RebuildPlanner
+from fluvial.deployment.changes.engine import ChangesFacet
+from fluvial.deployment.changes.rebuilds import plan_view_rebuild
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.new_views import require_whole_logs
 from fluvial.deployment.changes.views.removals import refuse_to_discard_rows
 from fluvial.deployment.provision.lease import hold_command_lease
 from fluvial.errors import FluvialError, LeaseHeldError
-from fluvial.pipelines.plan.fingerprints import digest_of
-from fluvial.pipelines.plan.planned import PlannedRekey
-from fluvial.pipelines.rebuild.replays import replays_to_repeat
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -88,20 +86,17 @@ def _hold_lease(settings: Settings) -> AbstractContextManager[object]:
 def _plan_reprocessing(
     settings: Settings, catalog: Catalog, registry: Registry, deployed: Deployed
 ) -> dict[str, Rebuild]:
+    engine = catalog.load_facet(ChangesFacet)
     try:
         with connected(settings.cassandra, "read") as session:
             rows = KeyspaceReader(session, settings.cassandra.keyspace)
-            _refuse_to_undo_replays(settings, catalog, rows, deployed)
-            rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, rows), deployed)
+            rebuilds = engine.plan_reprocessing(settings, catalog, registry, deployed, rows)
     except ChangeError:
         raise
     except FluvialError as e:  # workers start without Cassandra too
         log.warning("replays may be undone, and only broker timestamps tell which windows lack events: %s", e.message)
-        rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, None), deployed)
-    planner = RebuildPlanner(settings, catalog, registry, deployed, None)
-    rebuilds |= {
-        view.name: _plan_view(view, planner, deployed) for view in catalog.select_views(settings.worker.pipelines)
-    }
+        rebuilds = engine.plan_reprocessing(settings, catalog, registry, deployed, None)
+    rebuilds |= {view.name: _plan_view(view, deployed) for view in catalog.select_views(settings.worker.pipelines)}
     for name, rebuild in rebuilds.items():
         if rebuild.horizon is not None:
             boundary = iso_from_ms(rebuild.horizon.complete_from)
@@ -115,7 +110,7 @@ def _plan_reprocessing(
     return rebuilds
 
 
-def _plan_view(view: PlannedView, planner: RebuildPlanner, deployed: Deployed) -> Rebuild:
+def _plan_view(view: PlannedView, deployed: Deployed) -> Rebuild:
     """Return the rebuild of a view that has no rows yet.
 
     Raises:
@@ -132,33 +127,4 @@ def _plan_view(view: PlannedView, planner: RebuildPlanner, deployed: Deployed) -
     require_whole_logs(view, deployed)
     logs = {topic: deployed.log(topic) for topic in view.table_topics.values()}
     tables = [RebuildInput(topic, own.first_offsets, own.end_offsets) for topic, own in logs.items()]
-    return planner.plan_view(view, deployed.deployment.raised_by(view.name), tables)
-
-
-def _refuse_to_undo_replays(settings: Settings, catalog: Catalog, rows: KeyspaceReader, deployed: Deployed) -> None:
-    pipelines = catalog.select(settings.worker.pipelines) if deployed.manifests else ()
-    if names := [p.name for p in pipelines if replays_to_repeat(p, rows.replays(p.name), None)]:
-        generation = settings.worker.generation
-        raise ChangeError(
-            f"generation {generation} would undo replays of {', '.join(names)}: its rows would lack the events of these",
-            hint=f"run `fluvial apply` with worker.generation={generation}: it computes the rows and repeats the replays",
-        )
-
-
-def _plan_all(planner: RebuildPlanner, deployed: Deployed) -> dict[str, Rebuild]:
-    rebuilds = {}
-    for name, step in planner.steps.items():
-        raised_by = deployed.deployment.raised_by(name)
-        if isinstance(step.declared, PlannedRekey):
-            # Its topic keeps the earlier copies, which its readers read again.
-            rebuilds[name] = Rebuild(
-                digest_of(step.declared), raised_by, "done", horizon=deployed.deployment.horizon(name)
-            )
-            continue
-        rebuild = planner.plan(step, raised_by)
-        topic = planner.event_topic(step)
-        stored_ids = {manifest.values.get("topic_id") for manifest in deployed.checkpoints_of(topic).values()}
-        if stored_ids != {deployed.log(topic).topic_id}:  # the rows may be of another log
-            rebuild = replace(rebuild, keeps_below=deployed.deployment.generation(name))
-        rebuilds[name] = rebuild if deployed.manifests else replace(rebuild, status="done")
-    return rebuilds
+    return plan_view_rebuild(view, deployed, deployed.deployment.raised_by(view.name), tables)

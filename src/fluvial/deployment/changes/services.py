@@ -8,12 +8,10 @@ from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, deployment_topic, read_deployment
 from fluvial.base.transport.reading import open_log_reader
 from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.engine import ChangesFacet
+from fluvial.deployment.changes.mismatches import compare_digests, describe_unavailable
 from fluvial.deployment.changes.views.edits.required_columns import list_missing_columns
 from fluvial.errors import FluvialError, UnknownFormatError
-from fluvial.pipelines.plan.descriptions import declaration_digest
-from fluvial.pipelines.plan.fingerprints import digest_of, rule_fingerprint
-from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.pipelines.rebuild.steps import plan_steps, with_dependents
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.duckdb_version import require_same_duckdb
@@ -38,15 +36,7 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
     has_changes = deployment.rebuilds or deployment.required_columns
     if deployment.worker_generation > deployment.recorded_generation or not has_changes:
         return {}  # everything is computed anew, or checkpoints decide
-    steps = plan_steps(catalog.select(settings.worker.pipelines))
-    reasons = {
-        name: [reason]
-        for name, step in steps.items()
-        if name in deployment.rebuilds
-        and (reason := _mismatch(name, step.declared, catalog, deployment.rebuilds[name]))
-    }
-    extended = with_dependents(steps, reasons)
-    pipelines = {name: own[0] for name, own in extended.items() if isinstance(steps[name].declared, PlannedPipeline)}
+    pipelines = catalog.load_facet(ChangesFacet).find_left_out(settings, catalog, deployment)
     selection = settings.worker.pipelines
     of_sql: list[TableStep | PlannedView] = [
         *map(TableStep, catalog.select_tables(selection)),
@@ -60,8 +50,7 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
     mismatches = {
         one.name: reason
         for one in of_sql
-        if one.name in deployment.rebuilds
-        and (reason := _mismatch(one.name, one, catalog, deployment.rebuilds[one.name]))
+        if one.name in deployment.rebuilds and (reason := _mismatch(one, deployment.rebuilds[one.name]))
     }
     return pipelines | tables_without_columns | mismatches
 
@@ -95,7 +84,7 @@ def settings_without(settings: Settings, catalog: Catalog, owners: Collection[st
     A table stays when its views go, so that they can be computed from it later.
     """
     selection = settings.worker.pipelines
-    steps = plan_steps(catalog.select(selection))
+    steps = catalog.select_units(selection)
     tables = [table.name for table in catalog.select_tables(selection) if TableStep(table).name not in owners]
     excluded = {*owners, *(step.name for step in steps.values() if not set(owners).isdisjoint(step.upstream))}
     excluded |= {view.name for view in catalog.select_views(selection) if view.tables.keys() - set(tables)}
@@ -137,29 +126,16 @@ async def _follow_revisions(settings: Settings, topic: str, revision: int) -> No
                 return
 
 
-def _mismatch(
-    name: str, declared: PlannedPipeline | PlannedRekey | PlannedView | TableStep, catalog: Catalog, rebuild: Rebuild
-) -> str:
-    if rebuild.status == "removed":
-        return "it was removed from the deployment"
-    if rebuild.status in ("paused", "archive"):
-        return "`fluvial apply` is preparing its rebuild"
-    rules = {rule.name: rule_fingerprint(rule).digest for rule in catalog.alerts if rule.pipeline == name}
+def _mismatch(declared: PlannedView | TableStep, rebuild: Rebuild) -> str:
+    if reason := describe_unavailable(rebuild):
+        return reason
+    name = declared.name
     if isinstance(declared, TableStep):
         digest = declared.digest
-    elif isinstance(declared, PlannedView):
+    else:
         known_digests = [rebuild.digest] if declared.can_continue(rebuild.digest) else rebuild.earlier_digests
         version = declared.as_deployed(known_digests)
         digest = next(filter(version.matches, known_digests), version.digest)
         if digest not in rebuild.earlier_digests and not rebuild.is_unfinished:
             require_same_duckdb(name, rebuild.digest, digest)
-    else:
-        digest = declaration_digest(declared) if isinstance(declared, PlannedPipeline) else digest_of(declared)
-    differing = {own for rule, own in rules.items() if rebuild.rules.get(rule, own) != own} | {digest} - {
-        rebuild.digest
-    }
-    if not differing and (rebuild.rules.keys() <= rules.keys() or not rebuild.is_unfinished):
-        return ""
-    if rebuild.is_unfinished or differing <= set(rebuild.earlier_digests):
-        return "another declaration of it is deployed"
-    raise ChangeError(f"{name} has changed since the last `fluvial apply`", hint=APPLY_HINT)
+    return compare_digests(name, digest, {}, rebuild)

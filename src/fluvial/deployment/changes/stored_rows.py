@@ -22,8 +22,8 @@ from fluvial.base.results.layout import ViewLayout
 from fluvial.deployment.provision.alterations import TableChange, compare_table
 from fluvial.deployment.provision.tables import TableDefinitions
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table, read_sink_progress
-from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.log.replays import ReplayRecord, ReplayRecords
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.results import TableSpec
 
 # The start of the year 9999.
@@ -144,7 +144,7 @@ class KeyspaceReader:
         )
 
     def newest_deleted(
-        self, readers: Sequence[PlannedPipeline], first_offsets: Sequence[int], since: int
+        self, readers: Sequence[PipelineOutline], first_offsets: Sequence[int], since: int
     ) -> int | None:
         """Return the latest time, from ``since`` on, that records before these offsets had reached in the readers' tables.
 
@@ -160,7 +160,7 @@ class KeyspaceReader:
                 newest = int(reached[is_deleted].max(initial=newest))
         return newest if filled else None
 
-    def common_boundary(self, pipeline: PlannedPipeline, start: int) -> int | None:
+    def common_boundary(self, pipeline: PipelineOutline, start: int) -> int | None:
         """Return a start of the pipeline's windows, from this one on, that lies inside no stored row; None if there is none."""
         length_ms = self.window_ms(pipeline.name) or 0
         for _ in range(BOUNDARY_ATTEMPTS):

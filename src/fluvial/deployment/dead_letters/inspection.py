@@ -29,12 +29,12 @@ from fluvial.deployment.dead_letters.letters import (
     state_of,
 )
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.pipelines.operators.selection import find_unusable
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.worker.unusable import find_unusable
 
 MAX_ITEMS = 100
 MAX_DEPTH = 20

@@ -5,8 +5,6 @@ Such a digest does not cover the classes and objects that a function uses: see `
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from fluvial.pipelines.plan.fingerprints import pipeline_fingerprint, rekey_fingerprint
-from fluvial.pipelines.plan.steps import reader_of
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
@@ -42,10 +40,4 @@ def _list_digests(catalog: Catalog, partitions: Mapping[str, int]) -> Iterator[t
     """Yield the name of each view and pipeline with each digest that workers may write for it."""
     for view in catalog.views:
         yield from ((view.name, version.digest) for version in view.deployable_plans)
-    plans = catalog.plans()
-    for pipeline in catalog.pipelines:
-        upstream = plans[pipeline.source].upstream
-        upstream_partitions = partitions.get(upstream, 0) if upstream else 0
-        yield pipeline.name, pipeline_fingerprint(pipeline, upstream_partitions).digest
-    for rekey in catalog.rekeys:
-        yield reader_of(rekey), rekey_fingerprint(rekey).digest
+    yield from catalog.engine.list_digests(catalog.plans(), partitions)

@@ -24,9 +24,9 @@ from fluvial.deployment.provision.tables import (
 )
 from fluvial.deployment.provision.topics import ensure_topics, required_retentions, topic_specs
 from fluvial.errors import SchemaError, TransportError
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
-from fluvial.stream_apps.declare.topics import Topic
+from fluvial.stream_apps.declare.topics import SHIPPED_TABLES, Topic
+from fluvial.stream_apps.plan.engine import PlanFacet
 from fluvial.stream_apps.plan.graph import Catalog, KafkaTopic
 
 SHIPPED_SCOPE = "fluvial"
@@ -141,12 +141,11 @@ def _tables(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog)
 def declared_migrations(catalog: Catalog) -> tuple[Migration, ...]:
     """Return the CQL files of the declarations, the shipped ones first. Those of undeclared shipped pipelines are left out."""
     directories = dict.fromkeys([SCHEMA_DIR, *(d.schema_dir for d in catalog.declarations)])
-    declared = [p for d in catalog.declarations for p in d.pipelines]
-    shipped = {p.name: p in declared for p in DECLARATION.pipelines}
+    shipped = catalog.load_facet(PlanFacet).list_shipped_names(catalog.declarations)
 
     def is_needed(migration: Migration) -> bool:
-        tables = created_tables([migration]) & shipped.keys()
-        return migration.scope != SHIPPED_SCOPE or not tables or any(shipped[name] for name in tables)
+        tables = created_tables([migration]) & SHIPPED_TABLES
+        return migration.scope != SHIPPED_SCOPE or not tables or not shipped.isdisjoint(tables)
 
     return tuple(m for d in directories for m in migrations_in(d, _scope(d)) if is_needed(m))
 

@@ -26,12 +26,9 @@ from fluvial.base.transport.lease_topic import name_lease_topic
 from fluvial.deployment.provision.tables import DDL_SECONDS, CqlSession
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
 from fluvial.errors import ProvisioningError
-from fluvial.pipelines.declare.lookups import starts_topic
-from fluvial.pipelines.operators.alerts.corrections.messages import has_row_rules
-from fluvial.pipelines.operators.windows.silent_keys import is_closed_by_ticks
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.declare.topics import Topic
+from fluvial.stream_apps.declare.topics import Topic, starts_topic
 from fluvial.stream_apps.plan.copy_names import copier_id, letter_topic, position_topic
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
@@ -169,12 +166,12 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
     worker_output = [*rekeyed, *results, *alerts, *(p.late_topic for p in plans.values())]
     worker_output += [p.dead_letter_topic for p in plans.values()]
     # Their alerts are corrected from the tables, by records in their sources.
-    watched = [p for p in pipelines if has_row_rules(plans[p.source], p)]
+    watched = [p for p in pipelines if catalog.engine.corrects_alerts(plans[p.source], p)]
     row_copies = sorted({p.source for p in pipelines if p.reads_rows})
     history = [*(p.table.name for p in watched), "alerts", CATALOGUE, FORMER_CATALOGUE] if watched else []
     worker_output += [p.source for p in watched]
     # Ticks close the windows of silent keys.
-    worker_output += [p.source for p in pipelines if is_closed_by_ticks(plans[p.source], p)]
+    worker_output += [p.source for p in pipelines if catalog.engine.closes_silent_keys(plans[p.source], p)]
     lookups = [t for t, role in names.items() if role == "lookup"]
     joined = [kafka.topic(lookup.topic) for p in pipelines for lookup in p.join]
     # Workers and replays mark new versions there.

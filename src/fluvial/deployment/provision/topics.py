@@ -19,9 +19,9 @@ from fluvial.base.transport.erased import ERASED_TOPIC
 from fluvial.base.transport.fencing import require_lease
 from fluvial.deployment.provision import Finding, SettingDifference, compared_finding
 from fluvial.errors import ProvisioningError, SettingsError
-from fluvial.pipelines.declare.lookups import starts_topic
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.declare.topics import starts_topic
 from fluvial.stream_apps.plan.copy_names import position_topic
 from fluvial.stream_apps.plan.graph import Catalog, Role
 
@@ -89,7 +89,7 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
         SettingsError: an entry of ``kafka.topic_partitions`` has no effect.
     """
     # A late event changes a row as long as Kafka has its window. Then a rollup needs all rows of its own, longer window.
-    rollups = {p.source: p.window.length_ms for p in catalog.pipelines if p.is_repartitioned and p.reads_rows}
+    rollups = {p.source: p.window.length_ms for p in catalog.engine.pipelines if p.is_repartitioned and p.reads_rows}
     added_hours = {topic: math.ceil(length / HOUR_MS) for topic, length in rollups.items() if length > HOUR_MS}
     streams = [topic for topic in catalog.topics if topic.role != "lookup"]
     specs = [topic_spec(t.name, kafka, _config(t.role, kafka, added_hours.get(t.name, 0))) for t in streams]
@@ -176,7 +176,7 @@ def _lookup_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> 
         "message.timestamp.type": "LogAppendTime",
     }
     specs = [topic_spec(topic.name, kafka, versions) for topic in catalog.topics if topic.role == "lookup"]
-    if any(pipeline.join for pipeline in catalog.pipelines):
+    if any(pipeline.join for pipeline in catalog.engine.pipelines):
         starts = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
         specs.append(topic_spec(kafka.topic(starts_topic(worker_group)), kafka, starts))
     return specs

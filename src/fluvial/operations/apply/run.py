@@ -2,28 +2,24 @@
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
-from dataclasses import dataclass, field, replace
-from functools import partial
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.cassandra.names import protect_name
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
-from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
-from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import admin_client
 from fluvial.base.transport.deployment import RebuildInput, Status, deployment_topic, read_deployment, store_deployment
-from fluvial.base.transport.groups import GroupProgress
-from fluvial.base.transport.registry import Registry, open_registry
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes import UnfinishedError
-from fluvial.deployment.changes.deployed import Deployed, delete_checkpoints, delete_unused_seeds, read_deployed
+from fluvial.deployment.changes.deployed import delete_checkpoints, delete_unused_seeds
 from fluvial.deployment.changes.progress import RebuildProgress
-from fluvial.deployment.changes.rebuilds import RebuildPlanner
-from fluvial.deployment.changes.stored_rows import ALL_TIMES, LATEST_MS, KeyspaceReader
+from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.provision.alterations import alter_table, replace_schema
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.table_grants import read_pending_grants, restore_grants
@@ -32,6 +28,8 @@ from fluvial.deployment.provision.tables import change_schema
 from fluvial.deployment.provision.topics import create_missing_topics, delete_topics, topic_specs
 from fluvial.deployment.snapshots.erasures import spread_erasure_number
 from fluvial.deployment.snapshots.schema_ids import list_settled_topics, read_recorded_schemas
+from fluvial.operations.apply.engine import ApplyFacet, ApplyHost, UnitRebuilds
+from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import ChangePlan, Refill
 from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts, has_alerts_topic
@@ -41,34 +39,17 @@ from fluvial.operations.apply.views.optional_rows import discard_optional_rows, 
 from fluvial.operations.apply.views.own_shuffles import delete_own_shuffles
 from fluvial.operations.backups.undo import is_shorter
 from fluvial.operations.running.waiting import Services
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.rebuild.newest_rows import read_newest_of_several
-from fluvial.pipelines.rebuild.old_rows import OldRows
-from fluvial.pipelines.rebuild.replays import EarlierReplay, needs_written_rows, replays_to_repeat
-from fluvial.pipelines.rebuild.steps import RebuildUnit, plan_steps
-from fluvial.pipelines.replay.plan import ReplayRequest
-from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing, remove_unused_files
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from fluvial.stream_apps.log.bounds import read_logs
-from fluvial.stream_apps.log.sources import TopicSource
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.outlines import PipelineOutline, UnitOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 
 if TYPE_CHECKING:
     from fluvial.operations.apply.recopying import Recopying
-    from fluvial.sinks.app import Sink
-
-
-@dataclass(slots=True)
-class Applied:
-    """The result: deleted rows and withdrawn alerts by pipeline, and what the user should know or do."""
-
-    deleted_rows: dict[str, int] = field(default_factory=dict)
-    withdrawn_alerts: dict[str, int] = field(default_factory=dict)
-    notes: list[str] = field(default_factory=list)
 
 
 class Application:
@@ -89,7 +70,7 @@ class Application:
         live_former_views = list_live_former_views(plan, self._catalog) if self._can_reload else ()
         self._plan = replace(plan, deployment=replace(plan.deployment, live_former_views=live_former_views))
         self._deployment = self._plan.deployment
-        self._steps = plan_steps(catalog.select(settings.worker.pipelines))
+        self._steps = catalog.select_units(settings.worker.pipelines)
         self._admin = admin_client(settings.kafka, {"log_level": 4})
         self._services = Services(settings, catalog, report)
         self._applied = Applied()
@@ -107,6 +88,20 @@ class Application:
             for change in self._plan.copies
             if change.new_copy is not None
         }
+
+    @cached_property
+    def _unit_rebuilds(self) -> UnitRebuilds:
+        """It is created at its first use, when `start` has completed the settings."""
+        host = ApplyHost(
+            self._settings,
+            self._catalog,
+            self._services,
+            self._report,
+            self._applied,
+            lambda: self._deployment,
+            self._wait_for_sinks,
+        )
+        return self._catalog.load_facet(ApplyFacet).new_rebuilds(host)
 
     def start(self) -> None:
         """Alter tables and topics, read the archive, and let the workers begin.
@@ -145,7 +140,7 @@ class Application:
         else:
             self._provision()
         if seeded := self._names_with_status("archive"):
-            self._read_archives(seeded)
+            self._unit_rebuilds.read_archives(self._archived_topics(seeded))
             self._publish_continued_rows()
             self._advance("archive", "log")
         if seeded or needs_revision or self._deployment.is_altering:
@@ -196,26 +191,19 @@ class Application:
             self._save_tables()
             repair_optional_rows(self._settings, self._list_optional_views(), self._report)
             return
-        pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, PlannedPipeline)]
         progress = RebuildProgress(self._settings, self._deployment, [*steps, *tables, *views])
         # Pipelines read their own rows, so they need their sink at the same time. After a loss, all tables need marks.
-        written_views = [] if self._catalog.pipelines or tables or self._plan.refills else [view.name for view in views]
+        written_views = (
+            [] if self._catalog.engine.pipelines or tables or self._plan.refills else [view.name for view in views]
+        )
         self._services.wait_for_workers(progress, written_views=written_views)
-        replays = {step.name: self._replays_to_repeat(step, pipeline) for step, pipeline in pipelines}
-        needs_rows = {step.name for step, pipeline in pipelines if replays[step.name] and needs_written_rows(pipeline)}
-        # The other replays come first, so that readers never see the rows that they replace.
-        later = [step for step in steps if not needs_rows.isdisjoint((*step.upstream, step.name))]
-        self._repeat_replays([step for step in steps if step not in later], replays)
+        self._unit_rebuilds.repeat_first_replays()
         if held_names := list(filter(self._deployment.is_held, self._names_with_status("log"))):
             self._release(held_names)
         if alert_views := [view for view in views if view.declared.alert]:
             self._mark_replacements(alert_views)
         self._wait_for_sinks()
-        self._repeat_replays(later, replays)
-        if later:
-            self._wait_for_sinks()
-        if pipelines:
-            self._delete_old_rows(pipelines)
+        self._unit_rebuilds.finish()
         for view in views:
             if view.name not in self._views_without_old_rows:
                 self._delete_old_view_rows(view)
@@ -337,9 +325,13 @@ class Application:
 
     # --- the record
 
-    def _with_status(self, status: Status) -> list[RebuildUnit]:
+    def _with_status(self, status: Status) -> list[UnitOutline]:
         rebuilds = self._deployment.rebuilds
         return [step for name, step in self._steps.items() if name in rebuilds and rebuilds[name].status == status]
+
+    def _list_pipelines(self, units: Iterable[UnitOutline]) -> list[PipelineOutline]:
+        by_name = {pipeline.name: pipeline for pipeline in self._catalog.engine.pipelines}
+        return [by_name[unit.name] for unit in units if unit.name in by_name]
 
     def _views_with_status(self, status: Status) -> list[PlannedView]:
         rebuilds = self._deployment.rebuilds
@@ -400,13 +392,13 @@ class Application:
 
     def _alter(self) -> None:
         s, catalog, steps = self._settings, self._catalog, self._with_status("paused")
-        pipelines = [step.declared for step in steps if isinstance(step.declared, PlannedPipeline)]
+        pipelines = self._list_pipelines(steps)
         # Their copies are of the former declarations, and will all be written again.
-        rekeyed = [step.name for step in steps if not isinstance(step.declared, PlannedPipeline)]
+        rekeyed = [step.name for step in steps if step.name not in catalog.results]
         rekeyed += [topic for pipeline in pipelines for topic in pipeline.copy_topics]
         views = self._views_with_status("paused")
         rekeyed += [view.shuffle_topic for view in views if view.original.shuffle_topic in view.topics.values()]
-        results: list[PlannedPipeline | PlannedView] = [*pipelines, *views]
+        results: list[PipelineOutline | PlannedView] = [*pipelines, *views]
         self._report(ProgressUpdate("tables", "altering tables, topics and schemas"))
         used_topics = [catalog.shuffle_topic] if self._deployment.live_former_views else []
         delete_checkpoints(s, [*rekeyed, *(topic for topic in self._plan.lost_topics if topic not in used_topics)])
@@ -518,15 +510,6 @@ class Application:
                     for d in finding.differences
                 ]
 
-    def _read_archives(self, names: Iterable[str]) -> None:
-        if topics := self._archived_topics(names):
-            from fluvial.pipelines.rebuild.seeding import Seeding  # slow to import
-
-            deployed = read_deployed(self._settings, topics)
-            with open_registry(self._settings.registry) as registry:
-                for topic in topics:
-                    asyncio.run(Seeding(self._settings, self._catalog, registry, deployed, topic).run(self._report))
-
     # --- corrections
 
     def _release(self, names: Sequence[str]) -> None:
@@ -536,114 +519,22 @@ class Application:
         rebuilds = self._deployment.rebuilds
         released = {name: replace(rebuilds[name], is_held=False) for name in names}
         self._deployment = replace(self._deployment, rebuilds={**rebuilds, **released})
-        if pipelines := [pipeline for pipeline in self._catalog.pipelines if pipeline.name in names]:
-            asyncio.run(self._write_corrected_rows(pipelines))
+        if pipelines := [pipeline for pipeline in self._catalog.engine.pipelines if pipeline.name in names]:
+            self._unit_rebuilds.write_corrected_rows(pipelines)
         else:
             self._can_reload = True  # whatever needed a restart has had it when the rebuild began
         failpoints.hit("apply.after-corrected-rows")
         self._announce()
 
-    async def _write_corrected_rows(self, pipelines: Sequence[PlannedPipeline]) -> None:
-        from fluvial.services.sink import build_sink  # loads Faust
-
-        s, catalog = self._settings, self._catalog
-        with (
-            open_registry(s.registry) as registry,
-            closing(build_sink(s, catalog, registry, deployment=self._deployment)) as sink,
-        ):
-            for pipeline in pipelines:
-                self._report(ProgressUpdate("corrected rows", f"writing those of {pipeline.name}"))
-                await self._write_ahead(pipeline, Decoder(catalog.schema_of(pipeline.result_topic), registry), sink)
-
-    async def _write_ahead(self, pipeline: PlannedPipeline, decoder: Decoder, sink: "Sink") -> None:
-        s, topic = self._settings, pipeline.result_topic
-        async with TopicSource(s.kafka, topic) as source:
-            for at in await asyncio.to_thread(GroupProgress(s.kafka).positions, s.sink.group, [topic]):
-                unwritten = max(at.committed, at.begin), at.end
-                async for records in read_newest_of_several(source, pipeline, decoder, at.partition, unwritten):
-                    await sink.write_ahead(records)
-
     def _wait_for_sinks(self) -> None:
         steps = [step for step in self._with_status("log") if not self._deployment.is_held(step.name)]
-        topics = [step.declared.result_topic for step in steps if isinstance(step.declared, PlannedPipeline)]
+        topics = [pipeline.result_topic for pipeline in self._list_pipelines(steps)]
         topics += [
             view.result_topic for view in self._views_with_status("log") if not self._deployment.is_held(view.name)
         ]
         has_rules = any(self._deployment.rebuilds[step.name].rules for step in steps)
         has_rules |= any(view.declared.alert for view in self._views_with_status("log"))
         self._services.wait_for_sinks([*topics, *([self._settings.kafka.topic(ALERTS_TOPIC)] if has_rules else [])])
-
-    def _replays_to_repeat(self, step: RebuildUnit, pipeline: PlannedPipeline) -> list[EarlierReplay]:
-        s, rebuild = self._settings, self._deployment.rebuilds[step.name]
-        with cassandra_errors(), connected(s.cassandra, "read") as session, open_registry(s.registry) as registry:
-            rows = KeyspaceReader(session, s.cassandra.keyspace)
-            generation = self._deployment.generation(step.name)
-            replays = replays_to_repeat(pipeline, rows.replays(step.name), generation)
-            if rebuild.combines_partitions:
-                begin = self._planner(registry).earliest_event_ms(pipeline.source, "", ALL_TIMES.begin)
-                end = self._settings.clients.now_ms() + int(s.worker.max_ahead_seconds * 1000)
-                replays += [EarlierReplay(begin, end, "unlimited", across_partitions=True)] if begin < LATEST_MS else []
-        return replays
-
-    def _repeat_replays(self, steps: Sequence[RebuildUnit], replays: Mapping[str, Sequence[EarlierReplay]]) -> None:
-        """Repeat the replays of some steps, and wait until workers have repaired what reads their rows."""
-        replayed = [step for step in steps if replays.get(step.name)]
-        for step in replayed:
-            for replay in replays[step.name]:
-                for begin, archive in self._replay_sources(step, replay):
-                    self._replay(step, replay._replace(begin=begin), archive)
-        names = {step.name for step in replayed}
-        if readers := [step for step in self._with_status("log") if not names.isdisjoint(step.upstream)]:
-            self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, readers))
-
-    def _replay(self, step: RebuildUnit, replay: EarlierReplay, archive: str | None) -> None:
-        from fluvial.pipelines.replay.run import ReplayRun  # slow to import
-
-        if not self._deployment.is_held(step.name):  # it compares its rows with the table's
-            self._wait_for_sinks()
-        self._report(ProgressUpdate("replay", f"{step.name} from {iso_from_ms(replay.begin)}"))
-        request = ReplayRequest(
-            step.name,
-            replay.begin,
-            replay.end,
-            replay.lateness,
-            across_partitions=replay.across_partitions,
-            incomplete=True,  # the range begins at the horizon
-            archive=archive,
-        )
-        summary = asyncio.run(ReplayRun(self._settings, self._catalog, request).run())
-        if summary.counts.open_split_windows:
-            self._applied.notes.append(
-                f"{summary.counts.open_split_windows:,} windows of {step.name} are still open, and may have events in "
-                f"several partitions. When they are closed, run `fluvial replay {step.name} --across-partitions --from …`"
-            )
-
-    def _replay_sources(self, step: RebuildUnit, replay: EarlierReplay) -> list[tuple[int, str | None]]:
-        """Return from when to repeat a replay, and with which archive; the log comes last, because it has the newest records."""
-        rebuild = self._deployment.rebuilds[step.name]
-        begin = max(replay.begin, rebuild.horizon.complete_from) if rebuild.horizon else replay.begin
-        sources: list[tuple[int, str | None]] = [(begin, None)]
-        if rebuild.archive and isinstance(step.declared, PlannedPipeline) and rebuild.topic == step.declared.source:
-            with open_registry(self._settings.registry) as registry:
-                in_log = self._planner(registry).plan(step, rebuild.raised_by).horizon
-            sources = [(begin, rebuild.archive), (max(begin, in_log.complete_from) if in_log else begin, None)]
-        return [(begin, archive) for begin, archive in sources if begin < replay.end]
-
-    def _delete_old_rows(self, pipelines: Sequence[tuple[RebuildUnit, PlannedPipeline]]) -> None:
-        s = self._settings
-        with cassandra_errors(), connected(s.cassandra, "read") as session, open_registry(s.registry) as registry:
-            planner, rows = self._planner(registry), KeyspaceReader(session, s.cassandra.keyspace)
-            old_rows = {step.name: self._old_rows(step, planner, rows) for step, _ in pipelines}
-            for _, pipeline in pipelines:
-                schema = self._catalog.schema_of(pipeline.result_topic)
-                encoder = Encoder(schema, registry.schema_id(f"{pipeline.result_topic}-value", schema))
-                plan = self._catalog.plans(s.worker.pipelines)[pipeline.source]
-                report = partial(self._report_deleted, pipeline.name)
-                deleted = old_rows[pipeline.name].delete(pipeline, plan, schema, encoder, report)
-                self._applied.deleted_rows[pipeline.name] = deleted
-            if any(self._deployment.rebuilds[name].rules for name in old_rows):
-                self._services.correct_alerts()
-            self._applied.withdrawn_alerts = {name: old.withdraw_alerts() for name, old in old_rows.items()}
 
     def _delete_old_view_rows(self, view: PlannedView) -> None:
         from fluvial.operations.apply.views.old_rows import delete_old_view_rows  # loads DuckDB
@@ -662,7 +553,7 @@ class Application:
             return
         if self._plan.notes or "remove" in actions:
             self._services.wait_until_gone(self._restarting_members)
-        if "resolve" in actions and self._plan.notes and self._catalog.pipelines:
+        if "resolve" in actions and self._plan.notes and self._catalog.engine.pipelines:
             # Workers drop the state of a rule. If it were declared again before that, it would not fire again.
             self._services.correct_alerts()
         with cassandra_errors(), connected(s.cassandra, "write") as session:
@@ -686,23 +577,5 @@ class Application:
                 asyncio.run(hand_over_alerts(s.kafka, plan, view.name, self._deployment.generation(view.name), alerts))
         self._services.wait_for_workers(RebuildProgress(s, self._deployment, views))
 
-    def _old_rows(self, step: RebuildUnit, planner: RebuildPlanner, rows: KeyspaceReader) -> OldRows:
-        name, rebuilds = step.name, self._deployment.rebuilds
-        first = rebuilds.get((*step.upstream, name)[0])
-        find_earliest = partial(self._find_earliest, planner, planner.event_topic(step), first.archive if first else "")
-        return OldRows(self._settings, rows, rebuilds[name], self._deployment.generation(name), find_earliest)
-
-    def _find_earliest(self, planner: RebuildPlanner, topic: str, archive: str, enough_ms: int) -> int:
-        """Like `RebuildPlanner.earliest_event_ms`. A new copy also replaces the rows of events that it has moved or dropped."""
-        copies = [copy.name for copy in self._catalog.external_topics() if copy.name == topic]
-        former = [
-            position.history.former_earliest_ms for position in read_positions(self._settings.kafka, copies).values()
-        ]
-        return min([planner.earliest_event_ms(topic, archive, enough_ms), *(ms for ms in former if ms is not None)])
-
     def _report_deleted(self, pipeline: str, deleted: int) -> None:
         self._report(ProgressUpdate("old rows", f"{pipeline}: deleting {deleted:,}"))
-
-    def _planner(self, registry: Registry) -> RebuildPlanner:
-        logs = read_logs(self._settings, self._catalog.plans(self._settings.worker.pipelines))
-        return RebuildPlanner(self._settings, self._catalog, registry, Deployed(self._deployment, logs), None)

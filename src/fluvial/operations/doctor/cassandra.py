@@ -59,7 +59,7 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
                 "quorums cannot be reached", "add nodes, or lower the replication factor",
             )  # fmt: skip
         existing = table_sizes(session, keyspace)
-        present = [p for p in catalog.pipelines if p.table.name in existing]
+        present = [p for p in catalog.engine.pipelines if p.table.name in existing]
         specs = [catalog.results[p.name].spec for p in present]
         specs += [catalog.results[view.name].spec for view in catalog.views if view.name in existing]
         tables = TableDefinitions(session, keyspace)
@@ -79,7 +79,10 @@ def check_readability(session: Any, settings: Settings, catalog: Catalog) -> Ite
     from fluvial.deployment.monitoring.readability import find_read_failure  # loads numba
     from fluvial.sinks.scans import table_lifetimes
 
-    lifetimes = {**table_lifetimes(catalog.pipelines, settings.sink), **{view.name: None for view in catalog.views}}
+    lifetimes = {
+        **table_lifetimes(catalog.engine.pipelines, settings.sink),
+        **{view.name: None for view in catalog.views},
+    }
     for table in describe_tables(session, settings.cassandra.keyspace):
         failure = find_read_failure(session, table, lifetimes[table.name]) if table.name in lifetimes else None
         if failure and failure.is_recoverable:

@@ -6,8 +6,8 @@ from contextlib import suppress
 from uuid import UUID
 
 from fluvial.errors import FluvialError
-from fluvial.operations.erase.topics import upstream_topics
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.lineage import upstream_topics
 
 _INTEGER_TYPES = re.compile("U?(TINYINT|SMALLINT|INTEGER|BIGINT)")
 
@@ -38,8 +38,8 @@ def _list_key_fields(catalog: Catalog) -> set[str]:
     """Return the record keys, and the key fields of pipelines whose events have none."""
     fields = {topic.key for topic in catalog.event_topics.values() if topic.key}
     without_key = {name for name, topic in catalog.event_topics.items() if not topic.key}
-    for pipeline in catalog.pipelines:
-        if without_key.intersection(upstream_topics(catalog, pipeline)):
+    for pipeline in catalog.engine.pipelines:
+        if without_key.intersection(upstream_topics(pipeline, catalog.engine.pipelines)):
             fields.update(pipeline.key)
     return fields
 

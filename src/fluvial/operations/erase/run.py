@@ -33,6 +33,7 @@ from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.registry import open_registry
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
+from fluvial.operations.erase.engine import EraseFacet
 from fluvial.operations.erase.id_fields import as_sql_values, require_id_field
 from fluvial.operations.erase.remaining import (
     UNTIL_COMPACTION,
@@ -46,11 +47,9 @@ from fluvial.operations.erase.remaining import (
     remaining_in_topics,
 )
 from fluvial.operations.erase.tables import ErasedTableRows, ExpectedRows, SubjectTables
-from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics, upstream_topics
+from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics
 from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows
 from fluvial.operations.erase.views.run import ViewErasure
-from fluvial.pipelines.erasure import AggregateErasure
-from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
@@ -62,6 +61,8 @@ from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.log.sources import TopicSource
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.lineage import upstream_topics
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 
@@ -116,7 +117,9 @@ class Erasure:
         self._version_keys: dict[str, list[str]] = defaultdict(list)
         self._searched: dict[str, Mapping[int, tuple[int, int]]] = {}
         self._views = ViewErasure(settings, catalog, self._subject, self._archives, self._stored)
-        self._aggregates = AggregateErasure(settings, catalog, self._subject, self._archives)
+        self._aggregates = catalog.load_facet(EraseFacet).new_aggregate_erasure(
+            settings, catalog, self._subject, self._archives
+        )
         self._has_views = bool(catalog.tables)
 
     def find(self, report: ReportProgress = no_report) -> list[Found]:
@@ -230,7 +233,7 @@ class Erasure:
         cassandra = self._settings.cassandra
         with cassandra_errors(), connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
             tables = SubjectTables(session, self._subject, self._catalog.select_results())
-            lifetime = lifetime_of(ALERTS_TABLE, table_lifetimes(self._catalog.pipelines, self._settings.sink))
+            lifetime = lifetime_of(ALERTS_TABLE, table_lifetimes(self._catalog.engine.pipelines, self._settings.sink))
             if rows := tables.find(describe_table(session, cassandra.keyspace, ALERTS_TABLE), lifetime):
                 tables.delete(rows, rows.newest_ms, self._generation_of(ALERTS_TABLE))
 
@@ -249,7 +252,7 @@ class Erasure:
         with_id = [topic for topic in self._topics if topic.name in self._topics_with_id]
         published_ms = {topic.name: now_ms for topic in with_id if not topic.lookup_field}
         published_ms |= dict.fromkeys(self._topics_of_open_windows(), now_ms + self._longest_open_ms())
-        open_ms = max((pipeline.idle_timeout_ms for pipeline, _ in self._aggregates.columns), default=0)
+        open_ms = self._aggregates.open_ms
         for name in self._aggregates.list_topics():
             if name in self._existing_topics:
                 published_ms[name] = now_ms + open_ms
@@ -280,7 +283,7 @@ class Erasure:
     def _list_checkpoints_of_pipelines(self) -> list[Remaining]:
         """List the checkpoints of pipelines. They keep the names of keys whose records have expired, so they may have the id."""
         topic = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
-        if self._catalog.pipelines:
+        if self._catalog.engine.pipelines:
             return [Remaining(topic, UNTIL_REPROCESSING)]
         has_pipelines = any(
             not name.startswith(TABLE_PREFIX)
@@ -293,7 +296,7 @@ class Erasure:
 
     def repeat_after(self) -> str | None:
         """Return the date after which to erase again, if windows that are open can lead to records that nothing ignores."""
-        result_topics = {pipeline.result_topic for pipeline in self._catalog.pipelines}
+        result_topics = {pipeline.result_topic for pipeline in self._catalog.engine.pipelines}
         result_topics -= {table.topic for view in self._catalog.views for table in view.tables.values()}
         if not self._offsets or result_topics.issuperset(self._topics_of_open_windows()):
             return None
@@ -353,9 +356,9 @@ class Erasure:
     def _add_windows(self, matcher: RecordMatcher, records: RecordColumns) -> None:
         events = matcher.decode(records)
         self._ids_in_use |= matcher.ids_in(events)
-        readers = {pipeline.source: pipeline.event_time for pipeline in self._catalog.pipelines}
+        readers = {pipeline.source: pipeline.event_time for pipeline in self._catalog.engine.pipelines}
         event_topics = {name: topic.event_time for name, topic in self._catalog.event_topics.items()}
-        readers |= {rekey.topic: rekey.event_time for rekey in self._catalog.rekeys}
+        readers |= {rekey.topic: rekey.event_time for rekey in self._catalog.engine.rekeys}
         time_field = (readers | event_topics).get(records.topic, "window_start")
         is_valid = events.ok
         if records.topic in event_topics:
@@ -363,8 +366,8 @@ class Erasure:
             latest_ms = records.timestamp + int(self._settings.worker.max_ahead_seconds * 1000)
             is_valid = is_valid & (events.longs(time_field).values <= latest_ms)
         rows = np.flatnonzero(is_valid)
-        for pipeline in self._catalog.pipelines:
-            topics = {pipeline.result_topic, *upstream_topics(self._catalog, pipeline)}
+        for pipeline in self._catalog.engine.pipelines:
+            topics = {pipeline.result_topic, *upstream_topics(pipeline, self._catalog.engine.pipelines)}
             topics -= set(pipeline.copy_topics[:-1])  # among both sides of a join, the right one lacks the key
             if self._subject.field in pipeline.key and records.topic in topics:
                 offsets = records.offset if records.topic == pipeline.source else None
@@ -372,18 +375,22 @@ class Erasure:
                     offsets = events.longs("source_offset").values
                 self._expected.add(pipeline, events.columns, rows, time_field, offsets)
 
-    def _affected_pipelines(self) -> list[PlannedPipeline]:
+    def _affected_pipelines(self) -> list[PipelineOutline]:
         """Return the pipelines whose rows are computed from records with the id."""
         return [
-            p for p in self._catalog.pipelines if self._topics_with_id.intersection(upstream_topics(self._catalog, p))
+            p
+            for p in self._catalog.engine.pipelines
+            if self._topics_with_id.intersection(upstream_topics(p, self._catalog.engine.pipelines))
         ]
 
     def _topics_of_open_windows(self) -> list[str]:
         """Return the topics to which workers may still publish the id, when its windows close."""
         pipelines = [pipeline for pipeline in self._affected_pipelines() if self._subject.field in pipeline.key]
         topics = {pipeline.result_topic for pipeline in pipelines}
-        topics |= {rekey.topic for rekey in self._catalog.rekeys if rekey.source in topics}
-        has_alerts = any(rule.pipeline == pipeline.name for rule in self._catalog.alerts for pipeline in pipelines)
+        topics |= {rekey.topic for rekey in self._catalog.engine.rekeys if rekey.source in topics}
+        has_alerts = any(
+            rule.pipeline == pipeline.name for rule in self._catalog.engine.alerts for pipeline in pipelines
+        )
         return [
             topic.name
             for topic in self._topics
@@ -392,14 +399,14 @@ class Erasure:
 
     def _longest_open_ms(self) -> int:
         """Return for how long the windows of a key stay open without further events."""
-        keyed = (pipeline for pipeline in self._catalog.pipelines if self._subject.field in pipeline.key)
+        keyed = (pipeline for pipeline in self._catalog.engine.pipelines if self._subject.field in pipeline.key)
         return max((pipeline.idle_timeout_ms for pipeline in keyed), default=0)
 
     # --- Cassandra
 
     def _find_in_tables(self, report: ReportProgress) -> Iterator[Found]:
         cassandra = self._settings.cassandra
-        lifetimes = table_lifetimes(self._catalog.pipelines, self._settings.sink)
+        lifetimes = table_lifetimes(self._catalog.engine.pipelines, self._settings.sink)
         with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
             tables = SubjectTables(session, self._subject, self._catalog.select_results())
             for table in describe_tables(session, cassandra.keyspace):
@@ -424,7 +431,7 @@ class Erasure:
         cassandra = self._settings.cassandra
         windows = {}
         until_ms = max([self._expected.newest_ms, *(rows.newest_ms for rows in self._tables)])
-        result_topics = {pipeline.name: pipeline.result_topic for pipeline in self._catalog.pipelines}
+        result_topics = {pipeline.name: pipeline.result_topic for pipeline in self._catalog.engine.pipelines}
         with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
             tables = SubjectTables(session, self._subject, self._catalog.select_results())
             for rows in self._tables:

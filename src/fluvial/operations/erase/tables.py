@@ -25,11 +25,11 @@ from fluvial.base.query import QueryTable, describe_table, key_text, parse_key
 from fluvial.base.query.table_reader import CqlSelect, read_ahead
 from fluvial.base.query.tables import all_series, catalogues_of
 from fluvial.operations.erase.topics import Subject
-from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.sinks.rows import time_buckets
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, read_around_expired, select_partitions
 from fluvial.sinks.series_catalogue import delete_series
 from fluvial.stream_apps.log.replays import MissingReplaysError, ReplayRecords
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.results import ResultTable
 
 CONCURRENCY = 64
@@ -209,7 +209,7 @@ class ExpectedRows:
 
     def add(
         self,
-        pipeline: PlannedPipeline,
+        pipeline: PipelineOutline,
         columns: Mapping[str, Column],
         rows: I64,
         time_field: str,

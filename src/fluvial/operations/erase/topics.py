@@ -31,10 +31,9 @@ from fluvial.base.formats.division import remove_division_number
 from fluvial.base.formats.record_batches import header_values
 from fluvial.base.query import parse_key
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
-from fluvial.pipelines.operators.alerts.corrections.messages import requests_with_fields
-from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.operations.erase.engine import EraseFacet
 from fluvial.producers.convert.privacy import DELETIONS
-from fluvial.stream_apps.declare.alerts import ROW_HEADER
+from fluvial.stream_apps.declare.alerts import CORRECTION_HEADER, ROW_HEADER
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, RIGHT_PREFIX, SOURCE_SUFFIX
 from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
 from fluvial.stream_apps.plan.results import ResultTable
@@ -129,8 +128,8 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
     record_keys: dict[str, tuple[str | None, ...]] = {
         name: (topic.key,) for name, topic in catalog.event_topics.items()
     }
-    record_keys |= {rekey.topic: rekey.key for rekey in catalog.rekeys}
-    record_keys |= {pipeline.result_topic: pipeline.key for pipeline in catalog.pipelines}
+    record_keys |= {rekey.topic: rekey.key for rekey in catalog.engine.rekeys}
+    record_keys |= {pipeline.result_topic: pipeline.key for pipeline in catalog.engine.pipelines}
     topics: dict[str, SearchedTopic] = {}
     views = {view.result_topic: view for view in catalog.views}
     # The dead letters of a view's own shuffle topic outlast its rebuild.
@@ -157,8 +156,10 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
         elif topic.role == "alerts":
             topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, is_alerts=True)
         elif topic.role == "lookup":
-            lookup = catalog.lookups[topic.schema["name"]]
-            joined_on = {other.event_field for p in catalog.pipelines for other in p.join if other.name == lookup.name}
+            lookup = catalog.engine.lookups[topic.schema["name"]]
+            joined_on = {
+                other.event_field for p in catalog.engine.pipelines for other in p.join if other.name == lookup.name
+            }
             if _id_columns(topic.schema, name := lookup.key if field in joined_on else field):
                 topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, lookup_field=name)
         elif view := views.get(topic.name):
@@ -190,16 +191,6 @@ def _with_field(schema: Mapping[str, Any], name: str, sql_type: str) -> Mapping[
 def _copy_of(name: str, topics: Mapping[str, SearchedTopic]) -> SearchedTopic | None:
     """Return the topic whose external source has these dead letters. They have the record keys of its events."""
     return topics.get(name.removesuffix(SOURCE_SUFFIX + DEAD_LETTER_SUFFIX))
-
-
-def upstream_topics(catalog: Catalog, pipeline: PlannedPipeline) -> Iterator[str]:
-    """Yield the topics from which the rows of a pipeline are computed, back to the events."""
-    yield pipeline.source
-    if pipeline.rekey is not None:
-        producer = next((other for other in catalog.pipelines if other.result_topic == pipeline.rekey.source), None)
-        yield pipeline.rekey.source
-        yield from pipeline.rekey.join.topics if pipeline.rekey.join else ()
-        yield from upstream_topics(catalog, producer) if producer else ()
 
 
 class RecordMatcher:
@@ -289,8 +280,11 @@ class RecordMatcher:
     def _in_alert_requests(self, records: RecordColumns) -> Mask:
         keys = {pipeline.name: pipeline.key for pipeline in self._pipelines}
         offsets = []
-        for offset, request in requests_with_fields(records, np.flatnonzero(records.value.length < 0)):
-            column = dict(zip(keys.get(request.pipeline, ()), request.fields, strict=False)).get(self._subject.field)
+        rows = np.flatnonzero(records.value.length < 0)
+        # Such requests outlast their pipelines, so the catalog does not tell whether the engine is needed.
+        has_requests = len(rows) > 0 and header_values(records, CORRECTION_HEADER) is not None
+        for offset, pipeline, fields in EraseFacet.load().read_alert_requests(records, rows) if has_requests else ():
+            column = dict(zip(keys.get(pipeline, ()), fields, strict=False)).get(self._subject.field)
             if column is not None and has_id(column, self._ids).any():
                 offsets.append(offset)
         return np.isin(records.offset, offsets)

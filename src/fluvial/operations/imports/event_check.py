@@ -7,8 +7,8 @@ import numpy as np
 from fluvial.base.formats.avro.sql_types import RECORD_TIME
 from fluvial.base.formats.columnar.columns import longs
 from fluvial.base.formats.columnar.records import Column, EventColumns, RecordColumns, Spans
-from fluvial.pipelines.operators.selection import find_unusable
 from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.worker.unusable import find_unusable
 from fluvial.stream_apps.worker.validation import AHEAD_OF_TIME
 
 

@@ -21,7 +21,6 @@ from fluvial.base.transport.registry import open_registry
 from fluvial.errors import FluvialError
 from fluvial.operations.imports.event_check import ImportCheck
 from fluvial.operations.imports.horizon_check import HorizonCheck, may_have_horizon
-from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.producers.convert.named_fields import METRIC, SENSOR_ID, VALUE, RowBuilder
 from fluvial.producers.convert.privacy import check_private_fields, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import EventTopic, event_fields
@@ -42,9 +41,11 @@ from fluvial.producers.files.importing import (
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
-from fluvial.producers.ticks import TopicClock, broker_clock, clock_from, completion_ticks, read_newest_timestamp
+from fluvial.producers.ticks import TopicClock, broker_clock, clock_from, read_newest_timestamp
+from fluvial.services.engine import ServicesFacet
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.views.deployment.current_horizons import read_current_horizons
 
 # For the events of a dry run, which are not published.
@@ -115,7 +116,7 @@ async def import_files(
     plan: ImportPlan,
     sources: Sequence[SourceFile],
     *,
-    completing: Sequence[PlannedPipeline] = (),
+    completing: Sequence[PipelineOutline] = (),
     rejected_directory: Path | None = None,
     report: Callable[[FileProgress], None] = lambda _: None,
 ) -> ImportSummary:
@@ -173,7 +174,10 @@ async def import_files(
         ticks = 0
         if completing:
             keys, latest = importer.latest.result()
-            ticks = await importer.complete(completion_ticks(keys, latest, into.topic, completing, partitions, clock()))
+            engine = catalog.load_facet(ServicesFacet)
+            ticks = await importer.complete(
+                engine.plan_completion(keys, latest, into.topic, completing, partitions, clock())
+            )
     notes = [*(shared.notes if shared else ()), *event_notes.finish()]
     notes += await asyncio.to_thread(horizon_check.list_notes) if horizon_check else []
     return ImportSummary(files, ticks, settings.clients.clock() - started, privacy.pseudonyms, notes=notes)
@@ -186,7 +190,7 @@ async def dry_run(
     plan: ImportPlan,
     sources: Sequence[SourceFile],
     *,
-    completing: Sequence[PlannedPipeline] = (),
+    completing: Sequence[PipelineOutline] = (),
     report: Callable[[FileProgress], None] = lambda _: None,
 ) -> ImportSummary:
     """Read all files and return what an import would do. Kafka's clock is used if it answers.
@@ -221,7 +225,7 @@ async def dry_run(
 
 
 def _check_if_ordered(
-    into: EventTopic, plan: ImportPlan, sources: Sequence[SourceFile], completing: Sequence[PlannedPipeline]
+    into: EventTopic, plan: ImportPlan, sources: Sequence[SourceFile], completing: Sequence[PipelineOutline]
 ) -> SharedTimes | None:
     """Check files that can be published in their own order. Return None if they must be sorted, and checked meanwhile."""
     if completing and any(f.name == into.event_time for f in plan.fields):

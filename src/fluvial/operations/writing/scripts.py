@@ -216,7 +216,7 @@ def _refuse_other_name(name: str, table_names: Sequence[str], catalog: Catalog, 
         if view.name.lower() == name.lower():
             sources = " or ".join(view.tables)
             location.refuse(f"{view.name} is a view, whose rows are computed", f"write to what it reads: {sources}")
-    if name.lower() in map(str.lower, catalog.lookups):
+    if name.lower() in map(str.lower, catalog.engine.lookups):
         location.refuse(f"{name} is a lookup", "change it with `fluvial lookups`")
     if catalog.kafka.topic(name) in catalog.event_topics or name.lower() in map(str.lower, catalog.tables):
         location.refuse(f"{name} is not declared by CREATE TABLE", "use `fluvial publish` or `fluvial import`")

@@ -28,6 +28,7 @@ from fluvial.pipelines.declare.alert_rules import AlertRule, Silence, ZScore
 from fluvial.pipelines.operators.alerts.corrections.messages import request_records
 from fluvial.pipelines.operators.alerts.state import series_key
 from fluvial.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_rows
+from fluvial.pipelines.plan.graph import graph_of
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.serving.alerts.stored import read_alerts
 from fluvial.settings import Settings
@@ -100,11 +101,11 @@ def check_alerts(
             raise PipelineError(
                 f"unknown alert rule {name!r}", hint=f"declared rules: {', '.join(sorted(known)) or 'none'}"
             )
-    pipelines = {p.name: p for p in catalog.pipelines}
+    pipelines = {p.name: p for p in graph_of(catalog).pipelines}
     for view in catalog.select_views(",".join(names)):
         if view.declared.alert:
             yield RuleCheck(view.name, left_out="a view; `fluvial audit --recompute` checks its rows")
-    for rule in catalog.alerts:
+    for rule in graph_of(catalog).alerts:
         if names and rule.name not in names:
             continue
         if isinstance(rule.condition, Silence):
@@ -253,7 +254,7 @@ async def request_corrections(settings: Settings, catalog: Catalog, alerts: Sequ
         by_partition[alert.pipeline, alert.partition].append(alert)
     async with open_publisher(settings.kafka) as publisher:
         for (name, partition), group in by_partition.items():
-            pipeline = next(p for p in catalog.pipelines if p.name == name)
+            pipeline = next(p for p in graph_of(catalog).pipelines if p.name == name)
             keys = [parse_key(alert.key) for alert in group]
             rows: dict[str, Column] = {"window_start": longs([alert.window_start for alert in group])}
             rows |= {part: spans_from_strings([key[i] for key in keys]) for i, part in enumerate(pipeline.key)}

@@ -17,14 +17,13 @@ from fluvial.errors import AuditError
 from fluvial.operations.audit.log import AuditReader
 from fluvial.operations.audit.options import AuditSelection
 from fluvial.operations.audit.plain_reading import parse
+from fluvial.operations.audit.results import AuditedRows, ReadView
 from fluvial.pipelines.audit.recompute import Recomputed
 from fluvial.pipelines.oracle.comparison import (
     NODE_LOCAL,
     AuditContext,
     FoundRow,
     Identity,
-    Outcome,
-    RowDifference,
     TableComparison,
     TableReader,
     plain,
@@ -36,16 +35,6 @@ from fluvial.settings import CassandraSettings
 MONTH_MS = 31 * DAY_MS
 NODE_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.2
-
-
-@dataclass(frozen=True, slots=True)
-class ReadView:
-    """From where a table is read. ``host`` None is any node; ``alone`` means that the host cannot forward the read."""
-
-    name: str
-    consistency: int
-    host: Any = None
-    alone: bool = False
 
 
 def views(session: Any, cassandra: CassandraSettings, *, consistency: str, replicas: bool) -> list[ReadView]:
@@ -170,21 +159,9 @@ class AuditedTable:
 
 
 @dataclass(frozen=True, slots=True)
-class AuditedRows:
-    """The result of comparing a table, read as described by ``view``: rows by outcome, and the first differences.
+class ComparedRows(AuditedRows):
+    """``split`` are the windows with events in several partitions that no replay has combined."""
 
-    ``keys`` is the number of sampled keys (None: all). ``generations`` counts rows that are not of the worker's
-    generation. ``split`` are the windows with events in several partitions that no replay has combined.
-    """
-
-    pipeline: str
-    view: ReadView
-    keys: int | None
-    outcomes: Mapping[Outcome, int]
-    generations: Mapping[int, int]
-    cells: int
-    problems: int
-    differences: tuple[RowDifference, ...]
     split: Mapping[Identity, Collection[WindowPart]] = field(default_factory=dict)
 
 
@@ -197,7 +174,7 @@ def compare_table(
     limit: int,
     meter: ProgressMeter,
     selected: Callable[[int | None], bool],
-) -> AuditedRows:
+) -> ComparedRows:
     """Read a table and compare it with the recomputed rows.
 
     Rows are skipped if they are not expected and their source partition is not ``selected``.
@@ -214,7 +191,7 @@ def compare_table(
         if (selected(found.columns["source_partition"]) or comparison.expects(identity)) and table.owns(identity):
             comparison.row(found)
     comparison.finish(table.owns)
-    return AuditedRows(
+    return ComparedRows(
         recomputed.pipeline.name,
         view,
         None if recomputed.sample is None else len(recomputed.sample),

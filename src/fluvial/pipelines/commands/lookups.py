@@ -129,10 +129,10 @@ def set_(
     Example: fluvial lookups set meters flat-2 building=south --valid-from 2026-03-30
     """
     from fluvial.cli.import_ import parse_pairs
-    from fluvial.pipelines.lookups import LookupsError
     from fluvial.pipelines.lookups.new_versions import parse_version
     from fluvial.pipelines.lookups.preparation import version_privacy
     from fluvial.pipelines.lookups.versions import effective_versions, valid_at
+    from fluvial.stream_apps.plan.lookups import LookupsError
 
     settings, catalog, lookup = _find(name)
     texts, time_ms = parse_pairs("FIELD=VALUE", fields), _milliseconds(valid_from)
@@ -214,10 +214,11 @@ def history(
 
 
 def _find(name: str) -> "tuple[Settings, Catalog, Lookup]":
-    from fluvial.pipelines.lookups import find_lookup
+    from fluvial.pipelines.plan.graph import graph_of
+    from fluvial.stream_apps.plan.lookups import find_lookup
 
     settings, catalog = settings_and_catalog()
-    return settings, catalog, find_lookup(catalog, name)
+    return settings, catalog, find_lookup(graph_of(catalog).lookups, name)
 
 
 def _milliseconds(text: str) -> int:
@@ -243,7 +244,7 @@ def _read_history(settings: "Settings", catalog: "Catalog", lookup: "Lookup", ke
 
 
 def _require_versions(stored: "pa.Table", lookup: "Lookup", key: str | None) -> None:
-    from fluvial.pipelines.lookups import LookupsError
+    from fluvial.stream_apps.plan.lookups import LookupsError
 
     if key is not None and not len(stored):
         raise LookupsError(

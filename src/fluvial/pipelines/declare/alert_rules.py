@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from fluvial.base.formats.durations import HOUR_MS, Duration, convert_durations
 from fluvial.base.formats.parsing.arguments import CheckedArguments, invalid_argument, require_type
 from fluvial.errors import PipelineError
+from fluvial.stream_apps.declare import opaque
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -131,7 +132,7 @@ Condition = Threshold | RateOfChange | ZScore | Silence
 
 
 @dataclass(frozen=True, slots=True)
-class AlertRule(metaclass=CheckedArguments):
+class AlertRule(opaque.AlertRule, metaclass=CheckedArguments):
     """An alert rule: ``condition`` on ``column`` in the final rows of the pipeline named ``pipeline``.
 
     ``where`` selects keys by pairs of a key field and a pattern (``*``, ``?`` and ``[…]`` as in a shell). The ``raise_after``-th

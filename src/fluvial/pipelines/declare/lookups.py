@@ -8,6 +8,7 @@ from typing import Literal, get_args
 from fluvial.base.formats.parsing.arguments import CheckedArguments, invalid_argument
 from fluvial.errors import PipelineError
 from fluvial.pipelines.declare.functions import FIELD_NAME
+from fluvial.stream_apps.declare import opaque
 from fluvial.stream_apps.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.stream_apps.declare.topics import LOOKUP_PREFIX
 
@@ -30,7 +31,7 @@ class _Fields(dict[str, LookupType]):
 
 
 @dataclass(frozen=True, slots=True)
-class Lookup(metaclass=CheckedArguments):
+class Lookup(opaque.Lookup, metaclass=CheckedArguments):
     """A table such as a device registry or a price list, in which each key has versions that are valid from a time on.
 
     ``Pipeline(join=…)`` adds the fields of the version that is valid at an event's time. Without one, they are null.
@@ -96,11 +97,6 @@ class Lookup(metaclass=CheckedArguments):
         """Return its name, the field on which it is joined, and its fields."""
         fields = ", ".join(f"{name} {kind}" for name, kind in self.fields.items())
         return f"{self.name} on {self.event_field} ({fields})"
-
-
-def starts_topic(group: str) -> str:
-    """Return the topic in which a worker group records how many versions each pipeline has known at its start."""
-    return f"{group}.lookup-starts"
 
 
 def _check_field_name(name: object, what: str) -> None:

@@ -18,6 +18,7 @@ from fluvial.pipelines.declare.functions import FIELD_NAME, Computed, EventFunct
 from fluvial.pipelines.declare.joins import Join
 from fluvial.pipelines.declare.lookups import Lookup
 from fluvial.pipelines.declare.tables import DerivedTable, derive_table, fit_table
+from fluvial.stream_apps.declare import opaque
 from fluvial.stream_apps.declare.defaults import (
     DEFAULT_TRUE,
     NO_EFFECT_ON_STATE,
@@ -127,7 +128,7 @@ class Rekey(metaclass=CheckedArguments):
 
 
 @dataclass(frozen=True, slots=True)
-class Pipeline(metaclass=CheckedArguments):
+class Pipeline(opaque.Pipeline, metaclass=CheckedArguments):
     """Aggregates the events of ``source`` by ``key`` and ``window`` into ``table``. Durations are kept as milliseconds.
 
     Attributes:

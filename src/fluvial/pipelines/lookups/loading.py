@@ -11,11 +11,11 @@ from fluvial.base.formats.avro.schema import SchemaSource
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.control import ControlTopic
 from fluvial.base.transport.deployment import DeploymentRecord
-from fluvial.pipelines.declare.lookups import starts_topic
 from fluvial.pipelines.lookups.log import LookupLog
 from fluvial.pipelines.operators.lookup.enrichment import Lookups
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.declare.topics import starts_topic
 
 
 def load_lookups(kafka: KafkaSettings, schemas: SchemaSource, pipelines: Sequence[PlannedPipeline]) -> Lookups:

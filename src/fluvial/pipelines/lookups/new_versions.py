@@ -9,7 +9,6 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.records import Column, Spans
 from fluvial.base.formats.parsing.timestamps import iso
 from fluvial.pipelines.declare.lookups import DELETED, VALID_FROM, VALID_TO, Lookup
-from fluvial.pipelines.lookups import LookupsError
 from fluvial.pipelines.lookups.preparation import complete_versions, version_fields
 from fluvial.pipelines.lookups.versions import equals_previous, sort_versions, to_arrow
 from fluvial.producers.convert.privacy import PrivacyRules
@@ -20,6 +19,7 @@ from fluvial.producers.files.events import build_events
 from fluvial.producers.files.import_plan import ImportPlan, ImportRequest, plan_import
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import Chunk, SourceFile, list_names
+from fluvial.stream_apps.plan.lookups import LookupsError
 
 # Columns that say where a version is from. No field of a lookup has two underscores.
 _FILE, _LINE = "__file", "__line"

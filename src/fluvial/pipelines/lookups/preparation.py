@@ -11,6 +11,7 @@ from fluvial.base.formats.columnar.keys import as_key_text
 from fluvial.base.formats.columnar.records import EARLIEST_MS, Column, Doubles, Longs, Spans, is_null
 from fluvial.base.formats.columnar.strings import joined
 from fluvial.pipelines.declare.lookups import DELETED, VALID_FROM, Lookup
+from fluvial.pipelines.plan.graph import graph_of
 from fluvial.pipelines.plan.row_schemas import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, pseudonym_keys
 from fluvial.producers.event_topics import EventField, event_fields
@@ -62,7 +63,9 @@ def new_record_keys(count: int) -> Spans:
 def private_field(gateway: GatewaySettings, catalog: Catalog, lookup: Lookup) -> str | None:
     """Return the field on which a lookup is joined, if ``gateway.pseudonyms`` replaces it in events."""
     private = {place.strip().rpartition(":")[2] for place in gateway.pseudonyms.split(",")}
-    joined_on = [other.event_field for p in catalog.pipelines for other in p.join if other.name == lookup.name]
+    joined_on = [
+        other.event_field for p in graph_of(catalog).pipelines for other in p.join if other.name == lookup.name
+    ]
     return next((name for name in (*joined_on, lookup.key) if name in private and lookup.key_type == "string"), None)
 
 

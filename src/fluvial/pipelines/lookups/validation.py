@@ -9,6 +9,7 @@ from fluvial.base.formats.columnar.records import Column, Spans
 from fluvial.base.transport.registry import Registry
 from fluvial.pipelines.declare.lookups import VALID_FROM, Lookup
 from fluvial.pipelines.lookups.preparation import complete_versions, new_record_keys, version_fields, version_privacy
+from fluvial.pipelines.plan.graph import graph_of
 from fluvial.pipelines.plan.row_schemas import version_schema
 from fluvial.producers.convert.objects import ObjectReader
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
@@ -78,7 +79,7 @@ def version_validators(settings: Settings, catalog: Catalog, registry: Registry)
         SchemaError: a schema is not registered, because `fluvial init` was not run.
     """
     validators: dict[str, EventValidator] = {}
-    for lookup in catalog.lookups.values():
+    for lookup in graph_of(catalog).lookups.values():
         topic = settings.kafka.topic(lookup.topic)
         schema_id = registry.schema_id(f"{topic}-value", version_schema(lookup))
         privacy = version_privacy(settings.gateway, catalog, lookup)

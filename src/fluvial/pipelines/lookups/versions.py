@@ -10,10 +10,11 @@ from fluvial.base.formats.columnar.arrow_columns import column_to_arrow
 from fluvial.base.formats.columnar.records import Column, Mask
 from fluvial.base.transport.registry import open_registry
 from fluvial.pipelines.declare.lookups import DELETED, STORED_AT, VALID_FROM, VALID_TO, Lookup
-from fluvial.pipelines.lookups import find_lookup
 from fluvial.pipelines.lookups.log import LookupLog, StoredVersions
+from fluvial.pipelines.plan.graph import graph_of
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.lookups import find_lookup
 
 TIME = pa.timestamp("ms", tz="UTC")
 _TYPES = {"string": pa.string(), "long": pa.int64(), "double": pa.float64(), "boolean": pa.bool_()}
@@ -34,7 +35,7 @@ def read_versions(settings: Settings, catalog: Catalog, name: str) -> pa.Table:
         LookupsError: there is no such lookup.
         ProvisioningError, TransportError: its topic is missing, or a server does not answer.
     """
-    lookup = find_lookup(catalog, name)
+    lookup = find_lookup(graph_of(catalog).lookups, name)
     return effective_versions(lookup, read_history(settings, lookup))
 
 

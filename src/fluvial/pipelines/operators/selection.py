@@ -5,14 +5,15 @@ from dataclasses import replace
 import numpy as np
 
 from fluvial.base.compiling import kernel
-from fluvial.base.formats.columnar.records import I64, U8, Doubles, EventColumns, RecordColumns, RowError, is_null
+from fluvial.base.formats.columnar.records import I64, U8, Doubles, RecordColumns, is_null
 from fluvial.base.formats.record_batches import GENERATION_HEADER, null_value_longs
 from fluvial.pipelines.operators.functions import apply_functions
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.plan.steps import CopyStep
+from fluvial.pipelines.plan.topics import pipelines_in
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, PARTITION_TICK, StageBatch, take_batch
-from fluvial.stream_apps.worker.validation import Rejection, validate_records
+from fluvial.stream_apps.worker.validation import Rejection
 
 
 class Selection:
@@ -53,35 +54,6 @@ class Selection:
         return replace(batch, kind=kind)
 
 
-def find_unusable(
-    records: RecordColumns, events: EventColumns, plan: TopicPlan, *, max_ahead_ms: int, upstream_partitions: int
-) -> list[RowError]:
-    """Return an error for each record that is invalid for every reader of a topic, ascending.
-
-    Raises:
-        PipelineError: a function of a pipeline fails.
-    """
-    batch, errors = validate_records(
-        records, events, plan, max_ahead_ms=max_ahead_ms, upstream_partitions=upstream_partitions
-    )
-    selections = [step.rekey.selection for step in plan.steps if isinstance(step, CopyStep) and not step.rekey.join]
-    readers = [*plan.pipelines, *(p for p in selections if p is not None and p.explode is None)]
-    if len(readers) < len(plan.steps):
-        return errors
-    reasons: dict[int, Rejection] | None = None
-    for pipeline in reversed(readers):
-        rejections = reject_invalid_events(pipeline, apply_functions(pipeline, batch))[1]
-        own = {offset: rejection for rejection in rejections for offset in rejection.offsets.tolist()}
-        reasons = own if reasons is None else {offset: own[offset] for offset in own.keys() & reasons.keys()}
-        if not reasons:
-            break
-    for offset, reason in (reasons or {}).items():
-        errors.append(
-            RowError(int(np.searchsorted(records.offset, offset)), "validate", reason.error_type, reason.message)
-        )
-    return sorted(errors, key=lambda error: error.row)
-
-
 @kernel
 def _mark_repeated(origin: I64, newest: I64, kind: U8) -> None:
     for i in range(len(kind)):
@@ -116,3 +88,19 @@ def reject_invalid_events(pipeline: PlannedPipeline, batch: StageBatch) -> tuple
     if rejections:
         batch = take_batch(batch, np.flatnonzero(is_unchecked | (batch.kind != EVENT)))
     return batch, rejections
+
+
+def find_rejected_by_all(plan: TopicPlan, batch: StageBatch) -> dict[int, Rejection]:
+    """See `WorkerFacet`."""
+    selections = [step.rekey.selection for step in plan.steps if isinstance(step, CopyStep) and not step.rekey.join]
+    readers = [*pipelines_in(plan), *(p for p in selections if p is not None and p.explode is None)]
+    if len(readers) < len(plan.steps):
+        return {}
+    reasons: dict[int, Rejection] | None = None
+    for pipeline in reversed(readers):
+        rejections = reject_invalid_events(pipeline, apply_functions(pipeline, batch))[1]
+        own = {offset: rejection for rejection in rejections for offset in rejection.offsets.tolist()}
+        reasons = own if reasons is None else {offset: own[offset] for offset in own.keys() & reasons.keys()}
+        if not reasons:
+            break
+    return reasons or {}

@@ -7,8 +7,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from operator import itemgetter
-from typing import Any, Literal
+from typing import Any
 
+from fluvial.operations.audit.differences import Kind, Outcome, RowDifference
 from fluvial.pipelines.declare.windows import Latest, Session
 from fluvial.pipelines.oracle.oracle import OpenWindow, Row
 from fluvial.pipelines.oracle.recompute import Recompute, Values
@@ -21,12 +22,6 @@ EXPIRY_TOLERANCE_MS = 60_000
 
 # A row's pipeline key and its window's start.
 Identity = tuple[Values, int]
-Kind = Literal["cell", "write timestamp", "expiry", "missing", "not expected", "stale", "split"]
-Outcome = Literal[
-    "equal", "different", "missing", "not expected", "not settled", "preview of a session", "replayed",
-    "of an older generation", "older than the log", "expired", "dead-lettered by the sink", "erased", "repaired",
-    "deleted by a repair", "preview of a rollup", "awaiting a repair",
-]  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,19 +31,6 @@ class FoundRow:
     columns: Mapping[str, Any]
     written: Mapping[str, int | None]
     expires_ms: int | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class RowDifference:
-    """One difference, in a cell (``column``) or in a whole row."""
-
-    table: str
-    key: tuple[tuple[str, Any], ...]
-    window_start: int
-    kind: Kind
-    column: str | None
-    found: Any
-    wanted: Any
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from fluvial.pipelines.declare.functions import EventFunction
 from fluvial.pipelines.declare.pipelines import Pipeline, Rekey
 from fluvial.stream_apps.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.stream_apps.declare.topics import REPARTITION_SUFFIX, RIGHT_PREFIX, Topic
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +132,11 @@ class PlannedRekey(Rekey):
         return self.origin.event_time if isinstance(self.origin, Topic) else "window_start"
 
     @property
+    def announces_generation(self) -> bool:
+        """Whether its ticks have the generation of their writer, as the copies of a repartition do."""
+        return self.selection is not None
+
+    @property
     def join_input(self) -> Self:
         """What writes its source, if it has a ``join``. Its ``fields`` are those of neither side."""
         assert self.join is not None
@@ -178,6 +184,20 @@ class PlannedPipeline(Pipeline):
     def stream_join(self) -> PlannedJoin | None:
         """The join whose events it reads."""
         return self.rekey.join if self.rekey is not None else None
+
+    @property
+    def joined_topics(self) -> tuple[str, ...]:
+        """The left and the right topic of its `stream_join`, if it has one."""
+        return self.stream_join.topics if self.stream_join else ()
+
+    @property
+    def label_fields(self) -> frozenset[str]:
+        """The fields by which it groups, counts or joins events."""
+        names = {*self.key, self.distinct, self.top}
+        names.update(lookup.event_field or lookup.key for lookup in self.join)
+        if self.stream_join is not None:
+            names.update(self.stream_join.left.on, self.stream_join.right.on)
+        return frozenset(filter(None, names))
 
     @property
     def copy_topics(self) -> tuple[str, ...]:
@@ -235,3 +255,9 @@ class PlannedPipeline(Pipeline):
 
 def _read_arguments(declared: Pipeline | Rekey) -> dict[str, Any]:
     return {argument.name: getattr(declared, argument.name) for argument in dataclasses.fields(declared)}
+
+
+def as_planned(outline: PipelineOutline) -> PlannedPipeline:
+    """Return the pipeline that shared code has passed on."""
+    assert isinstance(outline, PlannedPipeline)
+    return outline

@@ -5,13 +5,11 @@ that key, because another one would move events to partitions that do not have t
 must not change it. So where the pipelines disagree, those count that have been deployed without a repartition.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from fluvial.pipelines.declare.pipelines import Pipeline
-
-# Returns whether `fluvial init` has created a pipeline without a repartition; None if that cannot be found out.
-IsDeployed = Callable[[Pipeline], bool | None]
+from fluvial.stream_apps.plan.drafts import IsDeployed
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,9 +7,9 @@ from fluvial.base.formats.columnar.records import I64, Column, EventColumns, Lon
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms
 from fluvial.base.formats.table_comments import OWN_NAMES
-from fluvial.pipelines.plan.lineage import event_topics_of, lineage
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.plan.cql_types import cql_type
+from fluvial.stream_apps.plan.lineage import event_topics_of, lineage
 from fluvial.stream_apps.plan.results import ResultTable, TableSpec
 
 

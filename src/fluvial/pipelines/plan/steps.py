@@ -6,6 +6,7 @@ from functools import cached_property
 from fluvial.pipelines.declare.alert_rules import AlertRule
 from fluvial.pipelines.plan.descriptions import describe_pipeline
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.steps import Step
 
 
@@ -28,6 +29,10 @@ class WindowStep(Step):
     @property
     def output_topics(self) -> tuple[str, ...]:
         return (self.pipeline.result_topic,)
+
+    @property
+    def windowed_pipeline(self) -> PipelineOutline:
+        return self.pipeline
 
     @property
     def exclusive_names(self) -> tuple[str, ...]:
@@ -67,6 +72,10 @@ class AlertStep(Step):
     def owner(self) -> str:
         return self.rule.pipeline
 
+    @property
+    def rule_names(self) -> tuple[str, ...]:
+        return (self.rule.name,)
+
 
 @dataclass(frozen=True)
 class CopyStep(Step):
@@ -85,6 +94,10 @@ class CopyStep(Step):
     @property
     def output_topics(self) -> tuple[str, ...]:
         return (self.rekey.topic,)
+
+    @property
+    def rekeyed_topics(self) -> tuple[str, ...]:
+        return self.output_topics
 
 
 class CopyRowsStep(CopyStep):
@@ -116,4 +129,18 @@ class JoinStep(CopyEventsStep):
     """Joins the copies of both sides, and publishes the joined events for ``pipeline``."""
 
     operator = "fluvial.pipelines.operators.join.operator:JoinOperator"
+    joins_sides = True
     pipeline: PlannedPipeline
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineWorkload:
+    """The pipelines that a worker runs, and all alert rules: the input of the passes that place steps."""
+
+    pipelines: tuple[PlannedPipeline, ...]
+    rules: tuple[AlertRule, ...]
+
+    @property
+    def rekeys(self) -> tuple[PlannedRekey, ...]:
+        """What writes the sources of its pipelines, each once."""
+        return tuple({pipeline.source: pipeline.rekey for pipeline in self.pipelines if pipeline.rekey}.values())

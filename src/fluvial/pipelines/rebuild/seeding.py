@@ -16,6 +16,7 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.pipelines.lookups.loading import load_started_lookups
 from fluvial.pipelines.plan.steps import JoinInputStep
+from fluvial.pipelines.plan.topics import pipelines_in
 from fluvial.services.encoders import topic_encoders
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic, seed_name
@@ -63,7 +64,7 @@ class Seeding:
             self._partitions,
             deployed.deployment,
             erased_for_rebuilds=read_erased(settings.kafka, [topic]),
-            lookups=load_started_lookups(settings, registry, self._plan.pipelines, deployed.deployment),
+            lookups=load_started_lookups(settings, registry, pipelines_in(self._plan), deployed.deployment),
             passed=PassedRanges(settings.kafka),
         )
 

@@ -3,9 +3,9 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from fluvial.pipelines.plan.lineage import lineage
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.plan.steps import reader_of
+from fluvial.stream_apps.plan.lineage import lineage
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +31,16 @@ class RebuildUnit:
     def input_topics(self) -> tuple[str, ...]:
         """All topics that workers read for it."""
         return (self.input_topic, self.right_topic) if self.right_topic else (self.input_topic,)
+
+    def list_operators(self) -> list[tuple[str, str]]:
+        """Return the names of its operators, each with the topic that it reads."""
+        declared = self.declared
+        if not isinstance(declared, PlannedPipeline):
+            return [(f"rekey:{self.name}", self.input_topic)]
+        topics = declared.copy_topics
+        copying = [(f"rekey:{topics[0]}", topic) for topic in self.input_topics] if topics else []
+        joining = [(f"rekey:{topics[1]}", topics[0])] if declared.stream_join else []
+        return [*copying, *joining, (self.name, declared.source)]
 
 
 def plan_steps(pipelines: Sequence[PlannedPipeline]) -> dict[str, RebuildUnit]:

@@ -16,6 +16,7 @@ from fluvial.pipelines.operators.copy.repartition import copy_events, copy_previ
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.pipelines.plan.steps import reader_of
+from fluvial.pipelines.plan.topics import forwards_in
 from fluvial.pipelines.repair.protocol import Correction, EventCorrection
 from fluvial.pipelines.repair.versions import RETRACTION
 from fluvial.stream_apps.plan.plans import TopicPlan
@@ -78,7 +79,7 @@ class CorrectionEncoder:
             yield from self._encode_versions(correction.rekey, correction.events, is_copied, correction.constant_fields)
             return
         pipeline = correction.pipeline
-        for rekey in self.plan.forwards.get(pipeline.name, ()):
+        for rekey in forwards_in(self.plan).get(pipeline.name, ()):
             rows = _as_events(pipeline, correction.rows)
             deleted = _as_events(pipeline, correction.deleted)
             yield from self._encode_versions(rekey, rows, rows.events.longs("final").values == 1, set(pipeline.key))

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator
 
 from fluvial.base.formats.columnar.records import RecordColumns, before_offset
-from fluvial.pipelines.repair.protocol import Correction, EventCorrection, Outcome
+from fluvial.pipelines.repair.protocol import Correction, EventCorrection, Outcome, repairs_in
 from fluvial.pipelines.repair.slices import Offsets, Read, Requests, Surroundings, resume
 from fluvial.stream_apps.worker.stage import PartitionStage
 
@@ -15,7 +15,7 @@ def run_repairs(
     stage: PartitionStage, surroundings: Surroundings, read: ReadOffsets
 ) -> Iterator[Correction | EventCorrection]:
     """Yield the corrections of a stage until no repair is due. Each counts as published when the next one is asked for."""
-    for repairs in stage.repairs.values():
+    for repairs in repairs_in(stage).values():
         while (job := repairs.take_job()) is not None:
             outcome = answer_requests(repairs.recompute(job, stage, surroundings), read)
             yield from outcome.corrections

@@ -23,6 +23,7 @@ from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.repair.index import TimeIndex
 from fluvial.pipelines.repair.slices import Requests, Surroundings
 from fluvial.stream_apps.worker.operators.batch import StageBatch
+from fluvial.stream_apps.worker.operators.protocol import Operator
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.worker.stage import PartitionStage
@@ -144,3 +145,26 @@ class Repairs(Protocol):
 
     def settle(self, job: Job, outcome: Outcome) -> None:
         """Finish the last job. Called between batches, after Kafka has acknowledged all its corrections."""
+
+
+class RepairedOperator(Operator):
+    """An operator whose published rows can become outdated.
+
+    Attributes:
+        repairs: its invalidations: the keys and times whose published rows later records have made outdated. `process` adds
+            to them, and the repair service recomputes them from the log. None if `process` leaves no row outdated.
+    """
+
+    repairs: Repairs | None = None
+
+    def count_corrections(self) -> dict[str, int] | None:
+        return None if self.repairs is None else self.repairs.counts
+
+
+def repairs_in(stage: "PartitionStage") -> dict[str, Repairs]:
+    """Return the invalidations of the operators that have any, by the owner of their step."""
+    return {
+        branch.step.owner: branch.head.repairs
+        for branch in stage.branches
+        if isinstance(branch.head, RepairedOperator) and branch.head.repairs is not None
+    }

@@ -16,7 +16,7 @@ from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.errors import FluvialError, PublishError
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.repair.corrections import CorrectionEncoder, Encoded
-from fluvial.pipelines.repair.protocol import Correction, Job, Outcome
+from fluvial.pipelines.repair.protocol import Correction, Job, Outcome, repairs_in
 from fluvial.pipelines.repair.queue import MOST_ENTRIES_PER_JOB
 from fluvial.pipelines.repair.shared_reads import share_reads
 from fluvial.pipelines.repair.slices import DecodingCache, Offsets, Read, Surroundings, resume
@@ -133,7 +133,7 @@ class RepairService:
 
     def wake_for(self, stage: PartitionStage) -> None:
         """Start the repairs that are due in a stage. Call it whenever the stage has changed."""
-        if any(repairs.due for name, repairs in stage.repairs.items() if name not in self._busy_pipelines):
+        if any(repairs.due for name, repairs in repairs_in(stage).items() if name not in self._busy_pipelines):
             self._may_have_work.set()
 
     async def repair_all(self) -> None:
@@ -201,7 +201,7 @@ class RepairService:
         started = self._host.clock()
         failure = None
         for partition in partitions:
-            repairs = partition.stage.repairs[name]
+            repairs = repairs_in(partition.stage)[name]
             try:
                 await self._repair([name], partition)
                 if repairs.finds_keys_first and repairs.due:  # the first job may only have found the keys
@@ -227,7 +227,7 @@ class RepairService:
             current = _Pass(partition, {}, self._host.clock())
             async with partition.lock:
                 for name in names:
-                    if (job := await asyncio.to_thread(stage.repairs[name].take_job)) is not None:
+                    if (job := await asyncio.to_thread(repairs_in(stage)[name].take_job)) is not None:
                         current.jobs[name] = job
             if not current.jobs or not self._is_assigned(partition):
                 return
@@ -248,7 +248,7 @@ class RepairService:
                 corrected_rows.append(correction)
         failpoints.hit("worker.between-repair-and-settle")
         async with partition.lock:
-            stage.repairs[name].settle(job, outcome)
+            repairs_in(stage)[name].settle(job, outcome)
             partition.has_new_repairs = True
             self._host.settled(partition.stage, corrected_rows)
         self.jobs += 1
@@ -262,7 +262,9 @@ class RepairService:
         for name, job in current.jobs.items():
             # After the job was taken: a replay that starts later has all of its events.
             surroundings = await self._source.surroundings(job.pipeline, stage.partition)
-            recomputations.append(stage.repairs[name].recompute(job, stage, replace(surroundings, decoding=decoding)))
+            recomputations.append(
+                repairs_in(stage)[name].recompute(job, stage, replace(surroundings, decoding=decoding))
+            )
         requests = share_reads(recomputations)
         while not isinstance(step := await self._compute(current, resume, requests), list):
             if not isinstance(step, Read):
@@ -317,7 +319,7 @@ class RepairService:
 def _due_pipelines(stage: PartitionStage, least_entries: int) -> list[str]:
     return [
         name
-        for name, repairs in stage.repairs.items()
+        for name, repairs in repairs_in(stage).items()
         # Part of the late events would replace a correction of the former generation that has all of them.
         if repairs.due >= least_entries and not stage.rebuilds.is_rereading(name, repairs.next_offset)
     ]

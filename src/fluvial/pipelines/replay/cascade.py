@@ -12,6 +12,7 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.pipelines.plan.topics import plan_only, rules_in
 from fluvial.pipelines.repair.corrections import CorrectionEncoder, Encoded
 from fluvial.pipelines.repair.protocol import Correction
 from fluvial.pipelines.replay.ranges import ALL_PARTITIONS
@@ -35,7 +36,7 @@ def new_encoder(
     Raises:
         SchemaError, ProvisioningError, TransportError: a schema or topic is missing, or a server does not answer.
     """
-    plan = plan.for_pipeline(pipeline, readers, plan.alerts.get(pipeline.name, ()))
+    plan = plan_only(plan, pipeline, readers, rules_in(plan).get(pipeline.name, ()))
     rekeyed = plan.rekeyed_topics
     schemas = {topic: catalog.schema_of(topic) for topic in (pipeline.result_topic, *rekeyed)}
     encoders = {

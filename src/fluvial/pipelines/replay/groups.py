@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from fluvial.pipelines.operators.windows.forgetting import ForgettingOffsets
 from fluvial.pipelines.operators.windows.operator import exported_states
+from fluvial.pipelines.plan.topics import forwards_in
 from fluvial.pipelines.replay.drivers.base import Driver
 from fluvial.pipelines.replay.drivers.choice import new_driver
 from fluvial.pipelines.replay.drivers.task import ReplayTask
@@ -45,7 +46,7 @@ def new_drivers(
             partition=source_partition,
             upstream_partitions=upstream_partitions,
             first_offset=0 if plan.accepts_gaps else max(plan.stretches[partition][0] for partition in partitions),
-            exported=exported_states(plan.topic.forwards.get(plan.pipeline.name, ())),
+            exported=exported_states(forwards_in(plan.topic).get(plan.pipeline.name, ())),
             forgetting=forgetting,
         )
 

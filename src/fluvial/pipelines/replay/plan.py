@@ -10,13 +10,15 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.query.table_scan import WindowRange
 from fluvial.errors import PipelineError
 from fluvial.pipelines.plan.fingerprints import digest_of
+from fluvial.pipelines.plan.graph import graph_of, plan_topics, select_planned
 from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.plan.topics import pipelines_in
 from fluvial.pipelines.replay.ranges import Lateness, event_times, overlapping_windows
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.replays import ReplayError
 from fluvial.stream_apps.log.sources import LogExtent
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.plans import TopicPlan, plan_topics
+from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.version import __version__
 
 
@@ -80,13 +82,13 @@ def pipeline_and_topic(settings: Settings, catalog: Catalog, name: str) -> tuple
             hint=f"`fluvial audit {name} --recompute` checks its rows, `fluvial apply --rebuild {name}` computes them again. "
             "To add history, or to replay events into a table, see docs/backfills.md",
         )
-    by_name = {p.name: p for p in catalog.pipelines}
+    by_name = {p.name: p for p in graph_of(catalog).pipelines}
     if name not in by_name:
         raise PipelineError(f"unknown pipeline {name!r}", hint=f"declared pipelines: {', '.join(sorted(by_name))}")
     pipeline = by_name[name]
-    of_worker = catalog.select(settings.worker.pipelines)
-    pipelines = of_worker if pipeline in of_worker else catalog.select(name)
-    return pipeline, plan_topics(pipelines, catalog.alerts)[pipeline.source]
+    of_worker = select_planned(catalog, settings.worker.pipelines)
+    pipelines = of_worker if pipeline in of_worker else select_planned(catalog, name)
+    return pipeline, plan_topics(pipelines, graph_of(catalog).alerts)[pipeline.source]
 
 
 def earliest_timestamp(settings: Settings, topic: TopicPlan, pipeline: PlannedPipeline, span: WindowRange) -> int:
@@ -157,7 +159,7 @@ def fingerprint(plan: ReplayPlan) -> str:
 
 
 def _lookback_ms(settings: Settings, topic: TopicPlan, pipeline: PlannedPipeline) -> int:
-    completed = [p for p in topic.pipelines if p.closed_by == "import"]
+    completed = [p for p in pipelines_in(topic) if p.closed_by == "import"]
     longest = max(min(p.window.length_ms, DAY_MS) + p.lateness_ms for p in (*completed, pipeline))
     return int(settings.worker.max_ahead_seconds * 1000) + longest
 

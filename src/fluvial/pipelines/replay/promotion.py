@@ -15,6 +15,7 @@ from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
 from fluvial.pipelines.operators.windows.operator import exported_states
 from fluvial.pipelines.plan.steps import reader_of
+from fluvial.pipelines.plan.topics import forwards_in
 from fluvial.pipelines.repair.protocol import Correction
 from fluvial.pipelines.replay.arrow_rows import as_columns, deletion_columns
 from fluvial.pipelines.replay.cascade import Cascade, new_encoder
@@ -66,7 +67,7 @@ async def promote_rows(
         ReplayError: the table has rows of a higher generation than the settings, written by a worker.
     """
     pipeline, plan = pipeline_and_topic(settings, catalog, compared.table.name)
-    readers = plan.forwards.get(pipeline.name, ())
+    readers = forwards_in(plan).get(pipeline.name, ())
     reached = [rekey for rekey in readers if not exported_states([rekey])]
     if not pipeline.window.becomes_final:
         raise ReplayError(

@@ -22,6 +22,7 @@ from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.paths import local_path, object_url
 from fluvial.pipelines.operators.lookup.enrichment import Enrichment
+from fluvial.pipelines.plan.topics import forwards_in
 from fluvial.pipelines.repair.erased import erased_for
 from fluvial.pipelines.replay.cascade import Cascade, new_encoder
 from fluvial.pipelines.replay.drivers.task import ReplayCounts
@@ -328,7 +329,7 @@ class ReplayRun:
             session: Any = await asyncio.to_thread(connect, settings.cassandra, "write")
             stack.callback(close, session)
             return await asyncio.to_thread(SideTable, settings, pipeline, session, self._side)
-        readers = self._topic.forwards.get(pipeline.name, ())
+        readers = forwards_in(self._topic).get(pipeline.name, ())
         encoder = await asyncio.to_thread(
             new_encoder, settings, self._catalog, registry, self._topic, pipeline, readers
         )

@@ -3,11 +3,13 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary
 
 from fluvial.base.transport.admin import RIGHTS_HINT
 from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import PublishError
+from fluvial.pipelines.operators.windows.silent_keys import SilentKeys
 from fluvial.stream_apps.worker.partition_state import PartitionState
 
 log = logging.getLogger(__name__)
@@ -26,11 +28,19 @@ class TickPublisher:
     publisher: Callable[[], Awaitable[Publisher]]
     clock: Callable[[], float]
     _not_before: float = 0.0
+    _silent_keys: WeakKeyDictionary[PartitionState, SilentKeys] = field(default_factory=WeakKeyDictionary)
+
+    def silent_keys_of(self, state: PartitionState) -> SilentKeys:
+        """Return what finds the ticks for the present stage of a partition."""
+        keys = self._silent_keys.get(state)
+        if keys is None or keys.stage is not state.stage:
+            keys = self._silent_keys[state] = SilentKeys(state.stage)
+        return keys
 
     async def close_silent_keys(self, state: PartitionState) -> None:
         """Publish the ticks that are due in a live partition."""
         if not state.stage.is_backlog and self.clock() >= self._not_before:
-            keys = state.silent_keys
+            keys = self.silent_keys_of(state)
             await self.publish(state, lambda: keys.closing_ticks(self.silence_ms) + keys.overtaken_ticks())
 
     async def publish(self, state: PartitionState, find_ticks: Callable[[], list[ProducerRecord]]) -> bool:

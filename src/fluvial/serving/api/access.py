@@ -9,12 +9,12 @@ from typing import Any
 from fluvial.base.query import key_text
 from fluvial.base.web.access_log import log_user
 from fluvial.base.web.keys import Grant, RateLimiter, raw_permission
-from fluvial.pipelines.plan.lineage import event_topic_of, lineage
 from fluvial.serving.alerts.stored import TABLE as ALERTS
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.sql import Permissions
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.lineage import event_topic_of, lineage
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 MAX_CREDENTIAL_LENGTH = 1_024
@@ -255,11 +255,11 @@ def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
     # Each step towards such a table must keep the id in its key.
     id_by_pipeline = {
         p.name: own
-        for p in catalog.pipelines
-        if (own := ids.get(event_topic_of(p, catalog.pipelines)))
-        and all(own[0] in step.key for step in lineage(p, catalog.pipelines))
+        for p in catalog.engine.pipelines
+        if (own := ids.get(event_topic_of(p, catalog.engine.pipelines)))
+        and all(own[0] in step.key for step in lineage(p, catalog.engine.pipelines))
     }
-    tables = [(id_by_pipeline.get(p.name), p.table) for p in catalog.pipelines]
+    tables = [(id_by_pipeline.get(p.name), p.table) for p in catalog.engine.pipelines]
     tables.append((ids.get(catalog.kafka.topic(READINGS_TOPIC)), readings_target(0).table))
     views = {view.name for view in catalog.views if _is_by_id(view, ids)}
     stored = {
@@ -269,5 +269,5 @@ def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
     }
     return SeriesById(
         tables=frozenset(table.name for own, table in tables if own == table.partition_key[:1]) | views | stored,
-        alerts=frozenset(p.name for p in catalog.pipelines if id_by_pipeline.get(p.name) == p.key[:1]) | views,
+        alerts=frozenset(p.name for p in catalog.engine.pipelines if id_by_pipeline.get(p.name) == p.key[:1]) | views,
     )

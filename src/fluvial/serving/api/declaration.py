@@ -4,13 +4,17 @@ from pydantic import BaseModel, Field
 
 from fluvial.base.query.read_statement import format_read_statement
 from fluvial.base.web.keys import raw_permission
-from fluvial.pipelines.shipped import DECLARATION as SHIPPED
-from fluvial.pipelines.shipped import SENSOR_LATEST
 from fluvial.serving.api.access import ReadAccess, series_by_id
-from fluvial.serving.api.declared_graph import GraphNode, describe_graph
-from fluvial.serving.api.declared_tables import RAW_READINGS, DeclaredTable, describe_declared_tables
+from fluvial.serving.api.declared_graph import describe_graph
+from fluvial.serving.api.declared_tables import RAW_READINGS, DeclaredTable
+from fluvial.serving.api.engine import ApiFacet
+from fluvial.serving.api.graph_nodes import GraphNode
 from fluvial.settings import Settings
+from fluvial.stream_apps.declare.topics import SHIPPED_TABLES
 from fluvial.stream_apps.plan.graph import Catalog
+
+# The shipped pipeline with the latest of the raw readings.
+_LATEST_READINGS = "sensor_latest"
 
 
 class DeclaredView(BaseModel):
@@ -72,16 +76,15 @@ class DeclarationAnswer(BaseModel):
 
 def describe_declaration(settings: Settings, catalog: Catalog) -> DeclarationAnswer:
     """Describe the pipelines of ``worker.pipelines``; those of the user come before the shipped ones."""
-    shipped = {pipeline.name for pipeline in SHIPPED.pipelines}
-    pipelines = sorted(catalog.select(settings.worker.pipelines), key=lambda pipeline: pipeline.name in shipped)
+    pipelines = sorted(catalog.select(settings.worker.pipelines), key=lambda pipeline: pipeline.name in SHIPPED_TABLES)
     names = {pipeline.name for pipeline in pipelines}
-    tables = describe_declared_tables(pipelines, series_by_id(catalog, "").tables)
+    tables = catalog.load_facet(ApiFacet).describe_tables(pipelines, series_by_id(catalog, "").tables)
     views = catalog.select_views(settings.worker.pipelines)
     stored_tables = catalog.select_tables(settings.worker.pipelines)
     graph = describe_graph(catalog, pipelines, views, stored_tables)
     if settings.sink.raw_readings:
         tables.append(
-            RAW_READINGS.model_copy(update={"latest": SENSOR_LATEST.name if SENSOR_LATEST.name in names else None})
+            RAW_READINGS.model_copy(update={"latest": _LATEST_READINGS if _LATEST_READINGS in names else None})
         )
     return DeclarationAnswer(
         tables=tables,

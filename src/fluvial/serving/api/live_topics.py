@@ -29,10 +29,10 @@ from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.reading import LogReader, open_log_reader
 from fluvial.errors import TransportError
-from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.outlines import PipelineOutline
 
 WAIT_SECONDS = 1.0
 PARTITION_BYTES = 1 << 20
@@ -45,7 +45,7 @@ class ResultTopics:
         self._kafka = kafka
         self._catalog = catalog
         self._schemas = schemas
-        self._pipelines = {p.table.name: p for p in catalog.pipelines}
+        self._pipelines = {p.table.name: p for p in catalog.engine.pipelines}
         self._views = {view.name: view for view in catalog.views}
 
     def tables(self) -> Mapping[str, tuple[str, ...]]:
@@ -192,7 +192,7 @@ def _list_view_rows(
 class LiveRowEncoder(_Encoder):
     """Encodes the rows of a pipeline."""
 
-    def __init__(self, pipeline: PlannedPipeline, schema: Mapping[str, Any], decoder: Decoder) -> None:
+    def __init__(self, pipeline: PipelineOutline, schema: Mapping[str, Any], decoder: Decoder) -> None:
         super().__init__(decoder)
         self._fields = {f["name"]: f["type"] for f in schema["fields"]}
         self._key = pipeline.table.partition_key

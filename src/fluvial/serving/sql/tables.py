@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 from fluvial.base.query import QueryTable
 from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.web.keys import raw_permission
-from fluvial.pipelines.declare.lookups import Lookup
 from fluvial.serving.sql.archives import ArchivedEvents, ArchivedResults, may_be_archived
+from fluvial.serving.sql.engine import SqlFacet
 from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import SeriesList
-from fluvial.serving.sql.sources import Source, WholeTable
+from fluvial.serving.sql.sources import Source
 from fluvial.serving.sql.store import Store
 from fluvial.serving.sql.views.saved_readers import LazyViewReader
 from fluvial.settings import Settings
@@ -85,7 +85,7 @@ def find_tables(
         QueryError: the keyspace does not exist.
     """
     stored = store.tables()
-    pipelines = {pipeline.table.name: pipeline for pipeline in catalog.pipelines}
+    pipelines = {pipeline.table.name: pipeline for pipeline in catalog.engine.pipelines}
     tables = {SERIES: QueryableTable(partial(SeriesList, store, stored), None)}
     for table in stored:
         if isinstance(table, ViewQueryTable):
@@ -100,8 +100,8 @@ def find_tables(
             archived = partial(ArchivedResults, location, pipeline.result_topic, result())
             is_listed = cache(partial(may_be_archived, location, pipeline.result_topic))
             tables.setdefault(f"archived_{table.name.lower()}", QueryableTable(archived, table.name, is_listed))
-    for name, lookup in catalog.lookups.items():
-        tables.setdefault(name.lower(), QueryableTable(partial(_lookup_table, settings, catalog, lookup), name))
+    for name, source in catalog.load_facet(SqlFacet).list_lookups(settings, catalog).items():
+        tables.setdefault(name.lower(), QueryableTable(source, name))
     if location := settings.sql.events_archive:
         for full_name, topic in catalog.event_topics.items():
             name = "events_" + re.sub(r"\W", "_", full_name.removeprefix(settings.kafka.topic_prefix)).lower()
@@ -122,12 +122,3 @@ def _view_tables(
         is_listed = cache(partial(may_be_archived, location, topic))
         tables[f"archived_{table.name.lower()}"] = QueryableTable(archived, table.name, is_listed)
     return tables
-
-
-def _lookup_table(settings: Settings, catalog: Catalog, lookup: Lookup) -> Source:
-    from fluvial.pipelines.lookups.versions import (  # loads the clients of Kafka and the registry
-        read_versions,
-        versions_schema,
-    )
-
-    return WholeTable(versions_schema(lookup), partial(read_versions, settings, catalog, lookup.name))

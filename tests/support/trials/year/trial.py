@@ -26,10 +26,11 @@ from fluvial.settings import Settings, WorkerSettings
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
-from support.deployment import configured, separate_deployment
+from support.deployment import separate_deployment
 from support.metrics_port import free_port
 from support.programs import FLUVIAL
 from support.servers import drop_keyspace
+from support.settings import configured
 from support.trials.ceilings import MB, Usage
 from support.trials.convergence import MAX_SHOWN, Size
 from support.trials.long_trial import LongTrial

@@ -117,7 +117,7 @@ def described(catalog: Catalog, *more: Any) -> dict[str, QueryTable]:
             clustering_key=columns(clustering, types),
         )
 
-    specs = [table_spec(p, catalog.schema_of(p.result_topic)) for p in catalog.pipelines]
+    specs = [table_spec(p, catalog.schema_of(p.result_topic)) for p in catalog.engine.pipelines]
     made = [table(s.name, dict(s.columns), s.partition_key, [n for n, _ in s.clustering], s.note) for s in specs]
     made += [table(*m) for m in more]
     space = SimpleNamespace(tables={t.name: t for t in made})
@@ -150,7 +150,7 @@ def test_only_tables_of_pipelines_have_aggregates() -> None:
         ("measured", foreign, ("id", "day"), ("at",)),
         ("sensor_minute_fixed", dict(side.columns), side.partition_key, ("window_start",)),
     )
-    for p in catalog.pipelines:
+    for p in catalog.engine.pipelines:
         assert set(found[p.name].aggregates) == set(p.aggregates) & set(AGGREGATES) - {"top"}
     assert found["sensor_minute_fixed"].aggregates == found["sensor_minute"].aggregates
     assert found["measured"].aggregates == ()

@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 
 from fluvial import Calendar, Hopping, Increase, Session, Topic, Tumbling
 from fluvial.base.transport.deployment import Horizon
-from fluvial.deployment.changes.reach import Cut, cut_of_history, cut_of_rows, horizon_of
+from fluvial.deployment.changes.reach import Cut, cut_of_history
 from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.rebuild.horizons import cut_of_rows, horizon_of
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 READINGS = Topic("readings", event="fluvial.iot.SensorReading", key="sensor_id")

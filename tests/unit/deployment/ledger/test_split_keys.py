@@ -10,15 +10,9 @@ from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.deployment.ledger.partitioners import crc32_partition, explain_placement, fnv1a_partition
-from fluvial.deployment.ledger.split_keys import (
-    KeyOverlap,
-    ReplayScope,
-    SplitPipeline,
-    SplitTopic,
-    assess_damage,
-    split_pipeline,
-)
+from fluvial.deployment.ledger.split_topics import SplitPipeline, SplitTopic
 from fluvial.operations.audit.options import WindowStarts
+from fluvial.pipelines.audit.split_keys import KeyOverlap, ReplayScope, assess_damage, split_pipeline
 from fluvial.pipelines.declare.windows import Session, Tumbling
 from fluvial.pipelines.oracle.comparison import OFFSET_BITS, AuditContext, FoundRow, TableComparison
 from fluvial.pipelines.oracle.oracle import Record

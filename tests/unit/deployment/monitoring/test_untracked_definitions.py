@@ -32,9 +32,9 @@ def declare(key, condition):
 
 
 def list_digests(catalog):
-    [pipeline] = catalog.pipelines
-    windows = pipeline_fingerprint(pipeline, upstream_partitions=2 if catalog.rekeys else 0)
-    return [windows.digest, *(rekey_fingerprint(rekey).digest for rekey in catalog.rekeys)]
+    [pipeline] = catalog.engine.pipelines
+    windows = pipeline_fingerprint(pipeline, upstream_partitions=2 if catalog.engine.rekeys else 0)
+    return [windows.digest, *(rekey_fingerprint(rekey).digest for rekey in catalog.engine.rekeys)]
 
 
 def find(catalog, stored_digests):

@@ -8,9 +8,8 @@ import pytest
 
 from fluvial.cli.audit import _audit_as_json, _audit_as_text, difference
 from fluvial.deployment.ledger.balance import AuditedLine, LedgerLine, LogAccount, SideTopicCount
-from fluvial.operations.audit.auditor import Audit
-from fluvial.pipelines.audit.tables import AuditedRows, ReadView
-from fluvial.pipelines.oracle.comparison import Kind, RowDifference
+from fluvial.operations.audit.differences import Kind, RowDifference
+from fluvial.operations.audit.results import Audit, AuditedRows, ReadView
 
 MINUTE = 1_772_366_400_000  # 2026-03-01T12:00:00Z
 

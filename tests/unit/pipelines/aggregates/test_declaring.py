@@ -58,7 +58,7 @@ def test_columns_have_the_types_of_their_results(tmp_path: Path) -> None:
         "usual": Top("sky", 3),
     }
     catalog = catalog_of(tmp_path, pipeline_of(aggregates))
-    [pipeline] = catalog.pipelines
+    [pipeline] = catalog.engine.pipelines
     columns = table_spec(pipeline, catalog.schema_of(pipeline.result_topic)).columns
     assert list(columns.items())[3:11] == [
         ("n", "bigint"),
@@ -121,9 +121,9 @@ def test_adding_a_rollup_changes_nothing_of_its_source(tmp_path: Path) -> None:
     source = pipeline_of({"a": Mean("total")})
     rollup = pipeline_of({"a": Mean("a")}, source=source, window=Tumbling(5_000), table="rollup")
     alone, both = catalog_of(tmp_path, source), catalog_of(tmp_path, source, rollup)
-    assert alone.pipelines[0] == both.pipelines[0]
+    assert alone.engine.pipelines[0] == both.engine.pipelines[0]
     assert alone.schema_of(source.result_topic) == both.schema_of(source.result_topic)
-    fingerprints = [pipeline_fingerprint(c.pipelines[0], 0, c.rekeys).digest for c in (alone, both)]
+    fingerprints = [pipeline_fingerprint(c.engine.pipelines[0], 0, c.engine.rekeys).digest for c in (alone, both)]
     assert fingerprints[0] == fingerprints[1]
 
 
@@ -148,7 +148,7 @@ def test_an_event_with_nan_is_a_dead_letter_and_one_with_null_is_not(tmp_path: P
 def test_alert_rules_accept_optional_numbers_but_no_texts(tmp_path: Path) -> None:
     pipeline = pipeline_of({"high": Max("total"), "sky": Last("sky")})
     rule = AlertRule("high", "tested", Threshold(above=1), column="high")
-    assert catalog_of(tmp_path, pipeline, alerts=rule).alerts == (rule,)
+    assert catalog_of(tmp_path, pipeline, alerts=rule).engine.alerts == (rule,)
     with pytest.raises(PipelineError, match="no numeric column 'sky'"):
         catalog_of(tmp_path, pipeline, alerts=replace(rule, column="sky"))
 
@@ -251,7 +251,7 @@ def test_new_combination_needs_no_compilation_and_new_code_says_that_it_does(tmp
         from pathlib import Path
         from fluvial import *
         from fluvial import testing
-        from fluvial.services.warm_up import compile_built_in_aggregates
+        from fluvial.pipelines.tasks.warm_up import compile_built_in_aggregates
         from numba.core.event import install_recorder
 
         def run(aggregates):

@@ -87,9 +87,9 @@ def test_doubtful_fields_get_a_warning() -> None:
 
 
 def test_series_fields_need_no_rebuild() -> None:
-    [stated] = plan(Increase("value", series_fields="tariff")).pipelines
+    [stated] = plan(Increase("value", series_fields="tariff")).engine.pipelines
 
-    assert describe_pipeline(stated) == describe_pipeline(plan(Increase("value")).pipelines[0])
+    assert describe_pipeline(stated) == describe_pipeline(plan(Increase("value")).engine.pipelines[0])
 
 
 @pytest.mark.parametrize(("names", "message"), [("tarif", "series_fields of used.*tarif"), (1, "series_fields is 1")])

@@ -44,7 +44,7 @@ def test_division_by_zero_is_null_and_keeps_the_row_in_rollups() -> None:
 def test_time_weighted_means_may_be_averaged_across_keys_but_not_over_time() -> None:
     hours = Pipeline(READINGS, key="meter", window=HOUR, aggregates={"held": TimeWeightedMean("amount")}, table="hours")
     fleet = Pipeline(hours, key=(), window=HOUR, aggregates={"held": Mean("held")}, table="fleet")
-    assert len(Catalog([declaration(hours, fleet)]).pipelines) == 2
+    assert len(Catalog([declaration(hours, fleet)]).engine.pipelines) == 2
     with pytest.raises(PipelineError, match="mean of the time-weighted means of hours"):
         Catalog([declaration(hours, replace(fleet, window=DAY, idle_timeout_ms=3 * DAY.size_ms))])
 

@@ -13,7 +13,8 @@ from fluvial.errors import PipelineError, SchemaError
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing import run
 from support.meters import DISTINCT_READINGS, END, MINUTE, READINGS, as_table, declaration, readings
-from support.sql import differences, query, table_sql
+from support.pipeline_sql import table_sql
+from support.sql import differences, query
 
 WINDOWS = (
     *(Tumbling(minutes * MINUTE) for minutes in (1, 7, 30, 60, 1440)),

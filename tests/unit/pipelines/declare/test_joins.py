@@ -6,10 +6,11 @@ from datetime import timedelta
 import pytest
 
 from fluvial import Count, Declaration, Join, Latest, Rekey, Sum
-from fluvial.deployment.changes.reach import Cut, horizon_of
+from fluvial.deployment.changes.reach import Cut
 from fluvial.errors import FluvialError
 from fluvial.operations.erase.topics import searched_topics
 from fluvial.pipelines.plan.descriptions import declaration_digest
+from fluvial.pipelines.rebuild.horizons import horizon_of
 from fluvial.pipelines.rebuild.steps import plan_steps
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -56,7 +57,7 @@ def test_both_sides_are_copied_to_a_topic_of_the_pipeline():
     assert plans["x.trade.orders"].rekeyed_topics == plans["x.trade.payments"].rekeyed_topics == (both,)
     assert plans[both].upstream_partitions({"x.trade.orders": 2, "x.trade.payments": 5}) == 7
     assert {both, f"{both}.late", f"{both}.dead-letter"} <= {topic.name for topic in catalog.topics}
-    assert plan_steps(catalog.pipelines)["store_hour"].input_topics == ("x.trade.orders", "x.trade.payments")
+    assert plan_steps(catalog.engine.pipelines)["store_hour"].input_topics == ("x.trade.orders", "x.trade.payments")
 
 
 def test_without_functions_only_the_fields_that_are_read_are_copied():
@@ -75,7 +76,7 @@ def test_the_state_survives_a_new_field_but_not_another_join():
     def digest(join=PAID, schemas=SCHEMAS, **arguments):
         aggregates = {"n": Count(where=STORE_HOUR.aggregates["unpaid"].where)}
         return declaration_digest(
-            plan(over_join("t", source=join, aggregates=aggregates, **arguments), schemas).pipelines[0]
+            plan(over_join("t", source=join, aggregates=aggregates, **arguments), schemas).engine.pipelines[0]
         )
 
     assert digest(schemas=[with_field(schema, "note") for schema in SCHEMAS]) == digest()
@@ -101,5 +102,5 @@ def test_fields_that_no_pipeline_can_read_are_left_out():
 
 
 def test_a_rebuild_keeps_the_rows_whose_earlier_matches_were_deleted():
-    [pipeline] = plan(over_join("t", source=replace(PAID, before=2 * HOUR))).pipelines
+    [pipeline] = plan(over_join("t", source=replace(PAID, before=2 * HOUR))).engine.pipelines
     assert horizon_of(pipeline, Cut(0, 0, 0)).complete_from == 3 * HOUR

@@ -161,7 +161,7 @@ def plan_rollup(inner: Window, outer: Window) -> Catalog:
     ids=repr,
 )
 def test_rollup_of_nested_windows_is_accepted(inner: Window, outer: Window) -> None:
-    assert {p.name for p in plan_rollup(inner, outer).pipelines} == {"inner", "outer"}
+    assert {p.name for p in plan_rollup(inner, outer).engine.pipelines} == {"inner", "outer"}
 
 
 @pytest.mark.parametrize(
@@ -200,4 +200,4 @@ def test_declared_rekey_may_read_any_windows() -> None:
     source = pipeline(Hopping(HOUR_MS, 5 * MINUTE_MS))
     rekey = Rekey(source, "counts", "test.Count", ("sensor_id", "window_start"), "sensor_id")
     reader = replace(pipeline(Tumbling(7 * MINUTE_MS), "counts", "outer"), upstream=(rekey,))
-    assert len(Catalog([Declaration(reader)]).pipelines) == 2
+    assert len(Catalog([Declaration(reader)]).engine.pipelines) == 2

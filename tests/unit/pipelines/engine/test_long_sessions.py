@@ -62,7 +62,7 @@ def plan(**options: Any) -> PlannedPipeline:
         table=Table("visits", ("sensor_id", "metric")),
         **options,
     )
-    return Catalog([Declaration((pipeline,))]).pipelines[0]
+    return Catalog([Declaration((pipeline,))]).engine.pipelines[0]
 
 
 def reading(sensor: str, time_ms: int, value: float) -> dict[str, Any]:

@@ -22,7 +22,7 @@ def joining(**options: Any) -> Pipeline:
 
 
 def planned(**options: Any) -> Pipeline:
-    return Catalog([declare(joining(**options))]).pipelines[0]
+    return Catalog([declare(joining(**options))]).engine.pipelines[0]
 
 
 @pytest.mark.parametrize(

@@ -19,13 +19,14 @@ from fluvial.pipelines.declare.alert_rules import AlertRule, RateOfChange, Thres
 from fluvial.pipelines.declare.pipelines import Pipeline
 from fluvial.pipelines.operators.alerts.corrections import evaluation
 from fluvial.pipelines.operators.alerts.corrections.evaluation import CorrectionJob, compute_answers
-from fluvial.pipelines.operators.alerts.corrections.messages import HEADER, message_record, request_records
-from fluvial.pipelines.operators.alerts.corrections.service import alert_operators, pending_corrections
+from fluvial.pipelines.operators.alerts.corrections.messages import message_record, request_records
+from fluvial.pipelines.operators.alerts.corrections.service import alert_operators
 from fluvial.pipelines.operators.windows import forgetting
 from fluvial.pipelines.operators.windows.in_stage import aggregations_of
 from fluvial.pipelines.oracle.alerts import AlertRow, changes_of_rows
 from fluvial.pipelines.shipped import SENSOR_HOUR
 from fluvial.pipelines.testing.alert_history import MemoryHistory
+from fluvial.stream_apps.declare.alerts import CORRECTION_HEADER
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.testing.memory import ANY_TIME_MS
@@ -101,10 +102,10 @@ class Partition:
         before = len(self.published)
         self.process()
         for _ in range(20):
-            if pending_corrections(self.stage):
+            if self.stage.count_open_requests():
                 self.append(self.answer(self.take_job()))
                 self.process()
-        assert not pending_corrections(self.stage)
+        assert not self.stage.count_open_requests()
         return [((a["window_start"] - START) // HOUR_MS, a["state"]) for a in self.published[before:]]
 
     def assert_alerts_follow_from_rows(self) -> None:
@@ -161,7 +162,7 @@ def test_alerts_converge_for_any_order_of_rows_corrections_answers_and_restarts(
             hour = max(closed) - 12 * rng.choice([0, 0, 1, 2, 5, 30])
             corrected = sensor if pipeline.time == "key" else rng.choice("abcd")
             partition.correct(corrected, hour, rng.choice([None, *values]))
-        elif step < 0.82 and pending_corrections(partition.stage):
+        elif step < 0.82 and partition.stage.count_open_requests():
             jobs.append(partition.take_job())
         elif step < 0.89 and jobs:
             answers.append(partition.answer(rng.choice(jobs[-2:])))
@@ -228,9 +229,9 @@ def test_requests_with_long_keys_fit_into_records() -> None:
     rows = {"sensor_id": spans_from_strings(names), "metric": spans_from_strings(["t"] * len(names))}
     rows["window_start"] = longs([START] * len(names))
     partition.append(request_records(partition.stage.plan, partition.pipeline, partition=0, generation=0, rows=rows))
-    assert max(len(dict(record.headers)[HEADER]) for record in partition.log) < 250_000
+    assert max(len(dict(record.headers)[CORRECTION_HEADER]) for record in partition.log) < 250_000
     partition.process()
-    assert pending_corrections(partition.stage) == len(names)
+    assert partition.stage.count_open_requests() == len(names)
 
 
 @pytest.mark.parametrize("time", ["key", "partition"])
@@ -241,7 +242,7 @@ def test_erasure_finds_the_requests_that_have_an_id(time: str) -> None:
         partition.correct(sensor, 1, 45.0)
     catalog = partition.stages.deployment.catalog
     [topic] = [topic for topic in searched_topics(catalog, "sensor_id") if topic.name == TOPIC]
-    matcher = RecordMatcher(topic, Subject("sensor_id", frozenset("t")), catalog.pipelines, StaticSchemas({}))
+    matcher = RecordMatcher(topic, Subject("sensor_id", frozenset("t")), catalog.engine.pipelines, StaticSchemas({}))
     assert matcher.in_records(fetch(partition.stage, partition.log)).tolist() == [False, False, True]
 
 
@@ -265,7 +266,7 @@ def test_rows_that_close_while_an_answer_is_computed_need_no_second_answer() -> 
     partition.send("a", 2, 41.0)
     partition.append(answer)
     partition.process()
-    assert pending_corrections(partition.stage) == 0
+    assert partition.stage.count_open_requests() == 0
     partition.assert_alerts_follow_from_rows()
 
 
@@ -300,6 +301,6 @@ def test_messages_of_other_generations_and_invalid_ones_are_ignored(caplog: pyte
     partition = partition_with([20, 20])
     partition.correct("a", 1, 45.0, generation=1)
     for content in (b"", b"[]", b"\xff", json.dumps({"version": 1, "generation": 0, "rule": "hot"}).encode()):
-        partition.log.append(tick(0)._replace(headers=(*tick(0).headers, (HEADER, content))))
+        partition.log.append(tick(0)._replace(headers=(*tick(0).headers, (CORRECTION_HEADER, content))))
     assert partition.settle() == []
     assert caplog.text.count("ignoring the invalid header") == 4

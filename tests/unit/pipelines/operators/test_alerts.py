@@ -21,12 +21,12 @@ from fluvial.pipelines.operators.alerts.operator import Columns, Origin, RowRule
 from fluvial.pipelines.operators.alerts.state import series_key
 from fluvial.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_rows
 from fluvial.pipelines.oracle.oracle import run
+from fluvial.pipelines.plan.graph import plan_topics
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.shipped import DECLARATION
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.plans import plan_topics
 from fluvial.stream_apps.worker.stage import PartitionStage
 from support import large_stages
 from support.alert_rules import bounded, changes_of, evaluate, row_rules, silence_records, z_scores

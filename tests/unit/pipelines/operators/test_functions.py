@@ -17,11 +17,11 @@ from fluvial.errors import CheckpointError, PipelineError, SchemaError
 from fluvial.pipelines.operators import functions
 from fluvial.pipelines.operators.functions import apply_functions
 from fluvial.pipelines.oracle.oracle import Record, run
+from fluvial.pipelines.plan.graph import plan_topics
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.plan.result_table import table_spec
 from fluvial.pipelines.plan.row_schemas import result_schema
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.plan.plans import plan_topics
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.stream_apps.worker.stage import PartitionStage

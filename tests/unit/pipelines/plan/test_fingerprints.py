@@ -81,7 +81,7 @@ def test_checkpoints_of_released_versions_match_a_pipeline_with_a_function() -> 
         Table("own", ("sensor_id",)),
         where=lambda events: events["event_time"] > OPENING.hour,
     )
-    assert pipeline_fingerprint(Catalog([Declaration(declared)]).pipelines[0], 0).matches("3ead4584e4a11398")
+    assert pipeline_fingerprint(Catalog([Declaration(declared)]).engine.pipelines[0], 0).matches("3ead4584e4a11398")
 
 
 def test_defaults_and_tables_are_not_part_of_a_fingerprint() -> None:

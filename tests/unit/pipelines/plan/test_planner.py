@@ -82,7 +82,7 @@ def test_rollups_become_final_although_partitions_have_no_events():
 
 def test_a_topic_without_a_record_key_is_always_repartitioned():
     pipeline = replace(SHORT, source=replace(READINGS, key=None, identity=("meter", "sequence")))
-    assert Catalog([declaration(pipeline)]).pipelines[0].is_repartitioned
+    assert Catalog([declaration(pipeline)]).engine.pipelines[0].is_repartitioned
     assert_equals_sql(pipeline)
 
 
@@ -90,7 +90,7 @@ def test_a_rekey_needs_no_pipeline_on_its_source_and_every_reader_knows_its_upst
     first = Pipeline("by-site", key="site", window=HOUR, identity="meter", upstream=BY_SITE, table="first")
     second = replace(first, upstream=(), table="second")
     catalog = Catalog([declaration(first, second)])
-    assert [(p.time, p.rekey.topic) for p in catalog.pipelines] == [("partition", "by-site")] * 2
+    assert [(p.time, p.rekey.topic) for p in catalog.engine.pipelines] == [("partition", "by-site")] * 2
     assert catalog.plans()["by-site"].upstream == READINGS.name
     assert_equals_sql(second, others=[first])
 
@@ -159,8 +159,8 @@ def test_an_added_pipeline_changes_neither_the_record_key_nor_the_other_pipeline
     before = Catalog([shipped.DECLARATION], kafka)
     after = Catalog([shipped.DECLARATION, Declaration(added)], kafka, is_deployed=lambda p: p.name != added.name)
     assert event_topic(after, "iot.readings") == event_topic(before, "iot.readings")
-    assert after.pipelines[:-1] == before.pipelines
-    assert after.pipelines[-1].source == f"{prefix}fluvial.site_hour.repartition"
+    assert after.engine.pipelines[:-1] == before.engine.pipelines
+    assert after.engine.pipelines[-1].source == f"{prefix}fluvial.site_hour.repartition"
     assert series_by_id(after, "") == series_by_id(before, "")
     assert after.notices == ()
 
@@ -168,7 +168,7 @@ def test_an_added_pipeline_changes_neither_the_record_key_nor_the_other_pipeline
 def test_a_deployment_keeps_the_record_key_that_a_pipeline_has_changed_and_says_so():
     catalog = Catalog([shipped.DECLARATION, Declaration(WITHOUT_TOPIC)], is_deployed=lambda _: True)
     assert event_topic(catalog, "iot.readings").key == "metric"
-    assert not any(p.is_repartitioned for p in catalog.pipelines if p.name.startswith(("sensor_", "site_")))
+    assert not any(p.is_repartitioned for p in catalog.engine.pipelines if p.name.startswith(("sensor_", "site_")))
     assert "iot.readings is metric instead of sensor_id, because the key of pipeline site_hour" in catalog.notices[0]
 
 

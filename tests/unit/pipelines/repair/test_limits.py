@@ -166,7 +166,7 @@ class ShortConsumption(Increase):
 
 @pytest.mark.parametrize(("kind", "is_long"), [(Increase, False), (Consumption, True), (ShortConsumption, False)])
 def test_an_aggregate_says_whether_its_repair_needs_baselines(kind: type[Increase], is_long: bool) -> None:
-    (pipeline,) = Catalog([Declaration(replace(HOURS, aggregates={"n": kind("value")}))]).pipelines
+    (pipeline,) = Catalog([Declaration(replace(HOURS, aggregates={"n": kind("value")}))]).engine.pipelines
     assert has_long_memory(pipeline) == is_long
 
 

@@ -15,6 +15,7 @@ from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.base.transport.messages import columns_of
 from fluvial.errors import PublishError, TransportError
 from fluvial.pipelines.repair import service
+from fluvial.pipelines.repair.protocol import repairs_in
 from fluvial.pipelines.repair.service import RepairHost, RepairService
 from fluvial.pipelines.repair.slices import Surroundings
 from fluvial.stream_apps.declare.topics import READINGS
@@ -61,7 +62,7 @@ class Host:
 
     @property
     def pending(self) -> int:
-        return self.stage.repairs["hours"].pending
+        return repairs_in(self.stage)["hours"].pending
 
     async def surroundings(self, pipeline: Pipeline, partition: int) -> Surroundings:
         return Surroundings([(0, 3)])
@@ -138,7 +139,7 @@ async def test_the_job_of_a_revoked_partition_is_left_to_its_next_owner(host: Ho
 async def test_an_endless_repair_does_not_hold_up_another_pipeline(host: Host) -> None:
     busy = Host(pipelines=(HOURS, replace(HOURS, table="others")), empty_batches=10**9)
     await run_until(busy, lambda: busy.service.jobs)
-    assert sorted(repairs.pending for repairs in busy.stage.repairs.values()) == [0, 1]
+    assert sorted(repairs.pending for repairs in repairs_in(busy.stage).values()) == [0, 1]
 
 
 @pytest.mark.parametrize(("end_offset", "pending"), [(3, 0), (4, 1)])

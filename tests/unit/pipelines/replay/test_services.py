@@ -235,7 +235,7 @@ def test_spool_assigns_rows_to_the_only_partition_of_their_key() -> None:
     def recomputed(*keys: str) -> Any:
         return ReplayedRows({}, spans_from_strings(keys), ReplayCounts())
 
-    with closing(RowSpool(CATALOG.pipelines[0])) as spool:
+    with closing(RowSpool(CATALOG.engine.pipelines[0])) as spool:
         spool.add_present(pa.table({"sensor_id": list("cxa"), "metric": ["m"] * 3}))
         for partition, keys in enumerate([("a|m", "b|m"), (), ("c|m",)]):
             spool.add_recomputed(partition, recomputed(*keys))

@@ -15,10 +15,10 @@ from fluvial.services.feed import table_validators
 from fluvial.settings import GatewaySettings, load_settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing import run
-from support.deployment import configured
 from support.feeds import MemoryCursors, deletions, published
 from support.gateway_ingest import HeldPublisher, event_validator
 from support.markdown import DOCS, Section, list_blocks
+from support.settings import configured
 
 GUIDE_SQL = list_blocks(Section(DOCS / "reference" / "sources.md", "Social feeds"), "sql")[0]
 NOON_US = 1_709_294_400_000_000

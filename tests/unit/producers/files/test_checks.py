@@ -17,14 +17,15 @@ from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.cli import build_app
 from fluvial.operations.imports import importing
 from fluvial.operations.imports.event_check import ImportCheck
+from fluvial.pipelines.plan.graph import plan_topics
 from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.tasks.completion import completion_ticks
 from fluvial.producers.convert.privacy import PseudonymKey, privacy_rules
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.importing import FileSummary, Importer
 from fluvial.producers.files.rejections import RejectedFile
-from fluvial.producers.ticks import TIME_PROBE, broker_clock, completion_ticks
-from fluvial.stream_apps.plan.plans import plan_topics
+from fluvial.producers.ticks import TIME_PROBE, broker_clock
 from support.importing import POST, READING, open_source, plan
 from support.shipped import SENSOR_MINUTE
 

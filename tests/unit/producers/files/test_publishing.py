@@ -161,7 +161,7 @@ def test_unknown_topic_is_rejected(topic: str, event: str | None, message: str) 
 
 
 def test_only_a_topic_with_pipelines_can_be_completed() -> None:
-    assert completing_pipelines(CATALOG, event_topic(CATALOG, "iot.readings")) == CATALOG.pipelines
+    assert completing_pipelines(CATALOG, event_topic(CATALOG, "iot.readings")) == CATALOG.engine.pipelines
     with pytest.raises(FluvialError, match="no pipeline reads topic mine"):
         completing_pipelines(CATALOG, event_topic(CATALOG, "mine", READING))
 

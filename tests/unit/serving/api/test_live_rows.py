@@ -18,7 +18,7 @@ from fluvial.errors import TransportError
 from fluvial.serving.api.live_topics import LiveRowEncoder, _TopicReader
 from support.running_sink import CATALOG, SCHEMA_ID, deletions, fetched
 
-PIPELINES = {p.name: p for p in CATALOG.pipelines}
+PIPELINES = {p.name: p for p in CATALOG.engine.pipelines}
 SAMPLES = {
     "string": "é,x", "long": 7, "int": 3, "double": 1.5, "boolean": True, "array<string>": ["a", "ü"],
     "array<double>": [2.0, 0.5],

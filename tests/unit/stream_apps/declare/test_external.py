@@ -60,5 +60,5 @@ def test_a_topic_has_one_source() -> None:
 
 def test_adding_a_source_keeps_the_state_of_pipelines() -> None:
     plain, copied = (Catalog([declaration(source)]) for source in (None, External("devices")))
-    assert digest_of(plain.pipelines) == digest_of(copied.pipelines)
+    assert digest_of(plain.engine.pipelines) == digest_of(copied.engine.pipelines)
     assert digest_of(plain.event_topics) == digest_of(copied.event_topics)

@@ -125,7 +125,7 @@ def test_unlimited_retention_applies_to_dead_letters() -> None:
 
 def test_shipped_tables_have_a_column_for_every_field() -> None:
     cql = " ".join(s for m in migrations_in(SCHEMA_DIR, "fluvial") for s in statements(m.text))
-    for pipeline in CATALOG.pipelines:
+    for pipeline in CATALOG.engine.pipelines:
         spec = table_spec(pipeline, CATALOG.schema_of(pipeline.result_topic))
         body = cql.split(f"CREATE TABLE IF NOT EXISTS {spec.name} (")[1].split(") WITH")[0]
         for column, kind in spec.columns.items():
@@ -214,7 +214,7 @@ def test_generated_table_matches_the_shipped_one() -> None:
         return head, set(columns.split(", ")), (key + options).partition(" AND comment")[0]
 
     written = {s.split("(")[0].split()[-1]: s for m in migrations_in(SCHEMA_DIR, "fluvial") for s in statements(m.text)}
-    for pipeline in CATALOG.pipelines:
+    for pipeline in CATALOG.engine.pipelines:
         spec = table_spec(pipeline, CATALOG.schema_of(pipeline.result_topic))
         [generated] = statements(create_statement(spec))
         assert parts(generated) == parts(written[spec.name])
@@ -255,7 +255,7 @@ def test_default_retention_applies_only_to_tables_that_declare_none() -> None:
     key = SENSOR_MINUTE.key
     tables = Table("none", key), Table("unlimited", key, retention_days=0), Table("week", key, retention_days=7)
     declared = [Declaration(tuple(replace(SENSOR_MINUTE, table=t) for t in tables))]
-    assert [p.table.retention_days for p in Catalog(declared).pipelines] == [0, 0, 7]
-    assert [p.table.retention_days for p in Catalog(declared, retention_days=90).pipelines] == [90, 0, 7]
-    shipped = load_catalog(Settings(sink={"retention_days": 30})).pipelines
+    assert [p.table.retention_days for p in Catalog(declared).engine.pipelines] == [0, 0, 7]
+    assert [p.table.retention_days for p in Catalog(declared, retention_days=90).engine.pipelines] == [90, 0, 7]
+    shipped = load_catalog(Settings(sink={"retention_days": 30})).engine.pipelines
     assert {p.table.retention_days for p in shipped} == {30}

@@ -8,7 +8,9 @@ import pytest
 
 from fluvial import AlertRule, Pipeline, Rekey, Silence, Tumbling, testing
 from fluvial.errors import PipelineError
+from fluvial.pipelines.plan import graph
 from fluvial.pipelines.plan import passes as pipeline_passes
+from fluvial.pipelines.plan import planner as pipeline_planner
 from fluvial.pipelines.plan.fingerprints import rekey_fingerprint
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.plan.steps import (
@@ -34,7 +36,7 @@ PREVIEWS = Rekey(STORES, "copies", "trade.Copy", ("store", "window_start"), "sto
 
 
 def test_only_planned_types_have_what_the_planner_derives():
-    [planned] = Catalog([declare(TOTAL)]).pipelines
+    [planned] = Catalog([declare(TOTAL)]).engine.pipelines
     assert (type(planned), type(planned.rekey)) == (PlannedPipeline, PlannedRekey)
     assert (planned.source, planned.identity) == ("fluvial.total.repartition", ("number",))
     assert (TOTAL.source, TOTAL.identity) == (ORDERS.name, ())
@@ -51,9 +53,9 @@ def read_copies(rekey):
 
 
 def test_rekey_with_selection_or_join_has_the_fingerprint_of_version_0_2():
-    join = Catalog([declare(UNPAID)]).pipelines[0].rekey.join
+    join = Catalog([declare(UNPAID)]).engine.pipelines[0].rekey.join
     rekeys = [replace(COPIES, selection=LARGE), replace(COPIES, join=join)]
-    digests = [rekey_fingerprint(Catalog([read_copies(rekey)]).pipelines[0].rekey).digest for rekey in rekeys]
+    digests = [rekey_fingerprint(Catalog([read_copies(rekey)]).engine.pipelines[0].rekey).digest for rekey in rekeys]
     assert digests == ["431d279a0c46326f", "3b4ea414373efac6"]
 
 
@@ -107,10 +109,12 @@ def test_copies_of_copies_are_refused():
 
 
 def test_each_file_is_a_listed_pass_that_shows_its_input_and_output():
-    listed = {*planner.GRAPH_PASSES, *planner.PIPELINE_PASSES, *planner.STEP_PASSES} - {planner.plan_pipelines}
+    listed = {*planner.GRAPH_PASSES, *planner.STEP_PASSES, *graph.STEP_PASSES} - {planner.place_pipelines}
+    listed |= {*pipeline_planner.GRAPH_PASSES, *pipeline_planner.PIPELINE_PASSES} - {pipeline_planner.plan_pipelines}
+    assert set(planner.GRAPH_PASSES) < set(pipeline_planner.GRAPH_PASSES)
     folders = [*pipeline_passes.__path__, *view_passes.__path__]
     names = {module.name for module in pkgutil.iter_modules(folders)}
-    assert {run.__name__ for run in listed} == names | {"collect_tables", "resolve_topics"}  # these serve both engines
+    assert {run.__name__ for run in listed} == names | {"collect_tables"}  # it serves both engines
     for run in listed:
         assert "\nInput: " in inspect.getmodule(run).__doc__
         assert "\nOutput: " in inspect.getmodule(run).__doc__

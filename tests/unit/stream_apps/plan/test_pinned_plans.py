@@ -14,6 +14,7 @@ from fluvial import Computed, Count, Declaration, Hopping, Latest, Lookup, Mean,
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.pipelines.plan.descriptions import describe_pipeline
 from fluvial.pipelines.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fingerprint
+from fluvial.pipelines.plan.topics import forwards_in
 from fluvial.settings import KafkaSettings, Settings, WorkerSettings
 from fluvial.stream_apps.declare.digest_suffixes import remove_suffixes
 from fluvial.stream_apps.plan.graph import Catalog
@@ -89,8 +90,8 @@ def digest_plans(catalog):
         topic: (plan.event_time, plan.upstream_topics, sorted(plan.rekeyed_topics)) for topic, plan in plans.items()
     }
     digests = {"topics": digest_of((catalog.topics, catalog.event_topics, routes))}
-    for pipeline in catalog.pipelines:
-        forwards = plans[pipeline.source].forwards.get(pipeline.name, ())
+    for pipeline in catalog.engine.pipelines:
+        forwards = forwards_in(plans[pipeline.source]).get(pipeline.name, ())
         fingerprint = as_released(pipeline_fingerprint(pipeline, 4, forwards))
         # Version 0.1 had no named aggregates, and the text of those with a filter has an address.
         released = fingerprint.released if isinstance(pipeline.aggregates, tuple) else ""

@@ -3,7 +3,9 @@
 import pytest
 
 from fluvial.errors import PipelineError, SettingsError
+from fluvial.pipelines import shipped
 from fluvial.settings import settings_from
+from fluvial.stream_apps.declare.topics import SHIPPED_TABLES
 from fluvial.stream_apps.plan.deployed_subjects import DeployedSubjects
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.fake_registry import LISTED_SUBJECTS, fake_registry
@@ -48,7 +50,7 @@ def load(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("sql", "settings", "subjects", "has_shipped"), CASES.values(), ids=CASES)
 def test_shipped_pipelines_are_declared_only_if_needed(load, sql, settings, subjects, has_shipped):
-    assert bool(load(sql, settings, subjects).pipelines) == has_shipped
+    assert bool(load(sql, settings, subjects).engine.pipelines) == has_shipped
 
 
 def test_deployed_pipelines_are_found_among_many_subjects(tmp_path):
@@ -58,9 +60,9 @@ def test_deployed_pipelines_are_found_among_many_subjects(tmp_path):
         settings = settings_from({"worker.declarations": str(path), "registry.url": registry.url})
         registry.add(1, '"string"')
         registry.subjects = {f"other-{number}": [1] for number in range(LISTED_SUBJECTS)}
-        assert not load_catalog(settings).pipelines
+        assert not load_catalog(settings).engine.pipelines
         registry.subjects |= {subject: [1] for subject in DEPLOYED}
-        assert load_catalog(settings).pipelines
+        assert load_catalog(settings).engine.pipelines
 
 
 def test_view_cannot_take_over_the_table_of_a_deployed_pipeline(load):
@@ -71,3 +73,7 @@ def test_view_cannot_take_over_the_table_of_a_deployed_pipeline(load):
 def test_invalid_value_names_the_setting():
     with pytest.raises(SettingsError, match=r"'worker\.shipped' in"):
         settings_from({"worker.shipped": "perhaps"})
+
+
+def test_shared_code_knows_the_names_of_the_shipped_pipelines() -> None:
+    assert {pipeline.name for pipeline in shipped.DECLARATION.pipelines} == SHIPPED_TABLES

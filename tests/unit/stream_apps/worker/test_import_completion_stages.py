@@ -16,7 +16,8 @@ from fluvial.pipelines.declare.pipelines import Pipeline, Rekey
 from fluvial.pipelines.engine.windows import Aggregation
 from fluvial.pipelines.operators.copy.repartition import EventRepartition, RowRepartition
 from fluvial.pipelines.shipped import HASHTAG_COUNTS, POSTS_BY_HASHTAG, POSTS_BY_NETWORK
-from fluvial.producers.ticks import NO_TICK, completion_ticks
+from fluvial.pipelines.tasks.completion import completion_ticks
+from fluvial.producers.ticks import NO_TICK
 from fluvial.stream_apps.worker.operators.batch import EVENT, PARTITION_TICK, StageBatch
 from fluvial.stream_apps.worker.operators.protocol import Copies, Flow, StageOutput
 from support.shipped import AUTHOR_SESSIONS, HASHTAG_MINUTE, NETWORK_MINUTE, PIPELINES, TRENDING_HOUR

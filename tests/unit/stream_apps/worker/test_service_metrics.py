@@ -44,14 +44,16 @@ class Stage:
         return self.next_offset
 
     def __init__(self, partition: int = 0) -> None:
-        self.plan = SimpleNamespace(topic="t", views=(), alerts={"p": [SimpleNamespace(name="hot")]})
+        self.plan = SimpleNamespace(
+            topic="t", views=(), steps=[SimpleNamespace(owner="p", followers=[SimpleNamespace(rule_names=["hot"])])]
+        )
         self.partition = partition
         self.newest_ms: int | None = None
         self.skipped = 0
         self.next_offset = 0
         self.gauges = list
         self.usage = PartitionUsage()
-        self.repairs = {"p": None}
+        self.count_open_requests = int
         self.branches: list[Any] = []
         self.outcomes = {"records": 0, "ticks": 0, "aggregated": 0, "duplicates": 0, "late": 0, "dead_lettered": 0}
 

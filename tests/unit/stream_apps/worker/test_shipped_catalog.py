@@ -18,4 +18,4 @@ def test_only_equal_settings_share_a_catalog():
     catalog = load_undeployed_catalog(Settings())
     assert load_undeployed_catalog(Settings()) is catalog
     for changes in ({"kafka": {"topic_prefix": "a."}}, {"sink": {"retention_days": 3}}, {"worker": {"repair": False}}):
-        assert load_undeployed_catalog(Settings(**changes)).pipelines != catalog.pipelines
+        assert load_undeployed_catalog(Settings(**changes)).engine.pipelines != catalog.engine.pipelines

@@ -10,9 +10,9 @@ from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas, load_sc
 from fluvial.base.formats.columnar.columns import repeat_text, spans_from_strings
 from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
+from fluvial.pipelines.plan.graph import plan_topics
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.plan.plans import plan_topics
 from fluvial.stream_apps.worker.stage import PartitionStage
 from support.shipped import SENSOR_HOUR, SENSOR_MINUTE
 

@@ -70,7 +70,7 @@ def check_tables(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
     keyspace = settings.cassandra.keyspace
     with connected(settings.cassandra, "read") as session:
         existing = table_sizes(session, keyspace)
-    written = [*(pipeline.table.name for pipeline in catalog.pipelines), *(view.name for view in catalog.views)]
+    written = [*(pipeline.table.name for pipeline in catalog.engine.pipelines), *(view.name for view in catalog.views)]
     written += ["alerts"] if catalog.alert_sources else []
     written += ["sensor_readings"] if settings.sink.raw_readings else []
     if missing := [name for name in written if name not in existing]:

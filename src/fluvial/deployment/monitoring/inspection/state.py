@@ -50,7 +50,7 @@ def check_changes(settings: Settings, catalog: Catalog, manifests: Mapping[State
     if deployment.is_sealed:
         yield Problem("a resize is not finished", _FINISH_HINT, "views get no new rows until then", "views")
     unfinished = {name for name, rebuild in deployment.rebuilds.items() if rebuild.is_unfinished}
-    if names := [pipeline.name for pipeline in catalog.pipelines if pipeline.name in unfinished]:
+    if names := [pipeline.name for pipeline in catalog.engine.pipelines if pipeline.name in unfinished]:
         yield Problem(f"the rebuild of {join_names(names)} is not finished", _FINISH_HINT, "rows may be old", "views")
     components = (one for manifest in manifests.values() for one in manifest.values.get("components", {}).values())
     left_out = {component["owner"] for component in components if component.get(IS_LEFT_OUT)}

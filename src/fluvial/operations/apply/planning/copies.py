@@ -31,7 +31,6 @@ from fluvial.operations.apply.planning.copy_surveys import (
     stretches_of,
     survey_source,
 )
-from fluvial.pipelines.plan.lineage import event_topics_of
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
@@ -45,6 +44,7 @@ from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.copy_names import letter_topic
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.lineage import event_topics_of
 
 if TYPE_CHECKING:
     from fluvial.producers.external.conversion import Converter
@@ -332,7 +332,9 @@ class CopyPlanner:
             yield f"the use of its archive in {self._settings.worker.archive}, which has the former events: move that away"
         catalog = self._sources.catalog
         selected = {one.name for one in catalog.select_results(self._settings.worker.pipelines)}
-        readers = {p.name for p in catalog.pipelines if self._topic.name in event_topics_of(p, catalog.pipelines)}
+        readers = {
+            p.name for p in catalog.engine.pipelines if self._topic.name in event_topics_of(p, catalog.engine.pipelines)
+        }
         readers |= {view.name for view in catalog.views if self._topic.name in view.topics.values()}
         if others := sorted(readers - selected):
             yield f"the log of {', '.join(others)}, whose workers stop until `fluvial apply` has run for their group"

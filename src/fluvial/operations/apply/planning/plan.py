@@ -8,13 +8,11 @@ from typing import TYPE_CHECKING
 from fluvial.base.cassandra import connected
 from fluvial.base.cassandra.future_timestamps import require_writable_generation
 from fluvial.base.formats.division import is_task_topic
-from fluvial.base.transport.deployment import Horizon, Rebuild, Status, read_deployment
+from fluvial.base.transport.deployment import Rebuild, Status, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.compare import removed_pipelines, rule_notes
-from fluvial.deployment.changes.reach import Cut, horizon_of
-from fluvial.deployment.changes.rebuilds import widest
-from fluvial.deployment.changes.stored_rows import KeyspaceReader, TableSummary
+from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.plan_versions import list_fault_notes
 from fluvial.deployment.changes.views.removals import (
     count_stored_rows,
@@ -25,6 +23,7 @@ from fluvial.deployment.changes.views.removals import (
     refuse_to_discard_rows,
 )
 from fluvial.deployment.changes.views.table_changes import TableRecipe
+from fluvial.operations.apply.engine import ApplyFacet
 from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_losses
 from fluvial.operations.apply.planning.prepared_steps import plan_prepared_steps
@@ -33,8 +32,6 @@ from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts
 from fluvial.operations.apply.resize.planning import ResizePlanner
 from fluvial.operations.apply.views.plan import Damage, find_altered_tables, forget_repaired_losses, plan_retentions
 from fluvial.operations.apply.views.view_history import ViewHistories
-from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.pipelines.rebuild.steps import RebuildUnit
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import SHUFFLE_SUFFIX
@@ -68,7 +65,9 @@ def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -
     with open_registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
         rows = KeyspaceReader(session, settings.cassandra.keyspace)
         plan = _plan_with_readers(
-            lambda readers: _ChangePlanner(Findings(settings, catalog, options, registry, rows)).plan(readers),
+            lambda readers: _ChangePlanner(
+                catalog.load_facet(ApplyFacet).new_findings(settings, catalog, options, registry, rows)
+            ).plan(readers),
             {view.name for view in catalog.views if any(part.name in options.rebuild for part in view.parts[:-1])},
         )
         resolutions = RemovedAlerts(settings, catalog, plan.deployment, rows).plan()
@@ -117,7 +116,6 @@ class _ChangePlanner:
         self._rows = findings.rows
         self._deployed = findings.deployed
         self._deployment = findings.deployment
-        self._rebuilds = findings.rebuilds
         self._views = findings.views
 
     def plan(self, readers: Collection[str]) -> ChangePlan:
@@ -135,7 +133,9 @@ class _ChangePlanner:
         tables = findings.compare_stored_tables(damage)
         self._keep_unchanged_states(tables, damage)
         if (catalog := self._choose_versions(tables)) is not self._catalog:
-            new_findings = Findings(self._settings, catalog, self._options, findings.sources.registry, self._rows)
+            new_findings = catalog.load_facet(ApplyFacet).new_findings(
+                self._settings, catalog, self._options, findings.sources.registry, self._rows
+            )
             return _ChangePlanner(new_findings).plan(readers)
         changes += filter(None, (table.plan_retention() for table in tables.values()))
         retentions = {name: table.step.table.retention_ms for name, table in tables.items()}
@@ -148,15 +148,13 @@ class _ChangePlanner:
         )
         continuations = {name: planner.continuation for name, planner in self._views.items() if planner.continuation}
         status: Status = "paused" if pauses or continuations else "log"
-        for step in findings.steps.values():
-            if step.name in reasons or step.name in findings.added:
-                rebuild = self._plan_rebuild(step, status)
-                rebuilds[step.name] = replace(
-                    rebuild, status=status, is_held=self._options.waits and findings.keeps_table(step)
-                )
-                changes.append(self._describer.describe(step, rebuild, reasons.get(step.name, [])))
-            elif step.name in rebuilds and rebuilds[step.name].is_unfinished:
-                changes.append(self._describer.describe_unfinished(step.name, rebuilds[step.name]))
+        units = findings.plan_units(reasons, status)
+        for name in findings.units:
+            if name in units:
+                rebuilds[name], change = units[name]
+                changes.append(change)
+            elif name in rebuilds and rebuilds[name].is_unfinished:
+                changes.append(self._describer.describe_unfinished(name, rebuilds[name]))
         irreplaceable, discarded = self._divide_undeclared_states([table.step.name for table in tables.values()])
         replaced_topics = {state.topic for name in (*reasons, *discarded) for state in self._deployed.stored(name)}
         for table in tables.values():
@@ -220,8 +218,8 @@ class _ChangePlanner:
                 retentions={**self._deployment.retentions, **retentions},
                 required_columns={table: names for table, names in required_columns.items() if names},
             ),
-            tuple(name for name in (*findings.tables, *self._views) if name not in changed),
-            (*rule_notes(findings.plans, self._catalog.alerts, self._deployed), *view_notes),
+            tuple(name for name in (*findings.pipeline_names, *self._views) if name not in changed),
+            (*rule_notes(findings.plans, self._catalog.engine.alerts, self._deployed), *view_notes),
             (*findings.lost_topics, *sorted(abandoned_topics)),
             tuple(dropped),
             tuple(findings.copies),
@@ -311,73 +309,6 @@ class _ChangePlanner:
             else:
                 digests[name] = {state.fingerprint for state in self._deployed.current(name, name)}
         return self._catalog.with_versions({name: view.digest for name, view in versions.items()})
-
-    def _plan_rebuild(self, step: RebuildUnit, status: Status) -> Rebuild:
-        pipeline = step.declared
-        event_topic = self._findings.event_topic(step)
-        if isinstance(pipeline, PlannedPipeline) and event_topic in self._findings.emptied:
-            self._findings.summary(pipeline)
-        generation = self._next_generation(step, status)
-        rebuild = self._rebuilds.plan(step, generation - self._settings.worker.generation)
-        copies = [
-            self._findings.new_copies[t] for t in self._rebuilds.event_topics(step) if t in self._findings.new_copies
-        ]
-        if any(copy.cut for copy in copies) and not self._options.incomplete:
-            # The new copy begins at offset 0, so later rebuilds would take it for complete.
-            rebuild = replace(rebuild, lost_log=rebuild.horizon)
-        if isinstance(pipeline, PlannedRekey):
-            return replace(rebuild, horizon=None) if self._options.incomplete else rebuild
-        limit = rebuild.horizon
-        if (summary := self._findings.summaries.get(step.name)) is not None:
-            rebuild = replace(rebuild, keeps_below=generation)
-            if event_topic in self._findings.emptied:
-                rebuild = replace(rebuild, lost_log=self._horizon_of_lost_log(pipeline, event_topic, summary))
-                limit = widest(limit, rebuild.lost_log)
-        if limit is not None and self._has_other_windows(pipeline):
-            boundary = self._rows.common_boundary(pipeline, limit.complete_from)
-            limit = replace(limit, complete_from=boundary or limit.complete_from)
-        self._rebuilds.limits[step.name] = limit
-        rebuild = replace(
-            rebuild, combines_partitions=pipeline.source in self._findings.widened and pipeline.window.is_repairable
-        )
-        if limit is None:
-            return rebuild
-        if self._options.incomplete or step.name in self._findings.added:
-            deletes_from = pipeline.window.first_start(limit.complete_from - 1)
-            return replace(rebuild, horizon=None, lost_log=None, deletes_from=deletes_from)
-        return replace(rebuild, horizon=limit, deletes_from=limit.complete_from)
-
-    def _next_generation(self, step: RebuildUnit, status: Status) -> int:
-        """Return a generation above all that the rows, the marks and the state of a step can have."""
-        name = step.name
-        current = self._deployment.generation(step.name)
-        used = [replay.generation for replay in self._rows.replays(name)]
-        used += [summary.generation] if (summary := self._findings.summaries.get(name)) else []
-        used += [self._findings.lost_generations.get(name, -1)]
-        if self._deployed.is_generation_raised:
-            used += [self._rows.marked_generation(name)]
-            return max(current, max(used) + 1)
-        used += [self._settings.worker.generation + state.raised_by for state in self._deployed.stored(name)]
-        # Services may already run a new pipeline. A pause creates its topics again, which outdates its marks and offsets.
-        can_keep_generation = name in self._findings.added and status != "paused"
-        return max(current if can_keep_generation else current + 1, max(used) + 1)
-
-    def _horizon_of_lost_log(self, pipeline: PlannedPipeline, topic: str, summary: TableSummary) -> Horizon:
-        """Return the horizon that protects the rows of a lost log, unless their events were published again."""
-        deleted_until = min(summary.last_end, self._settings.clients.now_ms(), self._rebuilds.restart_ms(topic)) - 1
-        horizon = horizon_of(pipeline, Cut(deleted_until, deleted_until, deleted_until))
-        open_from = max(summary.first_open_start, deleted_until - pipeline.idle_timeout_ms)
-        return replace(horizon, skipped_before=min(horizon.skipped_before, open_from))
-
-    def _has_other_windows(self, pipeline: PlannedPipeline) -> bool:
-        """Return whether the table keeps rows whose windows may overlap the new ones."""
-        window = pipeline.window
-        stored = self._deployed.description(pipeline.name).get("window")
-        return (
-            window.is_tiled
-            and stored != window.describe()
-            and not self._findings.tables[pipeline.name].replaced_because
-        )
 
     def _divide_undeclared_states(self, selected_tables: Sequence[str]) -> tuple[dict[str, set[str]], list[str]]:
         """Return the views and tables whose irreplaceable state stays, with their topics, and those that the user drops."""

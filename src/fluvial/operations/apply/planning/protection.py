@@ -24,7 +24,7 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
     Raises:
         OutdatedStorageError, UnknownFormatError: the change itself would be unsafe.
     """
-    pipelines = {pipeline.name for pipeline in catalog.pipelines}
+    pipelines = {pipeline.name for pipeline in catalog.engine.pipelines}
     changes = [
         one
         for one in plan.changes

@@ -1,23 +1,17 @@
 """Finds the reasons for rebuilds, by comparing the declarations with what is deployed."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from fluvial.base.transport.deployment import Rebuild, Status
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.changes.compare import (
-    has_state,
-    keeps_its_columns,
-    lost_checkpoints,
-    pipeline_changes,
-    rekey_changes,
-)
+from fluvial.deployment.changes.compare import lost_checkpoints
 from fluvial.deployment.changes.deployed import read_deployed
-from fluvial.deployment.changes.rebuilds import RebuildPlanner
-from fluvial.deployment.changes.stored_rows import KeyspaceReader, TableSummary
-from fluvial.deployment.provision.alterations import TableChange
+from fluvial.deployment.changes.reach import Cut
+from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.stores.losses import StoreCheck
 from fluvial.deployment.stores.saved_views import SavedViews
 from fluvial.errors import StorageUnavailableError
@@ -25,10 +19,6 @@ from fluvial.operations.apply.planning.changes import Change, PlanOptions
 from fluvial.operations.apply.planning.copies import INTERRUPTED, CopyChange, CopyPlanner, NewCopy, PlanSources
 from fluvial.operations.apply.planning.trusted_views import list_trusted_views
 from fluvial.operations.apply.views.plan import Damage, ViewPlanner
-from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.pipelines.plan.result_table import table_spec
-from fluvial.pipelines.rebuild.replays import replays_to_repeat
-from fluvial.pipelines.rebuild.steps import RebuildUnit, with_dependents
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.set_back import find_set_back_topics, refuse_lost_resize
@@ -54,24 +44,20 @@ class Findings:
         self.catalog = catalog
         self.options = options
         self.rows = rows
-        self._pipelines = catalog.select(settings.worker.pipelines)
+        self.pipeline_names = [pipeline.name for pipeline in catalog.select(settings.worker.pipelines)]
         self.plans = catalog.plans(settings.worker.pipelines)
         views = catalog.select_views(settings.worker.pipelines)
         self._running_plans = read_deployed_catalog(settings, catalog).plans(settings.worker.pipelines)
         table_topics = [table.topic for table in catalog.select_tables(settings.worker.pipelines)]
         self.deployed = read_deployed(settings, list(dict.fromkeys([*self.plans, *self._running_plans, *table_topics])))
         self.deployment = self.deployed.deployment
-        self.rebuilds = RebuildPlanner(settings, catalog, registry, self.deployed, rows, settings.worker.archive or "")
-        self.steps = self.rebuilds.steps
-        self.tables = {pipeline.name: self._compare_table(pipeline) for pipeline in self._pipelines}
+        self.units = catalog.select_units(settings.worker.pipelines)
         self._reasons: dict[str, list[str]] = defaultdict(list)
         self.added: set[str] = set()
         self.lost_topics: list[str] = []
         # Event topics whose events are gone, and those that have got more partitions.
         self.emptied: set[str] = set()
         self.widened: set[str] = set()
-        # Of tables whose rows no checkpoint or log accounts for.
-        self.summaries: dict[str, TableSummary | None] = {}
         self.lost_generations: dict[str, int] = {}
         self.sources = PlanSources(settings, catalog, registry, self.deployed, rows)
         self._external = {topic.name: topic for topic in catalog.external_topics(settings.worker.pipelines)}
@@ -88,12 +74,11 @@ class Findings:
         self._store_losses = self.saved_views.add_losses(losses)
         self.lost_tables = dict(self._examine_lost_tables())
         self.views = {
-            view.name: ViewPlanner(view, self.sources, self.rebuilds, options, self.lost_tables.get(view.name))
-            for view in views
+            view.name: ViewPlanner(view, self.sources, options, self.lost_tables.get(view.name)) for view in views
         }
         self.added_views = {name for name, planner in self.views.items() if planner.is_added}
         # All that can be rebuilt.
-        self.names = {*self.steps, *self.views}
+        self.names = {*self.units, *self.views}
 
     @cached_property
     def checkpoints(self) -> "FormerCheckpoints":
@@ -157,14 +142,11 @@ class Findings:
             changes.append(Change(name, "copy", 0, tuple(reasons), copy.effects, losses=copy.losses))
             if copy.new_copy is not None:
                 self.new_copies[name] = copy.new_copy
-                self.rebuilds.expect_new_copy(name, copy.new_copy.cut)
+                self._note_new_copy(name, copy.new_copy.cut)
                 self.lost_topics.append(name)
-                for step in self.steps.values():
-                    if name in step.input_topics and not step.upstream:
-                        self._add_reason(step.name, _copy_reason(name))
                 views = [planner.view for planner in self.views.values()]
                 for view in (view for view in views if any(table.topic == name for table in view.tables.values())):
-                    self._add_reason(view.name, _copy_reason(name))
+                    self._add_reason(view.name, describe_new_copy(name))
         return changes
 
     def _awaits_new_copy(self, topic: str) -> bool:
@@ -214,16 +196,7 @@ class Findings:
                 self._note_lost_topic(
                     loss.topic, loss.reason, self.widened if loss.kind == "partitions added" else self.emptied
                 )
-        for pipeline in self._pipelines:
-            if has_state(pipeline, self.deployed):
-                if self.tables[pipeline.name].is_missing:
-                    self._add_reason(pipeline.name, "its table is missing")
-            elif pipeline.name in self.deployment.rebuilds:
-                self._add_reason(pipeline.name, "it is declared again")
-            elif (summary := self.summary(pipeline)) is not None:
-                self._add_reason(pipeline.name, "its table has rows, but the workers have no state of it")
-                if summary.has_other_offsets and pipeline.rekey is None and pipeline.source not in self.emptied:
-                    self._note_lost_topic(pipeline.source, f"{pipeline.source} has lost its records", self.emptied)
+        self._find_lost_pipelines()
 
     def _find_set_back_topics(self) -> list[str]:
         if self.settings.storage.url and self.catalog.tables:
@@ -245,20 +218,7 @@ class Findings:
         """Add the reasons that follow from edits and options, and note the new pipelines."""
         named = [name.removeprefix(TABLE_PREFIX) for name in self.options.rebuild if name not in self._named_topics()]
         self.catalog.select(",".join(named))  # fails for unknown names
-        for name, step in self.steps.items():
-            declared = step.declared
-            if isinstance(declared, PlannedRekey):
-                reasons = rekey_changes(declared, self.deployed)
-            else:
-                reasons = pipeline_changes(declared, self.plans[declared.source], self.deployed)
-                reasons += ["its table differs"] if self.tables[name].alters and not reasons else []
-                reasons += ["--rebuild names it"] if name in self.options.rebuild else []
-                if self.deployed.is_generation_raised and has_state(declared, self.deployed):
-                    reasons.append(f"worker.generation is raised to {self.settings.worker.generation}")
-                elif not has_state(declared, self.deployed) and (self.tables[name].is_missing or self._has_input(step)):
-                    self.added.add(name)
-            for reason in reasons:
-                self._add_reason(name, reason)
+        self._find_changed_units()
         for name, planner in self.views.items():
             for reason in planner.find_reasons():
                 self._add_reason(name, reason)
@@ -271,80 +231,35 @@ class Findings:
                 if is_preparing and name in self.names and name not in self._reasons:
                     self._add_reason(name, "its last rebuild was interrupted")
 
-    def extend_reasons(self) -> dict[str, list[str]]:
-        """Return the reasons of all steps that are rebuilt, including those that others depend on, or that depend on others."""
-        self._restart_interrupted_rebuilds()
-        same_rows = [pipeline.name for pipeline in self._pipelines if self._has_same_rows(pipeline)]
-        reasons = with_dependents(self.steps, self._reasons, same_rows)
-        for name in sorted({*reasons, *self.added}):
-            upstream = self.steps[name].upstream
-            for needed in (other for other in upstream if other not in reasons and other not in self.added):
-                if self.uses_archive(name):
-                    self._add_reason(needed, f"{name} needs its output from the archive")
-                elif self.repeated_replays(self.steps[needed]):
-                    self._add_reason(needed, f"{name} needs the corrections of its replays")
-        reasons = with_dependents(self.steps, self._reasons, same_rows)
-        self.added -= {name for name, own in self._reasons.items() if not self._is_only_copied(own)}
-        return reasons | {name: own for name, own in self._reasons.items() if name in self.views}
-
-    def _is_only_copied(self, reasons: Sequence[str]) -> bool:
-        """Return whether new copies are the only reasons. A new pipeline then stays one: it has no rows to protect."""
-        return set(reasons) <= set(map(_copy_reason, self.new_copies))
-
-    def _has_same_rows(self, pipeline: PlannedPipeline) -> bool:
-        """Return whether a rebuild of a pipeline would only repeat its rows, possibly with more columns."""
-        rebuild = self.deployment.rebuilds.get(pipeline.name)
-        new_columns = self.tables[pipeline.name].added
-        ends = dict(enumerate(rebuild.end_offsets)) if rebuild and rebuild.topic == pipeline.source else {}
-        states = self.deployed.current(pipeline.name, pipeline.name)
-        return (
-            all(state.next_offset >= ends.get(state.partition, 0) for state in states)  # its readers have all rows
-            and not self.deployed.is_generation_raised
-            and pipeline.name not in self.options.rebuild
-            and pipeline.source not in {*self.lost_topics, *self.emptied}
-            and keeps_its_columns(pipeline, self.plans[pipeline.source], self.deployed, new_columns)
-        )
-
     def _add_reason(self, name: str, reason: str) -> None:
         if reason not in self._reasons[name]:
             self._reasons[name].append(reason)
 
-    def _has_input(self, step: RebuildUnit) -> bool:
-        return any(self.deployed.log(self.rebuilds.event_topic(step)).end_offsets)
+    # --- pipelines: their engine overrides the rest
+
+    def extend_reasons(self) -> dict[str, list[str]]:
+        """Return the reasons of all that is rebuilt, including the units that others depend on, or that depend on others."""
+        self._restart_interrupted_rebuilds()
+        return {name: own for name, own in self._reasons.items() if name in self.views}
 
     def uses_archive(self, name: str) -> bool:
-        """Return whether a rebuild of a step would read the archive."""
-        step = self.steps[name]
-        return bool(self.settings.worker.archive and self.rebuilds.reach(step, self.event_topic(step)).archive)
+        """Return whether a rebuild of a unit would read the archive."""
+        return False
 
-    def event_topic(self, step: RebuildUnit) -> str:
-        """Return the event topic of a step; of the two of a join, one that has lost its events."""
-        topics = self.rebuilds.event_topics(step)
-        return next((topic for topic in topics if topic in self.emptied), topics[0])
+    def plan_units(self, reasons: Mapping[str, Sequence[str]], status: Status) -> dict[str, tuple[Rebuild, Change]]:
+        """Return the rebuild and the change of each unit that is new or has ``reasons``."""
+        return {}
 
-    def repeated_replays(self, step: RebuildUnit) -> int:
-        """Return how many replays a rebuild of a step would repeat."""
-        if not isinstance(step.declared, PlannedPipeline):
-            return 0
-        return len(replays_to_repeat(step.declared, self.rows.replays(step.name), None))
+    def _note_new_copy(self, topic: str, cut: Cut | None) -> None:
+        """Add reasons for the units that read a topic which is copied again."""
 
-    def _compare_table(self, pipeline: PlannedPipeline) -> TableChange:
-        spec = table_spec(pipeline, self.catalog.schema_of(pipeline.result_topic))
-        generation = self.deployment.generation(pipeline.name)
-        return self.rows.compare_table(spec, generation)
+    def _find_lost_pipelines(self) -> None:
+        """Add the reasons that follow from the tables of pipelines."""
 
-    def summary(self, pipeline: PlannedPipeline) -> TableSummary | None:
-        """Return the summary of a pipeline's table, and keep it in ``summaries``."""
-        if pipeline.name not in self.summaries:
-            ends = self.deployed.log(pipeline.source).end_offsets
-            self.summaries[pipeline.name] = self.rows.summarise(pipeline.name, ends)
-        return self.summaries[pipeline.name]
-
-    def keeps_table(self, step: RebuildUnit) -> bool:
-        """Return whether the rows of a step replace those that its table has."""
-        table = self.tables.get(step.name)
-        return table is not None and not (step.name in self.added or table.is_missing or table.replaced_because)
+    def _find_changed_units(self) -> None:
+        """Add the reasons that follow from edits of pipelines, and note the new ones."""
 
 
-def _copy_reason(topic: str) -> str:
+def describe_new_copy(topic: str) -> str:
+    """Return the reason of all that reads a topic which is copied again."""
     return f"{topic} is copied again"

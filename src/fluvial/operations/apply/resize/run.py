@@ -49,8 +49,9 @@ from fluvial.services.encoders import topic_encoders
 from fluvial.services.worker import build_factory
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing
+from fluvial.stream_apps.plan.drafts import Workload
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.plans import plan_topics
+from fluvial.stream_apps.plan.plans import plan_workload
 from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.views.routing.positions import set_router_start
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
@@ -115,7 +116,9 @@ class Resize:
                 asyncio.run(self._move_and_switch(move))
         self._wait_for_services()
         # The views may have waited for long. But no worker runs until the next plan has rebuilt the pipelines of these topics.
-        if move.grown_topics and move.grown_topics.isdisjoint(plan_topics(catalog.select(settings.worker.pipelines))):
+        if move.grown_topics and move.grown_topics.isdisjoint(
+            plan_workload(Workload(catalog.engine, catalog.select(settings.worker.pipelines)))
+        ):
             self._services.wait_for_workers(self._follow_all_steps(catalog), "resize")
             views = catalog.select_views(settings.worker.pipelines)
             self._services.wait_for_sinks([view.result_topic for view in views])

@@ -13,7 +13,7 @@ from fluvial.base.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABL
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, Rebuild
 from fluvial.deployment.changes.compare import describe_changes, has_state, view_changes
-from fluvial.deployment.changes.rebuilds import RebuildPlanner
+from fluvial.deployment.changes.rebuilds import plan_view_rebuild
 from fluvial.deployment.changes.views.plan_versions import choose_sharing_version
 from fluvial.deployment.changes.views.removals import list_components
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views, read_copier_gaps
@@ -71,7 +71,6 @@ class ViewPlanner:
         self,
         view: PlannedView,
         sources: PlanSources,
-        rebuilds: RebuildPlanner,
         options: PlanOptions,
         lost_table: "LostTable | None" = None,
     ) -> None:
@@ -81,7 +80,6 @@ class ViewPlanner:
         self._sources = sources
         self._now_ms = sources.settings.clients.now_ms
         self._deployed = sources.deployed
-        self._rebuilds = rebuilds
         self._options = options
         self._last = sources.deployed.deployment.rebuilds.get(view.name, Rebuild("", 0, "done"))
         self._generation = sources.deployed.deployment.generation(view.name)
@@ -267,7 +265,7 @@ class ViewPlanner:
         name = self.view.name
         generation = self._choose_generation(damage)
         raised_by = generation - self._sources.settings.worker.generation
-        rebuild = self._rebuilds.plan_view(self.view, raised_by, [table.plan_input() for table in tables])
+        rebuild = plan_view_rebuild(self.view, self._deployed, raised_by, [table.plan_input() for table in tables])
         rebuild = replace(rebuild, dropped_before_ms=self._find_dropped_time())
         if self.continuation is not None:
             return self._plan_continued(self.continuation, rebuild, reasons, list(self._find_gaps(damage, tables)))

@@ -352,7 +352,7 @@ class ViewErasure:
         }
         if not any(positions.values()):
             return frozenset()
-        lifetime = lifetime_of(ALERTS_TABLE, table_lifetimes(self._catalog.pipelines, self._settings.sink))
+        lifetime = lifetime_of(ALERTS_TABLE, table_lifetimes(self._catalog.engine.pipelines, self._settings.sink))
         with self._connect() as session:
             states = read_alert_states(session, lifetime)
         active = {(rule, key) for rule, key, is_active in states if is_active}

@@ -16,7 +16,7 @@ from fluvial.errors import CheckpointError
 from fluvial.pipelines.declare.alert_rules import AlertRule, Silence
 from fluvial.pipelines.engine.layout import BY_PARTITION, NO_TIME, REKEYED, Records
 from fluvial.pipelines.engine.open_windows import renumber
-from fluvial.pipelines.engine.windows import Aggregation
+from fluvial.pipelines.engine.windows import Aggregated, Aggregation
 from fluvial.pipelines.operators.alerts.corrections.evaluation import CorrectionJob, KeyToCorrect
 from fluvial.pipelines.operators.alerts.corrections.messages import (
     Answer,
@@ -414,10 +414,13 @@ class AlertOperator(Follower):
         origin = Origin(aggregation.partition, aggregation.generation)
         self._evaluator = new_rule(rule, aggregation.pipeline, origin, upstream_partitions)
 
+    def count_open_requests(self) -> int:
+        return len(self.pending_keys)
+
     def process(self, flow: Flow) -> None:
         """Evaluate the rows or the records of a batch, and publish the changes of alerts."""
         aggregated = flow.aggregated
-        assert aggregated is not None
+        assert isinstance(aggregated, Aggregated)
         if isinstance(self._evaluator, RowRule):
             messages = messages_in(flow.records, flow.batch)
             alerts = self._evaluator.process(aggregated.columns, aggregated.keys, self._aggregation, messages)

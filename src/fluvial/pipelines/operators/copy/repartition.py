@@ -22,7 +22,7 @@ from fluvial.base.formats.columnar.records import (
     take,
 )
 from fluvial.pipelines.engine.layout import NO_TIME
-from fluvial.pipelines.engine.windows import Aggregation
+from fluvial.pipelines.engine.windows import Aggregated, Aggregation
 from fluvial.pipelines.operators.functions import apply_functions
 from fluvial.pipelines.operators.windows.operator import WindowOperator
 from fluvial.pipelines.plan.fingerprints import rekey_fingerprint
@@ -255,7 +255,7 @@ class RowRepartition(_Repartition, Follower):
             PipelineError: a function of the downstream pipeline fails.
         """
         aggregated = flow.aggregated
-        assert aggregated is not None
+        assert isinstance(aggregated, Aggregated)
         columns = EventColumns(aggregated.columns | aggregated.states, np.ones(len(aggregated.keys), np.bool_), ())
         offset = columns.longs("source_offset").values
         start = columns.longs("window_start").values

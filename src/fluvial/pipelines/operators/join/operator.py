@@ -27,10 +27,11 @@ from fluvial.pipelines.operators.windows.late_events import late_events
 from fluvial.pipelines.plan.fingerprints import rekey_fingerprint
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.plan.steps import JoinStep
+from fluvial.pipelines.repair.protocol import RepairedOperator
 from fluvial.pipelines.repair.ranges import ENDLESS
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, PARTITION_TICK, StageBatch
-from fluvial.stream_apps.worker.operators.protocol import Arrays, Copies, Flow, Operator, OperatorContext
+from fluvial.stream_apps.worker.operators.protocol import Arrays, Copies, Flow, OperatorContext
 from fluvial.stream_apps.worker.validation import Rejection
 
 # The number of a joined event begins with its time, so numbers also keep growing if a checkpoint and the log's start are lost.
@@ -45,7 +46,7 @@ class _NewCopies(Selection):
         return self._filter_repeated_copies(records, batch), []
 
 
-class JoinOperator(Operator):
+class JoinOperator(RepairedOperator):
     """Publishes the joined events of a pipeline to its repartition topic, in the order of their times.
 
     Attributes:

@@ -27,6 +27,7 @@ from fluvial.pipelines.operators.lookup.table import NO_VERSION, LookupTable
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, StageBatch, take_batch
+from fluvial.stream_apps.worker.operators.protocol import EngineTables
 
 # No event has this record key. A compacted topic rejects records without one.
 MARK_KEY = b"\0fluvial-lookups"
@@ -262,3 +263,8 @@ def _with_columns(batch: StageBatch, columns: Mapping[str, Column]) -> StageBatc
 
 def _log_number(table: LookupTable) -> int:
     return zlib.crc32(table.log_id.encode())
+
+
+def as_lookups(tables: EngineTables | None) -> Lookups:
+    """Return the lookups that a worker has passed on."""
+    return tables if isinstance(tables, Lookups) else NO_LOOKUPS

@@ -1,6 +1,5 @@
 """What workers ask of all window operators of a stage."""
 
-from fluvial.pipelines.engine.layout import FOREVER
 from fluvial.pipelines.engine.windows import Aggregation
 from fluvial.pipelines.operators.lookup.table import LookupTable
 from fluvial.pipelines.operators.windows.operator import WindowOperator
@@ -10,18 +9,6 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 def aggregations_of(stage: PartitionStage) -> dict[str, Aggregation]:
     """Return the windows of each pipeline, by its name."""
     return {operator.name: operator.aggregation for operator in stage.operators_of(WindowOperator)}
-
-
-def awaits_identity(stage: PartitionStage) -> bool:
-    """Return whether a pipeline has got an identity since its checkpoint, and needs `identify_from`."""
-    return any(aggregation.identified_from == FOREVER for aggregation in aggregations_of(stage).values())
-
-
-def identify_from(stage: PartitionStage, offset: int) -> None:
-    """Let these pipelines recognise duplicates from an offset on that no worker has processed yet (R36)."""
-    for aggregation in aggregations_of(stage).values():
-        if aggregation.identified_from == FOREVER:
-            aggregation.identified_from = offset
 
 
 def lacks_versions(stage: PartitionStage, table: LookupTable, position: int) -> bool:

@@ -8,11 +8,11 @@ import numpy as np
 
 from fluvial.base.diagnostics import metrics
 from fluvial.base.formats.columnar.records import Column, Longs, Mask, Spans, before_offset, take
-from fluvial.pipelines.engine.layout import NO_TIME
+from fluvial.pipelines.engine.layout import FOREVER, NO_TIME
 from fluvial.pipelines.engine.windows import Aggregation
 from fluvial.pipelines.operators.alerts.corrections.messages import requests_with_fields
 from fluvial.pipelines.operators.gate import OutputGate
-from fluvial.pipelines.operators.lookup.enrichment import NO_LOOKUPS, LiveEnrichment, LookupChange
+from fluvial.pipelines.operators.lookup.enrichment import LiveEnrichment, LookupChange, as_lookups
 from fluvial.pipelines.operators.windows.forgetting import KeyForgetting
 from fluvial.pipelines.operators.windows.late_events import late_events
 from fluvial.pipelines.operators.windows.previews import Previews
@@ -22,6 +22,7 @@ from fluvial.pipelines.plan.fingerprints import pipeline_fingerprint
 from fluvial.pipelines.plan.planned import PlannedRekey
 from fluvial.pipelines.plan.previews import previews_in
 from fluvial.pipelines.plan.steps import AlertStep, CopyRowsStep, WindowStep
+from fluvial.pipelines.repair.protocol import RepairedOperator
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch, take_batch
 from fluvial.stream_apps.worker.operators.flush import Destination, Flush, FlushReason
@@ -46,7 +47,7 @@ def _final_rows(rows: dict[str, Column]) -> dict[str, Column]:
     return {name: take(column, np.flatnonzero(final.values)) for name, column in rows.items()}
 
 
-class WindowOperator(Operator):
+class WindowOperator(RepairedOperator):
     """Selects and aggregates a pipeline's events, and publishes its rows and late events."""
 
     repairs: WindowRepairs | None
@@ -75,7 +76,7 @@ class WindowOperator(Operator):
             exported=merged,
             previews=self._previews,
         )
-        self.enrichment = LiveEnrichment(pipeline, context.lookups or NO_LOOKUPS) if pipeline.join else None
+        self.enrichment = LiveEnrichment(pipeline, as_lookups(context.lookups)) if pipeline.join else None
         self.repairs = None
         if pipeline.is_repaired:
             self.repairs = WindowRepairs(
@@ -182,6 +183,15 @@ class WindowOperator(Operator):
         time = self.aggregation.windows.partition_time
         return time if time > NO_TIME else None
 
+    @property
+    def awaits_log_end(self) -> bool:
+        """Whether the pipeline has got an identity since its checkpoint."""
+        return self.aggregation.identified_from == FOREVER
+
+    def note_log_end(self, offset: int) -> None:
+        """Recognise duplicates from this offset on (R36)."""
+        self.aggregation.identified_from = offset
+
     def repeat(self, name: str) -> Operator:
         repeating = RepeatingWindowOperator(self._step, self._context)
         repeating.name = name
@@ -270,7 +280,7 @@ class RepeatingWindowOperator(WindowOperator):
         batch, _, changes = self._select(flow)
         self._update_keys_before(flow)
         partition_time = self.aggregation.windows.partition_time
-        flow.aggregated = self.aggregation.process_backlog(batch)
+        flow.aggregated = aggregated = self.aggregation.process_backlog(batch)
         if self.running_repairs is not None:
-            self.running_repairs.repeat(flow.batch, flow.aggregated, partition_time)
+            self.running_repairs.repeat(flow.batch, aggregated, partition_time)
             self.running_repairs.note_versions(changes)

@@ -14,10 +14,8 @@ from fluvial.base.formats.record_batches import TICK_HEADER
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.pipelines.engine.layout import FOREVER, NO_TIME
 from fluvial.pipelines.engine.windows import Aggregation
-from fluvial.pipelines.operators.alerts.corrections.messages import has_row_rules
 from fluvial.pipelines.operators.windows.operator import WindowOperator
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.pipelines.plan.topics import forwards_in, is_closed_by_ticks
 from fluvial.stream_apps.worker.operators.protocol import Follower
 from fluvial.stream_apps.worker.stage import PartitionStage
 
@@ -25,26 +23,19 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 LIVE_MS = 60_000
 
 
-def is_closed_by_ticks(plan: TopicPlan, pipeline: PlannedPipeline) -> bool:
-    """Return whether workers close the windows of a pipeline's silent keys."""
-    has_readers = pipeline.name in plan.forwards or has_row_rules(plan, pipeline)
-    loses_late_events = any(p.time == "key" and p.window.becomes_final and not p.is_repaired for p in plan.pipelines)
-    return pipeline.time == "key" and has_readers and pipeline.window.becomes_final and not loses_late_events
-
-
 class SilentKeys:
     """Finds the ticks for one stage. Call it between batches."""
 
     def __init__(self, stage: PartitionStage) -> None:
-        self._stage = stage
+        self.stage = stage
         # By pipeline, the time of each key at the last call of `overtaken_ticks`, and the numbering of these keys.
         self._key_times: dict[str, I64] = {}
         self._renumberings: dict[str, int] = {}
 
     def closing_ticks(self, silence_ms: int) -> list[ProducerRecord]:
         """Return ticks that close the windows of silent keys, if alerts or rollups wait for them (R38)."""
-        newest_record_ms = self._stage.newest_record_ms
-        if self._stage.is_backlog or newest_record_ms is None:
+        newest_record_ms = self.stage.newest_record_ms
+        if self.stage.is_backlog or newest_record_ms is None:
             return []
         return [
             tick
@@ -59,7 +50,7 @@ class SilentKeys:
             name = aggregation.pipeline.name
             if self._renumberings.get(name) == aggregation.renumberings:
                 ticks += overtaken_ticks(aggregation, self._key_times[name])
-            if name in self._stage.plan.forwards:
+            if name in forwards_in(self.stage.plan):
                 self._key_times[name] = aggregation.windows.keys["time"].copy()
                 self._renumberings[name] = aggregation.renumberings
         return ticks
@@ -72,9 +63,9 @@ class SilentKeys:
     def _closed_by_ticks(self) -> list[tuple[Aggregation, list[Follower]]]:
         return [
             (branch.head.aggregation, branch.followers)
-            for branch in self._stage.live_branches()
+            for branch in self.stage.live_branches()
             if isinstance(branch.head, WindowOperator)
-            and is_closed_by_ticks(self._stage.plan, branch.head.aggregation.pipeline)
+            and is_closed_by_ticks(self.stage.plan, branch.head.aggregation.pipeline)
         ]
 
 

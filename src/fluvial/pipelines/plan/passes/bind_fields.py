@@ -9,14 +9,14 @@ from dataclasses import replace
 from fluvial.base.formats.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.errors import SchemaError
 from fluvial.pipelines.declare.lookups import Lookup
+from fluvial.pipelines.plan.drafts import PipelineDraft, PipelineGraphDraft
 from fluvial.pipelines.plan.passes.check_series import find_inputs
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.plan.row_schemas import check_aggregates, selected_schema
 from fluvial.stream_apps.plan.checks import KEYS, NUMBERS, SCALARS, check_kind, check_time
-from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
 
 
-def bind_fields(graph: GraphDraft, draft: PipelineDraft) -> None:
+def bind_fields(graph: PipelineGraphDraft, draft: PipelineDraft) -> None:
     """Set the types of keys. A field that is missing or has the wrong type is refused."""
     event_schema = graph.schemas[draft.pipeline.source]
     pipeline = replace(draft.pipeline, join=_bind_lookups(draft.pipeline, event_schema))

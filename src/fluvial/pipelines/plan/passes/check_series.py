@@ -17,18 +17,18 @@ from numpy.typing import NDArray
 from fluvial.base.formats.avro.fields import RecordSchema, field_kind, field_type
 from fluvial.pipelines.aggregates import Increase, OrderedAggregate, Surprise, TimeWeightedMean
 from fluvial.pipelines.declare.functions import EventFunction
+from fluvial.pipelines.plan.drafts import PipelineDraft, PipelineGraphDraft
 from fluvial.pipelines.plan.fingerprints import digest_of
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.plan.row_schemas import selected_schema
 from fluvial.stream_apps.declare.external import METRIC, UNIT
 from fluvial.stream_apps.declare.topics import READINGS, Topic
-from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
 
 _GUIDE = "docs/reference/pipelines.md#tariffs-and-shifts"
 _DTYPES: dict[str, type] = {"text": np.str_, "number": np.float64}
 
 
-def check_series(graph: GraphDraft, draft: PipelineDraft) -> None:
+def check_series(graph: PipelineGraphDraft, draft: PipelineDraft) -> None:
     """Add notices about series that a pipeline may divide or mix."""
     pipeline = draft.pipeline
     graph.add_notices([pipeline.name], _describe_divisions(pipeline, graph.schemas[pipeline.source], draft.source))

@@ -5,17 +5,19 @@ Output: graph.alerts["hot"], if sensor_minute has final rows with a numeric colu
 """
 
 from fluvial.errors import PipelineError
+from fluvial.pipelines.declare.alert_rules import AlertRule
 from fluvial.pipelines.plan.checks import check_readable
-from fluvial.stream_apps.plan.drafts import GraphDraft
+from fluvial.pipelines.plan.drafts import PipelineGraphDraft
 
 # The Avro types of the columns that rules can read.
 _NUMBERS = ("long", "double", ["null", "int"], ["null", "long"], ["null", "double"])
 
 
-def collect_alerts(graph: GraphDraft) -> None:
+def collect_alerts(graph: PipelineGraphDraft) -> None:
     """Fill ``alerts``. Each rule needs a name of its own."""
     pipelines = {pipeline.name: pipeline for pipeline in graph.pipelines}
     for rule in (rule for declaration in graph.declarations for rule in declaration.alerts):
+        assert isinstance(rule, AlertRule)
         if rule.name in graph.alerts or (rule.name in graph.views and graph.views[rule.name].declared.alert):
             raise PipelineError(f"two alert rules are named {rule.name!r}", hint="rename one")
         graph.alerts[rule.name] = rule

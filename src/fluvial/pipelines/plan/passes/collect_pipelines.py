@@ -8,14 +8,14 @@ from pathlib import Path
 
 from fluvial.errors import PipelineError
 from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.plan.drafts import PipelineGraphDraft, pipelines_of, sources_of
 from fluvial.pipelines.plan.fingerprints import digest_of
-from fluvial.stream_apps.plan.drafts import GraphDraft, sources_of
 
 
-def collect_pipelines(graph: GraphDraft) -> None:
+def collect_pipelines(graph: PipelineGraphDraft) -> None:
     """Fill ``declared``, ``directories`` and ``rekeys``. Each topic must have one writer."""
     for declaration in graph.declarations:
-        for pipeline in declaration.pipelines:
+        for pipeline in pipelines_of(declaration):
             _add(graph, pipeline, declaration.schema_dir)
     for topic, pipeline in list(graph.declared.items()):
         _add_sources(graph, pipeline, graph.directories[topic])
@@ -23,7 +23,7 @@ def collect_pipelines(graph: GraphDraft) -> None:
         _add_rekeys(graph, pipeline)
 
 
-def _add(graph: GraphDraft, pipeline: Pipeline, directory: Path) -> None:
+def _add(graph: PipelineGraphDraft, pipeline: Pipeline, directory: Path) -> None:
     topic = graph.kafka.topic(pipeline.result_topic)
     if topic != graph.kafka.topic(f"fluvial.{pipeline.name}"):
         raise PipelineError(
@@ -38,7 +38,7 @@ def _add(graph: GraphDraft, pipeline: Pipeline, directory: Path) -> None:
     graph.directories[topic] = directory
 
 
-def _add_sources(graph: GraphDraft, pipeline: Pipeline, directory: Path) -> None:
+def _add_sources(graph: PipelineGraphDraft, pipeline: Pipeline, directory: Path) -> None:
     """Add the pipelines that one reads, unless a declaration lists them."""
     for source in sources_of(pipeline):
         if isinstance(source, Pipeline):
@@ -49,7 +49,7 @@ def _add_sources(graph: GraphDraft, pipeline: Pipeline, directory: Path) -> None
                 _add_sources(graph, source, directory)
 
 
-def _add_rekeys(graph: GraphDraft, pipeline: Pipeline) -> None:
+def _add_rekeys(graph: PipelineGraphDraft, pipeline: Pipeline) -> None:
     """Note a pipeline's ``upstream``, so that every reader of these topics knows who writes them."""
     topics = [graph.kafka.topic(rekey.topic) for rekey in pipeline.upstream]
     if topics and graph.kafka.topic(pipeline.source) not in topics:

@@ -10,18 +10,18 @@ from dataclasses import replace
 from fluvial.base.formats.avro.fields import RecordSchema
 from fluvial.errors import PipelineError
 from fluvial.pipelines.aggregates import Count, Max, Mean, Min, StdDev, Sum
+from fluvial.pipelines.plan.drafts import PipelineDraft, PipelineGraphDraft
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.pipelines.plan.row_schemas import result_schema
 from fluvial.stream_apps.declare.defaults import is_default
 from fluvial.stream_apps.plan.checks import find_repeated
-from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
 
 # Valid as the name of a Cassandra table, of an Avro record and in that of a topic.
 _TABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
 _OWN_TABLES = frozenset({"alerts", "replays", "schema_migrations", "series", "series_catalogue", "store_marks"})
 
 
-def derive_rows(graph: GraphDraft, draft: PipelineDraft) -> None:
+def derive_rows(graph: PipelineGraphDraft, draft: PipelineDraft) -> None:
     """Add the schema of the result topic, and give the table the default retention unless it declares one."""
     pipeline = draft.pipeline
     row_schema = result_schema(pipeline, graph.schemas[pipeline.source])

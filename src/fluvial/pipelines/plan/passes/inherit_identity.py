@@ -7,12 +7,12 @@ Output: identity=("sequence",), identity_scope=("meter",)
 from dataclasses import replace
 
 from fluvial.pipelines.declare.joins import Join
+from fluvial.pipelines.plan.drafts import PipelineDraft, PipelineGraphDraft, names_its_event
 from fluvial.stream_apps.declare.defaults import is_default
 from fluvial.stream_apps.declare.topics import Topic
-from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft, names_its_event
 
 
-def inherit_identity(_graph: GraphDraft, draft: PipelineDraft) -> None:
+def inherit_identity(_graph: PipelineGraphDraft, draft: PipelineDraft) -> None:
     """Give a pipeline of events the identity of its topic, unless it declares its own."""
     if not isinstance(draft.source, Topic):
         return

@@ -9,13 +9,13 @@ from dataclasses import replace
 from fluvial.base.formats.avro.fields import field_kind, field_type
 from fluvial.pipelines.declare.joins import Join
 from fluvial.pipelines.plan.checks import check_rekey
+from fluvial.pipelines.plan.drafts import PipelineDraft, PipelineGraphDraft
 from fluvial.pipelines.plan.join_schemas import copies_schema, copyable_fields
 from fluvial.pipelines.plan.planned import JoinSide, PlannedJoin, PlannedPipeline
 from fluvial.stream_apps.declare.topics import RIGHT_PREFIX, Topic
-from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
 
 
-def join_streams(graph: GraphDraft, draft: PipelineDraft) -> None:
+def join_streams(graph: PipelineGraphDraft, draft: PipelineDraft) -> None:
     """Give the pipeline's rekey its join, and the join's topic the schema of the copies of both sides."""
     if not isinstance(draft.declared.origin, Join):
         return
@@ -30,7 +30,7 @@ def join_streams(graph: GraphDraft, draft: PipelineDraft) -> None:
     draft.pipeline = replace(draft.pipeline, upstream=(rekey,), lateness_ms=0)
 
 
-def _plan_join(graph: GraphDraft, join: Join, selection: PlannedPipeline) -> PlannedJoin:
+def _plan_join(graph: PipelineGraphDraft, join: Join, selection: PlannedPipeline) -> PlannedJoin:
     # Which fields a function reads is only known when it runs. It cannot read lists.
     has_functions = selection.where is not None or bool(selection.computed or selection.filters)
 

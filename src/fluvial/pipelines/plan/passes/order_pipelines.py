@@ -5,16 +5,16 @@ Output: graph.order == ["fluvial.hours", "fluvial.days"]
 """
 
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.stream_apps.plan.drafts import GraphDraft
+from fluvial.pipelines.plan.drafts import PipelineGraphDraft
 
 
-def order_pipelines(graph: GraphDraft) -> None:
+def order_pipelines(graph: PipelineGraphDraft) -> None:
     """Fill ``order``. Cycles and copies of copies are refused."""
     for result_topic in graph.declared:
         _visit(graph, result_topic, readers=())
 
 
-def _visit(graph: GraphDraft, topic: str, readers: tuple[str, ...]) -> None:
+def _visit(graph: PipelineGraphDraft, topic: str, readers: tuple[str, ...]) -> None:
     if topic in readers:
         path = " ← ".join([*readers, topic])
         raise SchemaError(f"topic {topic} depends on itself: {path}", hint="correct the declarations")

@@ -6,11 +6,11 @@ Output: on "readings", a CopyEventsStep to "fluvial.sites.repartition"
 
 from collections.abc import Iterator
 
-from fluvial.pipelines.plan.steps import CopyEventsStep
-from fluvial.stream_apps.plan.drafts import Placement, Workload
+from fluvial.pipelines.plan.steps import CopyEventsStep, PipelineWorkload
+from fluvial.stream_apps.plan.drafts import Placement
 
 
-def place_copies(workload: Workload) -> Iterator[Placement]:
+def place_copies(workload: PipelineWorkload) -> Iterator[Placement]:
     """Yield a step for each rekeyed topic, unless windows or a join write it."""
     result_topics = {pipeline.result_topic for pipeline in workload.pipelines}
     for rekey in workload.rekeys:

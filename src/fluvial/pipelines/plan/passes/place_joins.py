@@ -6,11 +6,11 @@ Output: a JoinStep on "fluvial.paid.join", and a JoinInputStep on each of "order
 
 from collections.abc import Iterator
 
-from fluvial.pipelines.plan.steps import JoinInputStep, JoinStep
-from fluvial.stream_apps.plan.drafts import Placement, Workload
+from fluvial.pipelines.plan.steps import JoinInputStep, JoinStep, PipelineWorkload
+from fluvial.stream_apps.plan.drafts import Placement
 
 
-def place_joins(workload: Workload) -> Iterator[Placement]:
+def place_joins(workload: PipelineWorkload) -> Iterator[Placement]:
     """Yield three steps for each join. The left side comes before the right one, as in `TopicPlan.upstream_topics`."""
     for pipeline in workload.pipelines:
         rekey = pipeline.rekey

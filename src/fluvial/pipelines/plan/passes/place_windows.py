@@ -6,11 +6,11 @@ Output: on "readings", a WindowStep followed by a CopyRowsStep and an AlertStep;
 
 from collections.abc import Iterator
 
-from fluvial.pipelines.plan.steps import AlertStep, CopyRowsStep, WindowStep
-from fluvial.stream_apps.plan.drafts import Placement, Workload
+from fluvial.pipelines.plan.steps import AlertStep, CopyRowsStep, PipelineWorkload, WindowStep
+from fluvial.stream_apps.plan.drafts import Placement
 
 
-def place_windows(workload: Workload) -> Iterator[Placement]:
+def place_windows(workload: PipelineWorkload) -> Iterator[Placement]:
     """Yield a step for each pipeline."""
     rekeys = workload.rekeys
     for pipeline in workload.pipelines:

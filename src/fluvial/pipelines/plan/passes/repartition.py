@@ -10,14 +10,14 @@ Output: source="fluvial.sites.repartition", where=None, and a rekey with key=("s
 from dataclasses import replace
 
 from fluvial.base.formats.avro.fields import RecordSchema, field_kind, field_type, readable_fields
+from fluvial.pipelines.plan.drafts import PipelineDraft, PipelineGraphDraft
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.plan.previews import preview_interval
 from fluvial.pipelines.plan.row_schemas import selected_schema
 from fluvial.stream_apps.declare.topics import Topic
-from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
 
 
-def repartition(graph: GraphDraft, draft: PipelineDraft) -> None:
+def repartition(graph: PipelineGraphDraft, draft: PipelineDraft) -> None:
     """Divide a pipeline into what happens before and after the copying, unless its events are in place."""
     if draft.is_in_place:
         return

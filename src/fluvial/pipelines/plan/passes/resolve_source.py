@@ -10,14 +10,14 @@ from fluvial.errors import PipelineError, SchemaError
 from fluvial.pipelines.declare.joins import Join
 from fluvial.pipelines.declare.pipelines import Rekey
 from fluvial.pipelines.plan.checks import check_readable
+from fluvial.pipelines.plan.drafts import PipelineDraft, PipelineGraphDraft
 from fluvial.pipelines.plan.join_schemas import joined_schema
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.declare.defaults import is_default
 from fluvial.stream_apps.declare.topics import JOIN_SUFFIX, Topic
-from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
 
 
-def resolve_source(graph: GraphDraft, draft: PipelineDraft) -> None:
+def resolve_source(graph: PipelineGraphDraft, draft: PipelineDraft) -> None:
     """Set ``draft.source``, and give the pipeline the full name, the event and the time field of that source."""
     pipeline = draft.pipeline
     topic = graph.kafka.topic(pipeline.source)
@@ -74,7 +74,7 @@ def _read_copies(pipeline: PlannedPipeline, rekey: PlannedRekey) -> PlannedPipel
     return replace(pipeline, source=rekey.topic, event=rekey.event, event_time=rekey.event_time, upstream=(rekey,))
 
 
-def _plan_rekey(graph: GraphDraft, declared: Rekey) -> PlannedRekey:
+def _plan_rekey(graph: PipelineGraphDraft, declared: Rekey) -> PlannedRekey:
     source = graph.kafka.topic(declared.source)
     rekey = replace(PlannedRekey.from_declaration(declared), source=source, topic=graph.kafka.topic(declared.topic))
     if source in graph.planned:

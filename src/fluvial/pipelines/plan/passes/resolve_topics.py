@@ -14,15 +14,15 @@ from fluvial.base.formats.avro.schema import SCHEMA_DIR, has_schema, load_schema
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.pipelines.declare.joins import Join
 from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.pipelines.plan.drafts import PipelineGraphDraft, names_its_event, sources_of
 from fluvial.pipelines.plan.record_keys import choose_record_key
 from fluvial.stream_apps.declare.event_schemas import declared_schemas
 from fluvial.stream_apps.declare.external import METRIC, UNIT, VALUE, External
 from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.stream_apps.plan.checks import KEYS, SCALARS, check_kind, check_time
-from fluvial.stream_apps.plan.drafts import GraphDraft, names_its_event, sources_of
 
 
-def resolve_topics(graph: GraphDraft) -> None:
+def resolve_topics(graph: PipelineGraphDraft) -> None:
     """Fill ``event_topics``, and add their schemas."""
     inline_schemas = declared_schemas(graph.declarations)
     for name in dict.fromkeys(_find_event_topics(graph)):
@@ -30,7 +30,7 @@ def resolve_topics(graph: GraphDraft) -> None:
             graph.event_topics[name] = _resolve_topic(graph, name, inline_schemas)
 
 
-def _find_event_topics(graph: GraphDraft) -> Iterator[str]:
+def _find_event_topics(graph: PipelineGraphDraft) -> Iterator[str]:
     for result_topic in graph.order:
         pipeline = graph.declared[result_topic]
         if isinstance(pipeline.origin, Join):
@@ -40,7 +40,7 @@ def _find_event_topics(graph: GraphDraft) -> Iterator[str]:
             yield topic
 
 
-def _resolve_topic(graph: GraphDraft, name: str, inline_schemas: Mapping[str, dict[str, Any]]) -> Topic:
+def _resolve_topic(graph: PipelineGraphDraft, name: str, inline_schemas: Mapping[str, dict[str, Any]]) -> Topic:
     readers = [p for p in graph.declared.values() if graph.kafka.topic(p.source) == name]
     without_topic = [p for p in readers if names_its_event(p)]
     statements = _find_statements(graph, name, without_topic)
@@ -75,7 +75,9 @@ def _resolve_topic(graph: GraphDraft, name: str, inline_schemas: Mapping[str, di
     return replace(topic, name=name, key=key, source=source)
 
 
-def _find_statements(graph: GraphDraft, name: str, without_topic: Sequence[Pipeline]) -> list[tuple[Topic, Path]]:
+def _find_statements(
+    graph: PipelineGraphDraft, name: str, without_topic: Sequence[Pipeline]
+) -> list[tuple[Topic, Path]]:
     """Return the declarations of a topic, each with the directory of its schemas.
 
     Raises:
@@ -109,7 +111,7 @@ def _find_statements(graph: GraphDraft, name: str, without_topic: Sequence[Pipel
     return statements
 
 
-def _load_event(graph: GraphDraft, event: str, directory: Path) -> dict[str, Any]:
+def _load_event(graph: PipelineGraphDraft, event: str, directory: Path) -> dict[str, Any]:
     """Return an event's schema from the directory of its declaration, or else of another one."""
     directories = (directory, *graph.directories.values(), SCHEMA_DIR)
     return load_schema(event, next((d for d in directories if has_schema(event, d)), directory))

@@ -16,9 +16,9 @@ from fluvial.errors import PipelineError
 from fluvial.pipelines.aggregates import Mean, TimeWeightedMean
 from fluvial.pipelines.aggregates.named import NamedAggregates
 from fluvial.pipelines.declare.windows import Tumbling
+from fluvial.pipelines.plan.drafts import PipelineDraft, PipelineGraphDraft
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.declare.windows import AlignedWindow
-from fluvial.stream_apps.plan.drafts import GraphDraft, PipelineDraft
 
 # The years 2000 to 2099 decide. Earlier, most zones had offsets into which not even minutes fit.
 _FROM_MS = 946_684_800_000
@@ -27,7 +27,7 @@ _UNTIL_MS = 4_102_444_800_000
 _MOST_STARTS = 50_000
 
 
-def roll_up(_graph: GraphDraft, draft: PipelineDraft) -> None:
+def roll_up(_graph: PipelineGraphDraft, draft: PipelineDraft) -> None:
     """Adapt a pipeline that reads rows to the pipeline that writes them."""
     if not isinstance(draft.source, PlannedPipeline):
         return

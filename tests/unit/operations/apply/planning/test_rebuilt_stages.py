@@ -10,17 +10,12 @@ from fluvial import AlertRule, Count, Declaration, Max, Pipeline, Rekey, Sum, Th
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.base.transport.deployment import DeploymentRecord, Horizon, Rebuild, decode_deployment, encode_deployment
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.compare import (
-    keeps_its_columns,
-    lost_checkpoints,
-    pipeline_changes,
-    removed_pipelines,
-    rule_notes,
-)
+from fluvial.deployment.changes.compare import lost_checkpoints, removed_pipelines, rule_notes
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.services import deployed_settings, left_out
 from fluvial.errors import CheckpointError, TransportError
 from fluvial.pipelines.plan.descriptions import declaration_digest
+from fluvial.pipelines.rebuild.compare import keeps_its_columns, pipeline_changes
 from fluvial.pipelines.rebuild.steps import plan_steps, with_dependents
 from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import Settings
@@ -157,8 +152,8 @@ def deployed_as(snapshot: dict, log: Log | None = None, **rebuilds: Rebuild) -> 
 
 def changes(deployed: Deployed, *pipelines: Pipeline, alerts=()) -> dict[str, list[str]]:
     catalog = Catalog([Declaration(pipelines, alerts=alerts)])
-    reasons = {p.name: pipeline_changes(p, catalog.plans()[p.source], deployed) for p in catalog.pipelines}
-    return with_dependents(plan_steps(catalog.pipelines), reasons)
+    reasons = {p.name: pipeline_changes(p, catalog.plans()[p.source], deployed) for p in catalog.engine.pipelines}
+    return with_dependents(plan_steps(catalog.engine.pipelines), reasons)
 
 
 @pytest.mark.parametrize(
@@ -185,9 +180,10 @@ def test_a_rollup_continues_if_its_source_only_gets_more_columns() -> None:
     for window, rebuilt in ((FINE.window, ["fine"]), (WIDER.window, ["fine", "hours"])):
         fine = replace(FINE, window=window, aggregates={"peak": Max("value"), "n": Count()})
         catalog = Catalog([Declaration((fine, hours_of(fine)))])
-        is_same = keeps_its_columns(catalog.pipelines[0], catalog.plans()["readings"], deployed, ["peak"])
+        is_same = keeps_its_columns(catalog.engine.pipelines[0], catalog.plans()["readings"], deployed, ["peak"])
         assert (
-            list(with_dependents(plan_steps(catalog.pipelines), {"fine": ["changed"]}, ["fine"] * is_same)) == rebuilt
+            list(with_dependents(plan_steps(catalog.engine.pipelines), {"fine": ["changed"]}, ["fine"] * is_same))
+            == rebuilt
         )
 
 
@@ -220,7 +216,7 @@ def test_a_removed_pipeline_is_reported_once() -> None:
 
 
 def test_a_rebuild_that_retention_has_overtaken_starts_again() -> None:
-    (planned,) = Catalog([Declaration(WIDER)]).pipelines
+    (planned,) = Catalog([Declaration(WIDER)]).engine.pipelines
     rebuild = replace(rebuild_from(5, 30), digest=declaration_digest(planned))
     assert changes(deployed_as(processed(FINE), Log("id", (5,), (30,)), fine=rebuild), WIDER) == {}
     assert "retention" in changes(deployed_as(processed(FINE), Log("id", (6,), (30,)), fine=rebuild), WIDER)["fine"][0]
@@ -242,7 +238,7 @@ def test_checkpoints_of_another_log_are_noticed(log: Log, are_events_gone: bool)
 
 
 def test_declared_rekeyed_topics_are_steps_of_their_own() -> None:
-    steps = plan_steps(Catalog([DECLARATION]).pipelines)
+    steps = plan_steps(Catalog([DECLARATION]).engine.pipelines)
     trending = steps["trending_hour"]
     assert trending.upstream == ("fluvial.posts-by-hashtag", "hashtag_minute", "fluvial.hashtag-counts")
     assert [steps[name].input_topic for name in (*trending.upstream, "trending_hour", "hashtag_authors")] == [
@@ -256,7 +252,7 @@ def test_services_leave_out_what_is_paused_or_outdated_and_refuse_what_was_not_a
     old, new, unapplied = (
         Catalog([Declaration((fine, hours_of(fine), OTHER))]) for fine in (FINE, WIDER, replace(FINE, early_ms=5))
     )
-    digests = [declaration_digest(catalog.pipelines[0]) for catalog in (old, new)]
+    digests = [declaration_digest(catalog.engine.pipelines[0]) for catalog in (old, new)]
     done = Rebuild(digests[1], 1, "done", earlier_digests=(digests[0],))
     applied, paused = (DeploymentRecord(0, {"fine": replace(done, status=status)}) for status in ("done", "paused"))
     assert left_out(Settings(), new, applied) == {}

@@ -12,9 +12,11 @@ import pytest
 from fluvial import Lookup, Sum
 from fluvial.pipelines.operators.join import buffer, pending, recompute
 from fluvial.pipelines.repair import versions
+from fluvial.pipelines.testing.checks import PipelineChecks
+from fluvial.pipelines.testing.memory import PipelineWorker, lookups_in_memory
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.testing.checks import Checks, new_simulation
-from fluvial.testing.memory import Deployment, MemoryWorker, lookups_in_memory
+from fluvial.testing.checks import new_simulation
+from fluvial.testing.memory import Deployment
 from support import joins
 from support.joins import HOUR, ORDERS, PAYMENTS, START, declare, random_events, table_by_sql
 from support.repairs import SteppedWorker
@@ -76,7 +78,7 @@ def test_tables_equal_sql_after_kills_zombies_and_rebalances(seed, caplog):
     orders, payments = random_events(rng, 50)
     simulation = new_simulation(declare(*pipelines), {ORDERS.name: orders, PAYMENTS.name: payments}, seed, END)
     simulation.run()
-    checks = Checks(simulation)
+    checks = PipelineChecks(simulation)
     assert list(checks.all()) == []
     tables = {pipeline.name: checks.table(pipeline).values() for pipeline in simulation.deployment.pipelines}
     assert_equal_to_sql(tables, pipelines, orders, payments)
@@ -108,7 +110,7 @@ def test_a_lookup_applies_to_joined_events_and_to_their_corrections():
     ]
     orders, payments = random_events(random.Random(3), 60)
     deployment = Deployment(Catalog([declare(pipeline)]))
-    worker = MemoryWorker(deployment, lookups_in_memory(deployment, {"regions": versions}))
+    worker = PipelineWorker(deployment, lookups_in_memory(deployment, {"regions": versions}))
     worker.publish_events(ORDERS.name, orders)
     worker.publish_ticks(END)
     worker.run()

@@ -130,6 +130,6 @@ def test_the_ledger_says_what_is_left_out(capsys):
 
 def test_explain_says_what_is_left_out():
     catalog = Catalog([declare(STORE_HOUR)])
-    [line] = [line for line in _topic_lines(describe_graph(catalog, catalog.pipelines)[0]) if "left out" in line]
+    [line] = [line for line in _topic_lines(describe_graph(catalog, catalog.engine.pipelines)[0]) if "left out" in line]
     assert "further matches" in line
     assert "unmatched events of trade.payments" in line

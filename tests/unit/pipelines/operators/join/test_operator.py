@@ -17,7 +17,7 @@ from fluvial.pipelines.operators.copy import repartition
 from fluvial.pipelines.operators.join import pacing, pending
 from fluvial.pipelines.operators.join.operator import JoinOperator
 from fluvial.pipelines.repair import versions
-from fluvial.producers.ticks import closing_instant
+from fluvial.pipelines.tasks.completion import closing_instant
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.worker.encoding import encode_output
 from fluvial.testing.memory import PARTITIONS
@@ -67,7 +67,7 @@ def test_absence_is_published_when_the_interval_and_the_lateness_are_over_althou
 
 def test_the_ticks_that_complete_an_import_are_the_first_that_close_its_window():
     catalog = Catalog([declare(STORE_HOUR)])
-    instant = int(closing_instant(np.array([START]), catalog.pipelines)[0])
+    instant = int(closing_instant(np.array([START]), catalog.engine.pipelines)[0])
     rows = [
         testing.run(declare(STORE_HOUR), {ORDERS.name: [order(1, 0)]}, until=at).rows for at in (instant - 1, instant)
     ]

@@ -72,7 +72,7 @@ def list_digests(catalog):
 def test_a_file_of_functions_does_not_bring_the_shipped_pipelines(load):
     catalog = load()
     assert [function.name for function in catalog.functions] == ["sentiment", "shout"]
-    assert catalog.pipelines == ()
+    assert catalog.engine.pipelines == ()
 
 
 @pytest.mark.extended

@@ -175,7 +175,7 @@ def test_pipelines_are_refused_only_the_columns_that_they_cannot_read():
         )
         return Catalog([replace(tables, pipelines=(pipeline,))], KafkaSettings())
 
-    assert plan(Count(), lambda events: events["k"] != "").pipelines[0].is_repartitioned
+    assert plan(Count(), lambda events: events["k"] != "").engine.pipelines[0].is_repartitioned
     with pytest.raises(SchemaError, match="cannot read the column price"):
         plan(Count(), lambda events: events["price"] != 0)
     with pytest.raises(SchemaError, match="price"):

@@ -1,7 +1,7 @@
 """Requests and answers as records of a source partition.
 
-Each is a tick for the earliest possible time, which changes no window, with its content as JSON in the header `HEADER`. Every
-other reader of the topic treats it like any tick. Keys are named by their hashes. Since the worker may not know a key,
+Each is a tick for the earliest possible time, which changes no window, with its content as JSON in `CORRECTION_HEADER`.
+Every other reader of the topic treats it like any tick. Keys are named by their hashes. Since the worker may not know a key,
 a request has its fields too; an erasure finds these with `requests_with_fields`.
 """
 
@@ -21,15 +21,15 @@ from fluvial.base.formats.columnar.records import EARLIEST_MS, I64, Column, Long
 from fluvial.base.formats.record_batches import GENERATION_HEADER, TICK_HEADER, UPSTREAM_HEADER, header_values
 from fluvial.base.formats.versions import ALERT_CORRECTION
 from fluvial.base.transport.publisher import ProducerRecord
-from fluvial.pipelines.declare.alert_rules import Silence
 from fluvial.pipelines.operators.alerts.state import ALERT_ROW, AlertRows
 from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.pipelines.plan.topics import has_row_rules
+from fluvial.stream_apps.declare.alerts import CORRECTION_HEADER
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch
 
 log = logging.getLogger(__name__)
 
-HEADER = "fluvial-alert-correction"
 VERSION = 1
 # No event has this record key. A compacted topic rejects records without one.
 RECORD_KEY = b"\0fluvial-alerts"
@@ -90,11 +90,6 @@ def key_hashes(key_columns: Sequence[Spans]) -> I64:
     return hashes.view(np.int64)
 
 
-def has_row_rules(plan: TopicPlan, pipeline: PlannedPipeline) -> bool:
-    """Return whether any alert rule reads the rows of a pipeline."""
-    return any(not isinstance(rule.condition, Silence) for rule in plan.alerts.get(pipeline.name, ()))
-
-
 def request_records(
     plan: TopicPlan, pipeline: PlannedPipeline, *, partition: int, generation: int, rows: Mapping[str, Column]
 ) -> list[ProducerRecord]:
@@ -140,7 +135,7 @@ def message_record(plan: TopicPlan, partition: int, message: Message) -> Produce
             "stored": _text(message.stored),
             "is_complete": message.is_complete,
         }
-    headers = [(TICK_HEADER, b"%d" % EARLIEST_MS), (HEADER, json.dumps(content).encode())]
+    headers = [(TICK_HEADER, b"%d" % EARLIEST_MS), (CORRECTION_HEADER, json.dumps(content).encode())]
     if plan.upstream is None:
         return ProducerRecord(RECORD_KEY, None, tuple(headers), partition)
     # R20: a tick of a rekeyed topic has no key, and names an upstream partition.
@@ -165,7 +160,7 @@ def requests_with_fields(records: RecordColumns, rows: I64) -> Iterator[tuple[in
 
 def _read_messages(records: RecordColumns, rows: I64, log_level: int) -> Iterator[tuple[int, Message]]:
     """Yield the messages among some rows of records, with their offsets. Invalid ones are logged and skipped."""
-    headers = header_values(records, HEADER) if len(rows) else None
+    headers = header_values(records, CORRECTION_HEADER) if len(rows) else None
     if headers is None:
         return
     for row in rows[headers.length[rows] >= 0].tolist():
@@ -180,7 +175,7 @@ def _read_messages(records: RecordColumns, rows: I64, log_level: int) -> Iterato
                 records.topic,
                 records.partition,
                 offset,
-                HEADER,
+                CORRECTION_HEADER,
                 error,
             )
         else:

@@ -47,11 +47,6 @@ def correctable_operators(stage: PartitionStage) -> Iterator[tuple[Branch, Alert
             yield branch, operator
 
 
-def pending_corrections(stage: PartitionStage) -> int:
-    """Return for how many pairs of a rule and a key the alerts wait for a correction that is possible now."""
-    return sum(len(operator.pending_keys) for _, operator in correctable_operators(stage))
-
-
 class AlertCorrector:
     """Answers the pending keys of a worker's partitions. It keeps nothing: after a failure, they are still pending."""
 
@@ -73,7 +68,7 @@ class AlertCorrector:
 
     def wake_for(self, stage: PartitionStage) -> None:
         """Start a round if a stage has pending keys. Call it whenever the stage has changed."""
-        if pending_corrections(stage):
+        if stage.count_open_requests():
             self._trigger.fire()
 
     async def _answer_pending(self) -> None:

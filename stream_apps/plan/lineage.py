@@ -1,14 +1,15 @@
 """Which pipelines and topics feed a pipeline."""
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import TypeVar
 
 from fluvial.errors import PipelineError
-from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.plan.outlines import PipelineOutline
+
+_Pipeline = TypeVar("_Pipeline", bound=PipelineOutline)
 
 
-def select_pipelines(
-    pipelines: Sequence[PlannedPipeline], names: str, views: Collection[str] = ()
-) -> tuple[PlannedPipeline, ...]:
+def select_pipelines(pipelines: Sequence[_Pipeline], names: str, views: Collection[str] = ()) -> tuple[_Pipeline, ...]:
     """Return the named pipelines (comma separated; empty: all) and those that feed them. ``views`` may be named too.
 
     Raises:
@@ -26,7 +27,7 @@ def select_pipelines(
     return tuple(p for p in pipelines if p.name in selected)
 
 
-def lineage(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeline]) -> list[PlannedPipeline]:
+def lineage(pipeline: _Pipeline, pipelines: Iterable[_Pipeline]) -> list[_Pipeline]:
     """Return the pipelines through which events reach a pipeline, ending with itself."""
     by_result = {p.result_topic: p for p in pipelines}
     chain = [pipeline]
@@ -35,14 +36,24 @@ def lineage(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeline]) -> 
     return chain
 
 
-def event_topic_of(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeline]) -> str:
+def event_topic_of(pipeline: PipelineOutline, pipelines: Iterable[PipelineOutline]) -> str:
     """Return the event topic from which a pipeline's input is derived; of a join, the left one."""
     return event_topics_of(pipeline, pipelines)[0]
 
 
-def event_topics_of(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeline]) -> tuple[str, ...]:
+def event_topics_of(pipeline: PipelineOutline, pipelines: Iterable[PipelineOutline]) -> tuple[str, ...]:
     """Return the event topics from which a pipeline's input is derived: one, or both sides of a join."""
     first = lineage(pipeline, pipelines)[0]
-    if first.stream_join is not None:
-        return first.stream_join.topics
+    if first.joined_topics:
+        return first.joined_topics
     return (first.source if first.rekey is None else first.rekey.source,)
+
+
+def upstream_topics(pipeline: PipelineOutline, pipelines: Sequence[PipelineOutline]) -> Iterator[str]:
+    """Yield the topics from which the rows of a pipeline are computed, back to the events."""
+    yield pipeline.source
+    if pipeline.rekey is not None:
+        producer = next((other for other in pipelines if other.result_topic == pipeline.rekey.source), None)
+        yield pipeline.rekey.source
+        yield from pipeline.joined_topics
+        yield from upstream_topics(producer, pipelines) if producer else ()
