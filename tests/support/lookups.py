@@ -21,6 +21,7 @@ from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.testing.memory import _primary_key, _rows
 from support import sql
 from support.commands import Commands, environment
+from support.pipeline_sql import table_sql
 from support.repairs import Place, SteppedWorker
 from support.settings import configured
 
@@ -188,7 +189,7 @@ class DeployedLookup:
         tables, problems = {"readings": self.readings, "meters": versions_table(METERS, self.versions)}, []
         with connected(self.settings.cassandra, "read") as session:
             for pipeline in load_catalog(self.settings).engine.pipelines:
-                statement = sql.table_sql(pipeline, joined_sql("SELECT DISTINCT * FROM readings", [METERS]))
+                statement = table_sql(pipeline, joined_sql("SELECT DISTINCT * FROM readings", [METERS]))
                 expected = sql.query(statement, **tables)
                 rows = [
                     row.columns for row in TableReader(session, self.settings.cassandra.keyspace, pipeline.name).rows()

@@ -12,6 +12,7 @@ from fluvial.base.formats.parsing.timestamps import ms_from_datetime
 from fluvial.stream_apps.declare.topics import READINGS
 from fluvial.stream_apps.declare.windows import Window
 from support import sql
+from support.pipeline_sql import table_sql
 
 DISTINCT_READINGS = "SELECT DISTINCT * FROM readings"
 
@@ -64,7 +65,7 @@ def test_calendar_tables_equal_sql(zone: str, around: str) -> None:
     result = testing.run(Declaration(pipelines), events, until=middle + timedelta(days=400))
     assert not result.late
     for pipeline in pipelines:
-        expected = sql.query(sql.table_sql(pipeline, DISTINCT_READINGS), readings=events)
+        expected = sql.query(table_sql(pipeline, DISTINCT_READINGS), readings=events)
         assert sql.differences(pipeline.key, result.tables[pipeline.name], expected) == []
         assert all(row["final"] for row in result.tables[pipeline.name])
 
@@ -79,6 +80,6 @@ def test_hours_roll_up_to_local_days_and_months() -> None:
         rollups.append(source)
     result = testing.run(Declaration(rollups), events, until=middle + timedelta(days=100))
     for rollup in rollups:
-        direct = sql.table_sql(sums("direct", rollup.window), DISTINCT_READINGS)
+        direct = table_sql(sums("direct", rollup.window), DISTINCT_READINGS)
         expected = sql.query(f"SELECT * EXCLUDE (count, min) FROM ({direct})", readings=events)
         assert sql.differences(rollup.key, result.tables[rollup.name], expected) == []

@@ -21,6 +21,7 @@ from support.lookups import (
     random_readings,
     random_version,
 )
+from support.pipeline_sql import table_sql
 from support.repairs import assert_same_tables
 
 UNTIL_MS = 400 * DAY_MS
@@ -82,7 +83,7 @@ def test_keys_from_a_lookup(window: str, seed: int) -> None:
     worker, readings, tables = run_interleaved(pipelines, seed)
 
     for pipeline in pipelines:
-        statement = sql.table_sql(pipeline, joined_sql(EVENTS, [METERS]))
+        statement = table_sql(pipeline, joined_sql(EVENTS, [METERS]))
         assert_equal_to_sql(pipeline, tables[pipeline.name], statement, readings=readings, **worker.lookup_tables())
 
 
@@ -104,7 +105,7 @@ def test_filters_computed_fields_and_several_lookups_on_any_field(seed: int) -> 
     worker, readings, tables = run_interleaved(pipelines, seed)
 
     for pipeline in pipelines:
-        statement = sql.table_sql(pipeline, selected[pipeline.name])
+        statement = table_sql(pipeline, selected[pipeline.name])
         assert_equal_to_sql(pipeline, tables[pipeline.name], statement, readings=readings, **worker.lookup_tables())
 
 
@@ -143,9 +144,9 @@ def test_rows_are_joined_and_everything_downstream_is_corrected(seed: int) -> No
 
     worker, readings, tables = run_interleaved([by_meter, by_building, overall], seed)
 
-    joined = joined_sql(sql.table_sql(by_meter, EVENTS), [METERS], "window_start")
-    buildings = sql.table_sql(by_building, f"SELECT * EXCLUDE (window_end) FROM ({joined})", "window_start")
-    total = sql.table_sql(overall, f"SELECT * EXCLUDE (window_end) FROM ({buildings})", "window_start")
+    joined = joined_sql(table_sql(by_meter, EVENTS), [METERS], "window_start")
+    buildings = table_sql(by_building, f"SELECT * EXCLUDE (window_end) FROM ({joined})", "window_start")
+    total = table_sql(overall, f"SELECT * EXCLUDE (window_end) FROM ({buildings})", "window_start")
     for pipeline, statement in ((by_building, buildings), (overall, total)):
         assert_equal_to_sql(pipeline, tables[pipeline.name], statement, readings=readings, **worker.lookup_tables())
 

@@ -35,6 +35,7 @@ from fluvial.pipelines.declare.windows import Calendar
 from fluvial.stream_apps.declare.topics import POSTS, READINGS
 from support import sql
 from support.aggregates import MEASURES, Rises, measures, write_schema
+from support.pipeline_sql import table_sql
 from support.repairs import SteppedWorker, assert_same_tables, in_order
 from support.seeds import mark_as_trials, split_seeds
 
@@ -104,7 +105,7 @@ def test_tables_equal_sql_for_events_in_any_order_with_duplicates(seed: int) -> 
 
     assert {late.pipeline for late in result.late} >= {f"{name}_sensor_id" for name in WINDOWS}
     for pipeline in pipelines:
-        expected = sql.query(sql.table_sql(pipeline, "SELECT DISTINCT * FROM readings"), readings=events)
+        expected = sql.query(table_sql(pipeline, "SELECT DISTINCT * FROM readings"), readings=events)
         rows = result.tables[pipeline.name]
         assert sql.differences(pipeline.key, rows, expected) == []
         assert all(row["final"] for row in rows)
