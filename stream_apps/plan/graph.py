@@ -74,7 +74,7 @@ class Catalog:
     ) -> None:
         """Plan the declarations.
 
-        See `fluvial.pipelines.plan.record_keys` for ``is_deployed``; ``late`` applies to all pipelines.
+        See `IsDeployed` for ``is_deployed``; ``late`` applies to all pipelines.
         """
         self.declarations = tuple(declarations)
         self.kafka = kafka or KafkaSettings()

@@ -32,7 +32,7 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
     """Return the graph of the shipped pipelines, the ``given`` ones, and those of the modules in ``worker.declarations``.
 
     Each of these is a SQL file, or defines functions or a `Declaration` named ``DECLARATION``. The registry is only
-    contacted in the cases that `fluvial.pipelines.plan.record_keys` and `needs_shipped` describe.
+    contacted for `needs_shipped`, and if pipelines disagree on the record key of a topic.
 
     Raises:
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.

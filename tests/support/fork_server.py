@@ -44,8 +44,9 @@ KERNEL_MODULES = (
 def preload() -> None:
     """Import the services, and load the machine code that most of them use."""
     from fluvial.cli import build_app
-    from fluvial.pipelines.shipped import DECLARATION
     from fluvial.services.warm_up import compile_declared
+    from fluvial.stream_apps.declare.declaration import Declaration
+    from fluvial.stream_apps.plan.engine import PlanFacet
     from fluvial.stream_apps.plan.graph import Catalog
 
     build_app()
@@ -54,7 +55,7 @@ def preload() -> None:
     for name in PRELOADED_PACKAGES:
         importlib.import_module(name)
     # No view is run: that would start threads, and create a folder that all forks would share.
-    compile_declared(Catalog([DECLARATION]))
+    compile_declared(Catalog([PlanFacet.load().find_shipped() or Declaration()]))
     for name in KERNEL_MODULES:
         load_cached_kernels(importlib.import_module(f"fluvial.{name}"))
     assert threading.active_count() == 1, f"a fork would lack these threads: {threading.enumerate()}"

@@ -108,10 +108,17 @@ class LocalServers:
 def _provision(settings: "Settings") -> None:
     """Create the shipped topics and tables once, because `fluvial init` must not run in several processes at the same time."""
     from fluvial.deployment.provision.deployment import provision
-    from fluvial.pipelines.shipped import DECLARATION
+    from fluvial.stream_apps.declare.declaration import Declaration
+    from fluvial.stream_apps.plan.engine import PlanFacet
     from fluvial.stream_apps.plan.graph import Catalog
 
-    provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, Catalog([DECLARATION]))
+    provision(
+        settings.kafka,
+        settings.registry,
+        settings.cassandra,
+        settings.worker.group,
+        Catalog([PlanFacet.load().find_shipped() or Declaration()]),
+    )
 
 
 class RunningServers:
