@@ -8,7 +8,6 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial.errors import FluvialError
-from fluvial.operations.apply.views import refill
 from fluvial.operations.doctor import list_problems
 from fluvial.operations.doctor.state import check_saved_rows
 from fluvial.stream_apps.views.saved import saving
@@ -158,7 +157,7 @@ def test_an_interrupted_refill_is_repeated_and_keeps_keys_of_any_type(cluster_se
         expire_results(views)
         empty_tables(views, "typed")
         with monkeypatch.context() as killed:
-            killed.setattr(refill, "confirm_refills", interrupt)
+            killed.setattr("fluvial.operations.apply.run.confirm_refills", interrupt)
             views.commands.run("apply", code=1)
         assert "restore typed" in views.commands.run("apply").out
         assert views.differences() == {}

@@ -141,11 +141,11 @@ def apply(
 
     Example: fluvial apply --rebuild building_day
     """
-    if ".sql" in settings_for({}).worker.declarations:
-        preload_parser()
     from fluvial.deployment.provision.lease import hold_command_lease
     from fluvial.operations.apply.planning.changes import PlanOptions
 
+    if ".sql" in settings_for({}).worker.declarations:
+        preload_parser()
     options = PlanOptions(
         incomplete, names(",".join(rebuild or ())), drop_removed, waits=wait, keep_copies=keep_copies, forgets_gaps=True
     )
@@ -232,7 +232,9 @@ def _plan(
     archive: str | None, options: "PlanOptions", prepare: "Callable[[Settings, Catalog], object] | None" = None
 ) -> "tuple[Settings, Catalog, ChangePlan]":
     from fluvial.base.transport.admin import KafkaAdmin
+    from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
     from fluvial.operations.apply.planning.plan import plan_changes
+    from fluvial.operations.apply.planning.restoring import add_pending_restore
     from fluvial.stream_apps.plan.loading import load_catalog
 
     settings = settings_for({"worker.archive": archive})
@@ -242,9 +244,6 @@ def _plan(
     catalog = load_catalog(settings)
     resume_collections()
     if settings.storage.url and catalog.tables:
-        from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
-        from fluvial.operations.apply.planning.restoring import add_pending_restore
-
         require_recorded_schemas(settings)
         options = add_pending_restore(settings, catalog, options)
     if prepare is not None and not options.restored:

@@ -66,6 +66,7 @@ def _find_and_erase(
 ) -> None:
     from fluvial.operations.erase import Erasure
     from fluvial.operations.erase.snapshots import SnapshotErasure
+    from fluvial.operations.erase.waiting import wait_for_views
 
     with progress() as report:
         snapshots = SnapshotErasure(settings, catalog, name)
@@ -101,8 +102,6 @@ def _find_and_erase(
         snapshots.remove()
         erasure.erase(report)
         if erasure.awaited_steps:
-            from fluvial.operations.erase.waiting import wait_for_views  # slow to import
-
             wait_for_views(settings, catalog, erasure.awaited_steps, report)
         left = erasure.finish()
         snapshots.remove()  # those that were taken meanwhile

@@ -176,6 +176,7 @@ def import_(
     """
     import asyncio
 
+    from fluvial.cli.import_archive import import_archive, refuse_file_options, try_out_archive
     from fluvial.cli.import_view import late_event_lines
     from fluvial.operations.imports.archives.finding import find_archive, names_archive
     from fluvial.operations.imports.importing import choose_point_rows, import_files, import_plan
@@ -243,8 +244,6 @@ def import_(
     # --format reads a local archive like other files.
     may_be_archive = kind is None or any(map(object_url, files))
     if may_be_archive and (archive := find_archive(files, into.topic)) is not None:
-        from fluvial.cli.import_archive import import_archive, refuse_file_options, try_out_archive
-
         refuse_file_options(list(list_given_options(context, *_ARCHIVE_OPTIONS)))
         if dry_run:
             warn_without_effect({"--wait": wait, "--show": show}, "with --dry-run")

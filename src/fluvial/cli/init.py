@@ -74,6 +74,7 @@ def init(
     """
     from fluvial.base.cassandra.future_timestamps import require_writable_generation
     from fluvial.deployment.provision.lease import hold_command_lease
+    from fluvial.deployment.provision.rights import service_rights
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
 
@@ -81,8 +82,6 @@ def init(
     catalog = load_catalog(settings)
     needed = []
     if rights is not None:
-        from fluvial.deployment.provision.rights import service_rights
-
         needed = [(role.replace("{service}", r.service), r) for r in service_rights(settings, catalog)]
     if rights == "show":
         _print_rights(settings, needed, output)
@@ -96,6 +95,7 @@ def init(
 def _provision(
     settings: "Settings", catalog: "Catalog", needed: "list[tuple[str, ServiceRights]]", output: str, quiet: bool
 ) -> None:
+    from fluvial.deployment.changes.views.new_views import check_new_views
     from fluvial.deployment.provision.deployment import provision
     from fluvial.deployment.provision.divisions import settle_division
     from fluvial.deployment.snapshots.records import record_first_declarations
@@ -119,8 +119,6 @@ def _provision(
             typer.echo(created)
     warn_of_created(catalog, report)
     if catalog.views:
-        from fluvial.deployment.changes.views.new_views import check_new_views  # slow to import
-
         check_new_views(settings, catalog)
     if not report.ok:
         raise typer.Exit(1)

@@ -74,14 +74,14 @@ def _trying_declarations(cluster: LocalCluster, declarations: str) -> Iterator[N
 
 def deploy(cluster: LocalCluster, declarations: str, ask: Callable[[ChangePlan], None] | None) -> str:
     """Apply declarations, copy their external topics, and return the command that the user most likely needs next."""
+    from fluvial.operations.running.catching_up import catch_up
+
     settings = settings_for({"worker.declarations": declarations})
     require(settings, ALL, SLOW_SECONDS)  # some of them may not be local
     with hold_command_lease(settings, "fluvial up"), _trying_declarations(cluster, declarations):
         catalog = apply_changes(None, PlanOptions(), ask)
     if not catalog.external_topics(settings.worker.pipelines):
         return "fluvial import TABLE FILE --wait"
-    from fluvial.operations.running.catching_up import catch_up
-
     with progress() as report:
         catch_up(settings, catalog, report)
     return "fluvial sql, or fluvial run to follow the topics"

@@ -294,11 +294,10 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
     from fluvial.base.query import QueryError, TimeRange, describe_table, known_keys, parse_key, plan
     from fluvial.base.query.fill import filled_table
     from fluvial.base.query.plan import ALL_TIME
+    from fluvial.stream_apps.declare.calendars import load_zone
 
     zone: tzinfo = UTC
     if request.zone is not None:
-        from fluvial.stream_apps.declare.calendars import load_zone
-
         zone = load_zone(request.zone)
     # Early rows of the current window start before now; device clocks may be ahead.
     until = parse_time(request.end, now, zone) if request.end else now + timedelta(days=1 if request.latest else 0)

@@ -264,11 +264,11 @@ def _parse_event(line: bytes) -> dict[str, object]:
 
 def _parse_number(text: str) -> float | Decimal:
     """Keep the digits that a double would lose, because the column may be a decimal or have texts."""
+    from fluvial.client.outbox import LongNumber
+
     number = float(text)
     if repr(number) == text or math.isinf(number) or (number == 0 and "e" in text.lower()):
         return number
-    from fluvial.client.outbox import LongNumber
-
     return LongNumber(text)
 
 

@@ -263,12 +263,11 @@ def _read_batches(
     session: "Any", query: "Query", request: QueryRequest, window: "Window | None"
 ) -> "Iterator[pa.RecordBatch]":
     from fluvial.base.query import read_batches, read_pages, series
-
-    if not request.fill:
-        return read_batches(session, query)
     from fluvial.base.query.fill import FillingReader, parse_fill, seen_in_catalogue
     from fluvial.stream_apps.declare.windows import AlignedWindow
 
+    if not request.fill:
+        return read_batches(session, query)
     table = query.table
     aligned = window if isinstance(window, AlignedWindow) else None
     fill = parse_fill(table, aligned, request.fill, request.max_age, request.step)
@@ -400,14 +399,13 @@ def _series(data: "pa.Table", query: "Query") -> "list[tuple[str, pa.Table]]":
     Raises:
         PlotError: there are too many series.
     """
+    from fluvial.base.output.plotting import PlotError
     from fluvial.base.query.view_table import ViewQueryTable
 
     t = query.table
     if has_text_keys := isinstance(t, ViewQueryTable):
         data = _as_plotted(data, t)
         if t.key and not any(query.keys):
-            from fluvial.base.output.plotting import PlotError
-
             parts = " ".join(name.upper() for name, _ in t.key)
             raise PlotError(f"a chart of {t.name} needs a key", hint=f"fluvial plot {t.name} {parts}")
     # Series with the same key, such as a site's sensors, are distinguished by the other clustering columns.

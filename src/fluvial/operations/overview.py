@@ -5,6 +5,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from fluvial.base.transport.command_lease import find_running_command
 from fluvial.deployment.monitoring.observations import PipelineView, Problem, ServerView
 from fluvial.deployment.monitoring.problems import assess, join_names
 from fluvial.deployment.monitoring.servers import (
@@ -17,6 +18,7 @@ from fluvial.deployment.monitoring.servers import (
 )
 from fluvial.errors import FluvialError, TransportError
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.loading import load_catalog
 
 if TYPE_CHECKING:
     from fluvial.base.transport.lease_topic import LeaseHolder
@@ -31,10 +33,6 @@ def read_overview(settings: Settings, status: Status, stopped_servers: Sequence[
     view = PipelineView(settings.clients.now_ms(), None, (), (), (), (), (), (), (), ())
     failures = []
     if not isinstance(status.kafka, NotAnswering):
-        from fluvial.stream_apps.plan.loading import (
-            load_catalog,  # a report of stopped servers should not wait for numba
-        )
-
         try:
             view = observe_deployment(settings, load_catalog(settings), MAX_SAMPLED_TABLES)
         except FluvialError as error:
@@ -52,8 +50,6 @@ def read_running_command(settings: Settings, status: Status) -> "LeaseHolder | N
     """Return the command that is changing the deployment. If Kafka fails, the overview says so. Blocking."""
     if isinstance(status.kafka, NotAnswering):
         return None
-    from fluvial.base.transport.command_lease import find_running_command  # loads numba
-
     with suppress(TransportError):
         return find_running_command(settings)
     return None

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING
 
 from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.cassandra.names import protect_name
@@ -20,6 +19,7 @@ from fluvial.deployment.changes import UnfinishedError
 from fluvial.deployment.changes.deployed import delete_checkpoints, delete_unused_seeds
 from fluvial.deployment.changes.progress import RebuildProgress
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
+from fluvial.deployment.changes.views.edits.recount import recount_edit
 from fluvial.deployment.provision.alterations import alter_table, replace_schema
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.table_grants import read_pending_grants, restore_grants
@@ -28,15 +28,24 @@ from fluvial.deployment.provision.tables import change_schema
 from fluvial.deployment.provision.topics import create_missing_topics, delete_topics, topic_specs
 from fluvial.deployment.snapshots.erasures import spread_erasure_number
 from fluvial.deployment.snapshots.schema_ids import list_settled_topics, read_recorded_schemas
+from fluvial.operations.apply.continuing import ContinuedViews
 from fluvial.operations.apply.engine import ApplyFacet, ApplyHost, UnitRebuilds
 from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import ChangePlan, Refill
 from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
+from fluvial.operations.apply.planning.present_views import add_present_views
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts, has_alerts_topic
+from fluvial.operations.apply.recopying import Recopying, keep_copy
 from fluvial.operations.apply.resize.cleanup import delete_other_divisions
+from fluvial.operations.apply.table_seeding import store_seeds
+from fluvial.operations.apply.views.alerts import hand_over_alerts, mark_replacement, read_active_alerts
+from fluvial.operations.apply.views.edits.view_columns import publish_converted_rows
 from fluvial.operations.apply.views.live_changes import can_reload, list_live_former_views
+from fluvial.operations.apply.views.old_rows import delete_old_view_rows, publish_restored_rows
 from fluvial.operations.apply.views.optional_rows import discard_optional_rows, repair_optional_rows
 from fluvial.operations.apply.views.own_shuffles import delete_own_shuffles
+from fluvial.operations.apply.views.refill import confirm_refills, refill_tables
+from fluvial.operations.apply.views.saved_rows import drop_saved_rows, save_tables
 from fluvial.operations.backups.undo import is_shorter
 from fluvial.operations.running.waiting import Services
 from fluvial.settings import Settings
@@ -47,9 +56,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.outlines import PipelineOutline, UnitOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
-
-if TYPE_CHECKING:
-    from fluvial.operations.apply.recopying import Recopying
+from fluvial.stream_apps.views.saved.history import open_saved_rows
 
 
 class Application:
@@ -81,8 +88,6 @@ class Application:
         self._new_copies = self._prepare_new_copies(catalog) if plan.copies else {}
 
     def _prepare_new_copies(self, catalog: Catalog) -> "dict[str, Recopying]":
-        from fluvial.operations.apply.recopying import Recopying  # loads the converters of all formats
-
         return {
             change.topic.name: Recopying(self._settings, catalog, change.topic, change.new_copy, self._report)
             for change in self._plan.copies
@@ -124,8 +129,6 @@ class Application:
         self._store_seeds()
         for change in self._plan.copies:
             if change.new_copy is None:
-                from fluvial.operations.apply.recopying import keep_copy  # loads the converters of all formats
-
                 keep_copy(self._settings, self._catalog, change.topic)
         removes_anything = self._plan.dropped_tables or self._plan.lost_topics or self._removed_tables
         if self._names_with_status("paused") or removes_anything or self._plan.tables_to_validate:
@@ -220,22 +223,16 @@ class Application:
 
     def _refill_tables(self) -> None:
         if refills := self._plan.refills:
-            from fluvial.operations.apply.views.refill import refill_tables  # loads DuckDB
-
             self._applied.notes += refill_tables(self._settings, self._catalog, refills, self._report)
             self._confirm_refills([refill for refill in refills if refill.is_exact])
 
     def _confirm_refills(self, refills: Sequence[Refill]) -> None:
         if refills:
-            from fluvial.operations.apply.views.refill import confirm_refills  # loads DuckDB
-
             confirm_refills(self._settings, refills)
 
     def _publish_continued_rows(self) -> None:
         if not self._plan.continuations:
             return
-        from fluvial.operations.apply.continuing import ContinuedViews  # loads DuckDB
-
         s = self._settings
         views = [continuation.view for continuation in self._plan.continuations.values()]
         logs = read_logs(s, [view.result_topic for view in views])
@@ -247,8 +244,6 @@ class Application:
 
     def _save_tables(self) -> None:
         if views := [view for view in self._catalog.views if view.name in self._plan.saved_views]:
-            from fluvial.operations.apply.views.saved_rows import save_tables  # loads DuckDB
-
             save_tables(self._settings, views, self._names_with_status("log"), self._report)
 
     def _list_optional_views(self) -> list[PlannedView]:
@@ -257,8 +252,6 @@ class Application:
 
     def _drop_saved_rows(self) -> None:
         if self._plan.dropped_topics and self._settings.storage.url:
-            from fluvial.operations.apply.views.saved_rows import drop_saved_rows  # loads DuckDB
-
             drop_saved_rows(self._settings, self._plan.dropped_tables)
 
     # --- stored tables
@@ -286,9 +279,6 @@ class Application:
     def _store_seeds(self) -> None:
         if not self._plan.recipes:
             return
-        from fluvial.operations.apply.planning.present_views import add_present_views  # loads DuckDB
-        from fluvial.operations.apply.table_seeding import store_seeds
-
         s = self._settings
         create_missing_topics(self._admin, topic_specs(self._catalog, s.kafka, s.worker.group))  # they may be lost
         with lease_files(s):
@@ -298,8 +288,6 @@ class Application:
 
     def _validate_rows(self, table: str) -> None:
         """Check a new NOT NULL again, now that all workers enforce it."""
-        from fluvial.deployment.changes.views.edits.recount import recount_edit  # loads DuckDB
-
         catalog = self._catalog
         self._report(ProgressUpdate(TABLE_PREFIX + table, "checking its rows"))
         with open_registry(self._settings.registry) as registry:
@@ -447,17 +435,12 @@ class Application:
         saved = self._plan.restored_rows.get(view.name)
         if saved is None or rebuilds[view.name].frozen_rows is None:
             return
-        from fluvial.operations.apply.views.old_rows import publish_restored_rows  # loads DuckDB
-        from fluvial.stream_apps.views.saved.history import open_saved_rows
-
         with self._open_results(view) as (_, encoder), open_saved_rows(self._settings, saved) as parts:
             asyncio.run(publish_restored_rows(self._settings.kafka, view, self._deployment, parts, encoder))
         rebuild = replace(rebuilds[view.name], has_restored_rows=True)
         self._deployment = replace(self._deployment, rebuilds={**rebuilds, view.name: rebuild})
 
     def _convert_frozen_rows(self, view: PlannedView) -> None:
-        from fluvial.operations.apply.views.edits.view_columns import publish_converted_rows  # loads DuckDB
-
         s = self._settings
         with self._open_results(view) as (rows, encoder):
             asyncio.run(publish_converted_rows(s.kafka, view, self._deployment, rows, encoder))
@@ -537,8 +520,6 @@ class Application:
         self._services.wait_for_sinks([*topics, *([self._settings.kafka.topic(ALERTS_TOPIC)] if has_rules else [])])
 
     def _delete_old_view_rows(self, view: PlannedView) -> None:
-        from fluvial.operations.apply.views.old_rows import delete_old_view_rows  # loads DuckDB
-
         s = self._settings
         with self._open_results(view) as (rows, encoder):
             report = partial(self._report_deleted, view.name)
@@ -560,15 +541,11 @@ class Application:
             RemovedAlerts(s, self._catalog, self._deployment, KeyspaceReader(session, s.cassandra.keyspace)).resolve()
 
     def _mark_replacements(self, views: Sequence[PlannedView]) -> None:
-        from fluvial.operations.apply.views.alerts import mark_replacement  # loads DuckDB
-
         for view in views:
             plan = self._catalog.plans(view.name)[view.shuffle_topic]
             asyncio.run(mark_replacement(self._settings.kafka, plan, view.name, self._deployment.generation(view.name)))
 
     def _hand_over_alerts(self, views: Sequence[PlannedView]) -> None:
-        from fluvial.operations.apply.views.alerts import hand_over_alerts, read_active_alerts  # loads DuckDB
-
         s = self._settings
         with cassandra_errors(), connected(s.cassandra, "read") as session:
             for view in views:

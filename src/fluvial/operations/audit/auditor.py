@@ -25,10 +25,12 @@ from fluvial.deployment.monitoring.incomplete import find_incomplete_views
 from fluvial.deployment.stores.losses import find_losses
 from fluvial.deployment.stores.saved_views import SavedViews
 from fluvial.errors import AuditError
+from fluvial.operations.audit.copies import audit_copies
 from fluvial.operations.audit.engine import AuditFacet
 from fluvial.operations.audit.log import AuditReader, SideTopicOffsets
 from fluvial.operations.audit.options import RowAuditOptions
 from fluvial.operations.audit.results import Audit
+from fluvial.operations.audit.views.auditor import ViewAuditor
 from fluvial.operations.audit.views.results import AuditedView
 from fluvial.operations.audit.views.task_logs import TaskLog, read_router_generations
 from fluvial.settings import Settings
@@ -108,8 +110,6 @@ class Auditor:
                 yield AuditedView(view.name, doubts=doubts, notes=(incomplete.hint,), is_incomplete=True)
             # A row can depend on all partitions, so one of several divided audits compares all rows.
             elif rows and 0 in self._partitions:
-                from fluvial.operations.audit.views.auditor import ViewAuditor  # loads DuckDB
-
                 yield ViewAuditor(self._settings, self._catalog, view, rows, self._report).audit()
 
     def _find_lost_tables(self) -> dict[str, str]:
@@ -128,8 +128,6 @@ class Auditor:
         # A copy has other partitions than its source, so one of several divided audits compares all of it.
         if not topics or 0 not in self._partitions:
             return ()
-        from fluvial.operations.audit.copies import audit_copies  # slow to import
-
         return tuple(audit_copies(self._settings, self._catalog, topics, self._report))
 
     def audit_ledger(self) -> Audit:

@@ -48,6 +48,7 @@ from fluvial.stream_apps.checkpoints.table_lists import (
 from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.saved.folder import SavedRows, SavedView, ViewFolder, retry_if_replaced
+from fluvial.stream_apps.views.saved.saving import compact_rows
 
 log = logging.getLogger(__name__)
 
@@ -235,8 +236,6 @@ class Survey:
 
     def restore_saved_rows(self, tables: Mapping[str, RestoredTable]) -> list[str]:
         """Copy the saved rows of views that a snapshot or another folder has in a better form. Return these views."""
-        from fluvial.stream_apps.views.saved.saving import compact_rows  # loads DuckDB
-
         storage = open_own_storage(self._settings)  # a new checkpoint topic has a new folder
         restored_views = {view.name for view in self._catalog.views if view.tables.keys() & tables.keys()}
 

@@ -8,11 +8,13 @@ from fluvial.base.cassandra import connected
 from fluvial.base.cassandra.future_timestamps import require_writable_generation
 from fluvial.base.query import describe_table, describe_tables, known_keys
 from fluvial.base.query.tables import KNOWN_PARTITIONS, TOMBSTONES_HINT
+from fluvial.deployment.monitoring.readability import find_read_failure
 from fluvial.deployment.monitoring.servers import table_sizes
 from fluvial.deployment.provision.tables import TableDefinitions, ensure_keyspace, verify_table
 from fluvial.operations.doctor.advice import Advice, check_skew, convert_findings
 from fluvial.producers.convert.privacy import PSEUDONYM, pseudonym_keys
 from fluvial.settings import Settings
+from fluvial.sinks.scans import table_lifetimes
 from fluvial.stream_apps.plan.graph import Catalog
 
 
@@ -76,9 +78,6 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
 def check_readability(session: Any, settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return the declared tables of which Cassandra refuses to read a sample. Blocking."""
-    from fluvial.deployment.monitoring.readability import find_read_failure  # loads numba
-    from fluvial.sinks.scans import table_lifetimes
-
     lifetimes = {
         **table_lifetimes(catalog.engine.pipelines, settings.sink),
         **{view.name: None for view in catalog.views},

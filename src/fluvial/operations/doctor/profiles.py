@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from fluvial.base.archive.locations import file_client_at
 from fluvial.base.archive.profiles import list_profiles
 from fluvial.operations.doctor.advice import Advice
 
@@ -9,8 +10,6 @@ from fluvial.operations.doctor.advice import Advice
 def check_profiles() -> Iterator[Advice]:
     """Return whether the URL of each profile can be listed. It writes nothing, since deletions may be forbidden. Blocking."""
     for profile in list_profiles():
-        from fluvial.base.archive.locations import file_client_at  # loads NumPy
-
         try:
             file_client_at(profile.url).folders("")
         except OSError as error:

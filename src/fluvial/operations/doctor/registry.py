@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from email.utils import parsedate_to_datetime
 
 from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.monitoring.servers import (
     TIMEOUT_SECONDS,
 )
@@ -15,8 +16,6 @@ from fluvial.settings import Settings
 def check_registry(settings: Settings) -> Iterator[Advice]:
     """Return findings about its answer and its clock. Blocking."""
     import httpx
-
-    from fluvial.base.transport.registry import open_registry
 
     with open_registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
         subjects = count_of(len(registry.subjects()), "subject")

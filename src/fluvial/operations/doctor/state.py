@@ -12,6 +12,7 @@ from fluvial.errors import FluvialError
 from fluvial.operations.doctor.advice import Advice
 from fluvial.operations.doctor.kafka import count_workers
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.storage import LOST_HINT
 from fluvial.stream_apps.plan.graph import Catalog
 
 
@@ -51,7 +52,6 @@ def check_storage(settings: Settings) -> Iterator[Advice]:
     """Return whether ``storage.url`` works, and has the files of the checkpoints in their sizes. Blocking."""
     from fluvial.operations.backups.checking import FileChecker, find_needed_files  # loads numba
     from fluvial.stream_apps.checkpoints.opening import open_checkpoints
-    from fluvial.stream_apps.checkpoints.storage import LOST_HINT
 
     store = open_checkpoints(settings)
     store.check_storage()

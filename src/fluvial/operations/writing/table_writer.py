@@ -20,6 +20,7 @@ from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.base.transport.registry import open_registry
 from fluvial.errors import FluvialError, PublishError
+from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.operations.imports.horizon_check import HorizonCheck
 from fluvial.operations.imports.importing import build_worker_check
 from fluvial.operations.writing.former_rows import FormerRows
@@ -40,6 +41,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.table_schemas import find_event_time
+from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -141,9 +143,6 @@ class TableWriter:
         )
 
     def _delete_events(self, delete: Delete, options: Options) -> WriteResult:
-        from fluvial.operations.erase.deletion import EventDeletion  # an INSERT needs none of that package
-        from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
-
         source = DeletableEventsSource(self._settings, self._catalog, delete.table.name)
 
         def select_events(partitions: list[StoredTable], lacks: TableLacks) -> pa.Table:

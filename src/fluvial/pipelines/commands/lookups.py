@@ -8,8 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from fluvial.base.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_time
+from fluvial.cli.import_ import parse_pairs, parse_zone_option, print_findings
 from fluvial.cli.options import ConstantsOption, input_path
 from fluvial.cli.settings import settings_and_catalog
+from fluvial.pipelines.declare.lookups import DELETED
+from fluvial.stream_apps.plan.lookups import LookupsError, find_lookup
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -77,7 +80,6 @@ def load(
 
     Example: fluvial lookups load meters meters.csv --timezone Europe/Berlin
     """
-    from fluvial.cli.import_ import parse_pairs, parse_zone_option, print_findings
     from fluvial.pipelines.lookups.new_versions import FileRules, read_files
     from fluvial.pipelines.lookups.preparation import version_privacy
     from fluvial.pipelines.lookups.storing import compare_versions, store_versions
@@ -128,11 +130,9 @@ def set_(
 
     Example: fluvial lookups set meters flat-2 building=south --valid-from 2026-03-30
     """
-    from fluvial.cli.import_ import parse_pairs
     from fluvial.pipelines.lookups.new_versions import parse_version
     from fluvial.pipelines.lookups.preparation import version_privacy
     from fluvial.pipelines.lookups.versions import effective_versions, valid_at
-    from fluvial.stream_apps.plan.lookups import LookupsError
 
     settings, catalog, lookup = _find(name)
     texts, time_ms = parse_pairs("FIELD=VALUE", fields), _milliseconds(valid_from)
@@ -155,7 +155,6 @@ def delete(name: NameArgument, key: KeyArgument, valid_from: ValidFromOption = "
 
     Example: fluvial lookups delete meters flat-3 --valid-from 2026-04-01
     """
-    from fluvial.pipelines.declare.lookups import DELETED
     from fluvial.pipelines.lookups.new_versions import parse_version
     from fluvial.pipelines.lookups.preparation import version_privacy
 
@@ -177,7 +176,6 @@ def show(
 
     Example: fluvial lookups show meters flat-2 --at 2026-03-29
     """
-    from fluvial.pipelines.declare.lookups import DELETED
     from fluvial.pipelines.lookups.versions import effective_versions, valid_at
 
     time_ms = _milliseconds(at)
@@ -215,7 +213,6 @@ def history(
 
 def _find(name: str) -> "tuple[Settings, Catalog, Lookup]":
     from fluvial.pipelines.plan.graph import graph_of
-    from fluvial.stream_apps.plan.lookups import find_lookup
 
     settings, catalog = settings_and_catalog()
     return settings, catalog, find_lookup(graph_of(catalog).lookups, name)
@@ -244,8 +241,6 @@ def _read_history(settings: "Settings", catalog: "Catalog", lookup: "Lookup", ke
 
 
 def _require_versions(stored: "pa.Table", lookup: "Lookup", key: str | None) -> None:
-    from fluvial.stream_apps.plan.lookups import LookupsError
-
     if key is not None and not len(stored):
         raise LookupsError(
             f"lookup {lookup.name} has no {lookup.key} {key!r}",

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fluvial.base.diagnostics.progress import ProgressMetrics
 from fluvial.base.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_duration_ms, parse_time
 from fluvial.cli.console import columns, confirm, progress
 from fluvial.cli.options import HttpPortOption, YesOption, existing_archive, warn_without_effect
@@ -85,7 +86,6 @@ def replay(
     """
     import asyncio
 
-    from fluvial.base.diagnostics.progress import ProgressMetrics
     from fluvial.deployment.monitoring.health import monitored
     from fluvial.pipelines.replay.plan import ReplayRequest
     from fluvial.pipelines.replay.run import ReplayRun

@@ -26,6 +26,7 @@ from fluvial.pipelines.rebuild.newest_rows import read_newest_of_several
 from fluvial.pipelines.rebuild.old_rows import OldRows
 from fluvial.pipelines.rebuild.planner import RebuildPlanner
 from fluvial.pipelines.rebuild.replays import EarlierReplay, needs_written_rows, replays_to_repeat
+from fluvial.pipelines.rebuild.seeding import Seeding
 from fluvial.pipelines.rebuild.steps import RebuildUnit, plan_steps
 from fluvial.pipelines.replay.plan import ReplayRequest
 from fluvial.producers.external.positions import read_positions
@@ -88,8 +89,6 @@ class PipelineRebuilds(UnitRebuilds):
 
     def read_archives(self, topics: Sequence[str]) -> None:
         if topics:
-            from fluvial.pipelines.rebuild.seeding import Seeding  # slow to import
-
             deployed = read_deployed(self._settings, topics)
             with open_registry(self._settings.registry) as registry:
                 for topic in topics:

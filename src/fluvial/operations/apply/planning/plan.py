@@ -29,8 +29,10 @@ from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_
 from fluvial.operations.apply.planning.prepared_steps import plan_prepared_steps
 from fluvial.operations.apply.planning.reasons import Findings
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts
+from fluvial.operations.apply.planning.running_views import RunningViews
 from fluvial.operations.apply.resize.planning import ResizePlanner
 from fluvial.operations.apply.views.plan import Damage, find_altered_tables, forget_repaired_losses, plan_retentions
+from fluvial.operations.apply.views.unchanged_views import PresentStates, add_sharing_views
 from fluvial.operations.apply.views.view_history import ViewHistories
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -40,7 +42,6 @@ from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, decode_pos
 from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
 
 if TYPE_CHECKING:
-    from fluvial.operations.apply.planning.running_views import RunningViews
     from fluvial.operations.apply.views.tables import TablePlanner
 
 
@@ -261,8 +262,6 @@ class _ChangePlanner:
         views = [planner.view for name, planner in self._views.items() if self._findings.is_beginning(name)]
         if all(len(view.parts) == 1 for view in views) or any(one.continuation for one in self._views.values()):
             return None
-        from fluvial.operations.apply.planning.running_views import RunningViews  # loads DuckDB
-
         intact_topics = {
             table.step.table.task_topic
             for table in tables.values()
@@ -286,8 +285,6 @@ class _ChangePlanner:
         }
         if not (endangered := [name for name in inputs if self._views[name].needs_present_state(inputs[name])]):
             return
-        from fluvial.operations.apply.views.unchanged_views import PresentStates, add_sharing_views  # loads DuckDB
-
         states = PresentStates(self._deployed, self._findings.checkpoints, self._findings.lost_topics)
         related = add_sharing_views(endangered, {name: self._views[name].view for name in inputs})
         outcomes = {name: self._views[name].plan_present_state(states, damage, inputs[name]) for name in related}

@@ -4,7 +4,6 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from fluvial.base.transport.deployment import Rebuild, Status
 from fluvial.base.transport.registry import Registry
@@ -12,13 +11,16 @@ from fluvial.deployment.changes.compare import lost_checkpoints
 from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.deployment.changes.reach import Cut
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
+from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
 from fluvial.deployment.stores.losses import StoreCheck
 from fluvial.deployment.stores.saved_views import SavedViews
 from fluvial.errors import StorageUnavailableError
 from fluvial.operations.apply.planning.changes import Change, PlanOptions
 from fluvial.operations.apply.planning.copies import INTERRUPTED, CopyChange, CopyPlanner, NewCopy, PlanSources
 from fluvial.operations.apply.planning.trusted_views import list_trusted_views
+from fluvial.operations.apply.views.lost_table import LostTable
 from fluvial.operations.apply.views.plan import Damage, ViewPlanner
+from fluvial.operations.apply.views.tables import TablePlanner
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.set_back import find_set_back_topics, refuse_lost_resize
@@ -27,11 +29,6 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.worker.rebuilds import operator_owners
-
-if TYPE_CHECKING:
-    from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
-    from fluvial.operations.apply.views.lost_table import LostTable
-    from fluvial.operations.apply.views.tables import TablePlanner
 
 
 class Findings:
@@ -83,8 +80,6 @@ class Findings:
     @cached_property
     def checkpoints(self) -> "FormerCheckpoints":
         """The checkpoints that the workers have written."""
-        from fluvial.deployment.changes.views.former_tables import FormerCheckpoints  # loads DuckDB
-
         return FormerCheckpoints(self.settings, self.deployment)
 
     def is_beginning(self, view: str) -> bool:
@@ -102,9 +97,6 @@ class Findings:
         declared = self.catalog.select_tables(self.settings.worker.pipelines)
         if not declared:
             return {}
-        # Only deployments with tables load DuckDB.
-        from fluvial.operations.apply.views.tables import TablePlanner
-
         tables = {
             one.name: TablePlanner(TableStep(one), self.sources, self.checkpoints, self.options, damage)
             for one in declared
@@ -164,8 +156,6 @@ class Findings:
         for view in self.saved_views.views:
             losses = [loss for loss in self._store_losses if loss.pipeline == view.name]
             if any(loss.kind == "table lost" for loss in losses):
-                from fluvial.operations.apply.views.lost_table import LostTable  # loads DuckDB
-
                 yield view.name, LostTable(self.settings, self.saved_views.storage, view, losses)
 
     def find_lost_stores(self) -> None:

@@ -23,6 +23,12 @@ from fluvial.deployment.provision.table_subjects import is_latest, list_later_ve
 from fluvial.deployment.provision.topics import required_retentions
 from fluvial.operations.apply.planning.changes import Change, PlanOptions, table_effects
 from fluvial.operations.apply.planning.copies import NewCopy, PlanSources
+from fluvial.operations.apply.views.continuation import plan_continuation, would_lose_results
+from fluvial.operations.apply.views.edits.view_columns import ViewEdit
+from fluvial.operations.apply.views.edits.view_losses import ViewLosses
+from fluvial.operations.apply.views.expired_input import ExpiredInput
+from fluvial.operations.apply.views.plan_choice import choose_plan
+from fluvial.operations.apply.views.unchanged_views import UNFINISHED
 from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -32,8 +38,6 @@ from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
 
 if TYPE_CHECKING:
     from fluvial.operations.apply.views.continuation import Continuation
-    from fluvial.operations.apply.views.edits.view_losses import ViewLosses
-    from fluvial.operations.apply.views.expired_input import ExpiredInput
     from fluvial.operations.apply.views.lost_table import LostTable
     from fluvial.operations.apply.views.tables import TablePlanner
     from fluvial.operations.apply.views.unchanged_views import PresentStates
@@ -74,7 +78,6 @@ class ViewPlanner:
         options: PlanOptions,
         lost_table: "LostTable | None" = None,
     ) -> None:
-        from fluvial.operations.apply.views.edits.view_columns import ViewEdit  # loads DuckDB
 
         self.view = view
         self._sources = sources
@@ -147,8 +150,6 @@ class ViewPlanner:
 
     def choose_continuation(self, tables: "Sequence[TablePlanner]") -> None:
         """Decide whether a restore takes its state from a snapshot."""
-        from fluvial.operations.apply.views.continuation import plan_continuation  # loads DuckDB
-
         if self._options.snapshot_views is None:
             if self._options.restored:
                 self._obstacle = "no snapshot has its state"
@@ -161,8 +162,6 @@ class ViewPlanner:
 
     def needs_present_state(self, tables: "Sequence[TablePlanner]") -> bool:
         """Return whether computing it again would lose anything, which the user has not asked for."""
-        from fluvial.operations.apply.views.continuation import would_lose_results  # loads DuckDB
-
         if self._is_new or self._accepts_losses:
             return False
         if self._last.is_awaiting_present_rows:
@@ -186,8 +185,6 @@ class ViewPlanner:
 
     def keep_present_state(self, outcome: "Continuation | str") -> None:
         """Follow the result of `plan_present_state`."""
-        from fluvial.operations.apply.views.unchanged_views import UNFINISHED  # loads DuckDB
-
         if isinstance(outcome, str):
             self._obstacle = outcome
             self._must_finish_first = outcome == UNFINISHED
@@ -231,8 +228,6 @@ class ViewPlanner:
 
         If no events expire, it is the newest among those that share the most of the plans with some ``digests``.
         """
-        from fluvial.operations.apply.views.plan_choice import choose_plan  # loads DuckDB
-
         if self.continuation is not None:
             return self.continuation.view
         expired = [table.find_expired_events() for table in tables]
@@ -259,9 +254,6 @@ class ViewPlanner:
         shared_names: Collection[str],
     ) -> tuple[Rebuild, Change]:
         """Return its rebuild, and the description of that. It shares the running views with some names."""
-        from fluvial.operations.apply.views.edits.view_losses import ViewLosses  # loads DuckDB
-        from fluvial.operations.apply.views.expired_input import ExpiredInput
-
         name = self.view.name
         generation = self._choose_generation(damage)
         raised_by = generation - self._sources.settings.worker.generation

@@ -18,6 +18,7 @@ from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.tables.completeness import find_lacks
 from fluvial.stream_apps.views.tables.history import TableHistory
@@ -93,8 +94,6 @@ class CheckpointedRows:
 
     def count(self, table: SqlTable, subject: Subject) -> int:
         """Return how many rows of a table have the id. This reads all of its files."""
-        from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader  # pipelines do without DuckDB
-
         if not self._list_histories(table):
             return 0
         mark = ErasureMark.of(subject.field, subject.ids)

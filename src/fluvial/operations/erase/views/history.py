@@ -32,6 +32,7 @@ from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.schema import SchemaSource
 from fluvial.base.formats.columnar.arrow import spans_to_binary
 from fluvial.base.formats.columnar.records import Mask, RecordColumns
+from fluvial.base.formats.duckdb_connections import connect_duckdb
 from fluvial.base.results.layout import DELETED, ROW_ID, VERSION_FIELDS, ViewLayout
 from fluvial.base.transport.deletions import is_deletion
 from fluvial.base.transport.erased import store_outdated
@@ -96,8 +97,6 @@ def open_history(topic: str, layout: ViewLayout, schemas: SchemaSource) -> Itera
         FluvialError: the disk is too small.
     """
     import duckdb  # pipelines do without it
-
-    from fluvial.base.formats.duckdb_connections import connect_duckdb
 
     schema = view_schema(layout)
     schema["fields"] = [field for field in schema["fields"] if field["name"] in _FIELDS]
