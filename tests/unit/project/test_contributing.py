@@ -1,6 +1,7 @@
 """CONTRIBUTING.md and the design page name files that exist, and show what the code does."""
 
 import re
+from configparser import ConfigParser
 from pathlib import Path
 
 import pyarrow as pa
@@ -26,6 +27,7 @@ from support.view_runs import ViewRun
 ROOT = Path(__file__).parents[3]
 GUIDE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
 DESIGN = (ROOT / "docs/design.md").read_text(encoding="utf-8")
+PIPELINES = (ROOT / "docs/pipelines-design.md").read_text(encoding="utf-8")
 TOP_FOLDERS = ("deploy/", "docs/", "producers/", "schemas/", "sinks/", "src/", "stream_apps/", "tests/")
 
 
@@ -36,7 +38,7 @@ def read_blocks(language):
 def test_named_paths_exist():
     """A section can say where its short paths are."""
     paths = []
-    for section in (*re.split(r"^#+ ", GUIDE, flags=re.M), DESIGN):
+    for section in (*re.split(r"^#+ ", GUIDE + PIPELINES, flags=re.M), DESIGN):
         base = re.search(r"Short paths are in `(.+?)`", section)
         names = re.findall(r"`([\w/-]+(?:/|\.(?:py|md|sql|txt)))`", section)
         paths += [base[1] + name if base and not name.startswith(TOP_FOLDERS) else name for name in names]
@@ -61,6 +63,20 @@ def test_tree_has_paths_that_exist():
         paths = [parents[depth] / name for name in names.split()]
         assert [path for path in paths if not path.exists()] == []
         parents[depth + 1 :] = paths[:1]
+
+
+def test_tree_has_the_order_that_the_linter_checks():
+    [tree] = read_blocks("tree")
+    contracts = ConfigParser()
+    contracts.read(ROOT / ".importlinter")
+    for contract, indent, first, last in [
+        ("package", "  ", "upgrade", "serving"),
+        ("stream_apps", "  ", "views", "declare"),
+        ("base", "    ", "archive", "diagnostics"),
+    ]:
+        layers = [line.split()[0] for line in contracts[f"importlinter:contract:{contract}"]["layers"].split("\n")[1:]]
+        expected = layers[layers.index(first) : layers.index(last) + 1]
+        assert " ".join(expected) in " ".join(re.findall(rf"^{indent}(\w+)/", tree, re.M))
 
 
 def format_fields(fields):
