@@ -60,6 +60,7 @@ def list_(
 
     from fluvial.base.cassandra import connected
     from fluvial.base.formats.parsing.timestamps import parse_time
+    from fluvial.serving.alerts.delivery import body_of
     from fluvial.serving.alerts.stored import AlertRanges, list_alerts, rules_with_alerts
 
     settings, catalog = settings_and_catalog()
@@ -71,8 +72,6 @@ def list_(
         wanted = rules or sorted(declared | set(rules_with_alerts(session, keyspace)))
         found = list_alerts(session, keyspace, wanted, AlertRanges.from_bounds(begin, end, now), key=key, state=state)
     if fmt == "json":
-        from fluvial.serving.alerts.delivery import body_of
-
         for row in found.to_pylist():
             sys.stdout.write(json.dumps(json.loads(body_of(row)), ensure_ascii=False) + "\n")
     elif len(found):

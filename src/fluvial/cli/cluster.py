@@ -233,6 +233,7 @@ def doctor(
     from fluvial.operations.doctor import examine
     from fluvial.operations.doctor.advice import Advice
     from fluvial.settings import cluster_dir
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     try:
         settings = settings_for({})
@@ -242,8 +243,6 @@ def doctor(
     except SettingsError as e:
         found = [Advice("error", "settings", e.message, "no command works with invalid settings", e.hint)]
     else:
-        from fluvial.stream_apps.plan.loading import load_catalog
-
         found = examine(settings, load_catalog(settings), cluster_dir())
     _print(found, output)
     if any(a.level == "error" for a in found):

@@ -37,6 +37,7 @@ def compile_code(
 
     Example: fluvial compile
     """
+    from fluvial.services.precompile import compile_services
     from fluvial.services.warm_up import compile_all, compile_declared
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.plan.loading import load_undeployed_catalog
@@ -45,8 +46,6 @@ def compile_code(
         raise typer.BadParameter("--all and --only-declared contradict each other; use one of them")
     (compile_declared if only_declared else compile_all)(load_undeployed_catalog(merge_settings()))
     if everything:
-        from fluvial.services.precompile import compile_services
-
         compile_services()
     typer.echo("The code of all services is compiled." if everything else "The worker's code is compiled.")
 

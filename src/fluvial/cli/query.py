@@ -189,11 +189,11 @@ def _list_tables(fmt: Format | None, output: Path | None) -> None:
 
 def format_of(output: Path | None) -> Format:
     """Return the format for a file name."""
-    if output is None:
-        return "table"
     from fluvial.base.output.plotting import IMAGE_FORMATS
     from fluvial.base.query import QueryError
 
+    if output is None:
+        return "table"
     suffix = output.suffix.lower()
     if suffix in IMAGE_FORMATS:
         raise QueryError(f"{output} would be an image; query writes data", hint=f"fluvial plot … --output {output}")

@@ -46,12 +46,12 @@ _OBSERVED_PARTS = (
 
 def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
     """Return the counts of repairs. Reading checkpoints takes a while, so only if there are late events."""
-    topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
-    if not any(topic.name.endswith(".late") and topic.records for topic in topics):
-        return []
     from fluvial.deployment.ledger.repair_counts import read_repairs
     from fluvial.stream_apps.plan.loading import load_catalog
 
+    topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
+    if not any(topic.name.endswith(".late") and topic.records for topic in topics):
+        return []
     try:
         return read_repairs(settings, load_catalog(settings))
     except FluvialError as e:

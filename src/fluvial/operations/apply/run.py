@@ -174,9 +174,11 @@ class Application:
         return self._applied
 
     def _resize(self) -> None:
-        if not self._plan.tasks and not self._deployment.is_sealed:
-            return
-        from fluvial.operations.apply.resize.run import Resize  # loads DuckDB
+        if self._plan.tasks or self._deployment.is_sealed:
+            self._run_resize()
+
+    def _run_resize(self) -> None:
+        from fluvial.operations.apply.resize.run import Resize  # loads Faust
 
         resize = Resize(self._settings, self._services, self._report)
         if self._deployment.is_sealed:

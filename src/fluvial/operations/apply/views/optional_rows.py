@@ -7,6 +7,7 @@ from functools import partial
 from fluvial.base.diagnostics.progress import ReportProgress
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.errors import StorageError
+from fluvial.operations.apply.views.saved_rows import save_optional_table
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.checkpoints.storage import FileStorage
@@ -47,8 +48,6 @@ def repair_optional_rows(settings: Settings, views: Collection[PlannedView], rep
                 saved and not saved.is_continued_by(topic)
             )
             if has_gap and (folder.is_optional or not folder.version) and storage.has_marker():
-                from fluvial.operations.apply.views.saved_rows import save_optional_table  # loads DuckDB
-
                 save_optional_table(settings, storage, view.layout, report)
     except StorageError as error:
         log.warning("scans of some views will read Cassandra: %s", error)

@@ -44,6 +44,7 @@ from fluvial.operations.erase.tables import read_alert_states
 from fluvial.operations.erase.topics import RecordMatcher, Subject, list_report_topics
 from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows, remove_former_files
 from fluvial.operations.erase.views.former_folders import list_former_folders
+from fluvial.operations.erase.views.frozen import delete_frozen_rows, list_frozen_remains
 from fluvial.operations.erase.views.history import erase_history, open_history
 from fluvial.operations.erase.views.tables import SubjectView
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
@@ -222,8 +223,6 @@ class ViewErasure:
     def _list_unsearched(self, view: PlannedView) -> Iterator[Remaining]:
         """Yield the places that keep the history of a view, in which a value cannot be traced back to the id."""
         if horizons := self._find_horizons(view):
-            from fluvial.operations.erase.views.frozen import list_frozen_remains  # loads DuckDB
-
             yield from list_frozen_remains(
                 view, self._subject.field, horizons, self._expiring_tables, self._settings.clients.now_ms()
             )
@@ -296,8 +295,6 @@ class ViewErasure:
         with self._connect() as session:
             for name, table in self._open_tables(session).items():
                 if views.get(name) in self.awaited and (horizons := self._find_horizons(views[name])):
-                    from fluvial.operations.erase.views.frozen import delete_frozen_rows  # loads DuckDB
-
                     delete_frozen_rows(self._settings, views[name], table, horizons)
                 if name in views:
                     table.delete_series(
