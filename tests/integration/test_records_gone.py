@@ -66,7 +66,7 @@ def test_worker_reports_deleted_records_and_skips_them_if_configured(kafka: Kafk
         delete_before(kafka, isolated.topic, 47)
 
         fluvial = commands(isolated, tmp_path)
-        error = fluvial.services("worker", code=1).err
+        error = fluvial.run("worker", code=1).err
         assert f"cannot read {isolated.topic}[0] from offset 30: the log has the offsets 47 to 59;" in error
         assert "17 offsets were deleted unread; the first remaining record is from 20" in error
         assert f"fluvial worker --from-available {isolated.topic}:0@30; windows that lack events" in error
@@ -81,7 +81,7 @@ def test_worker_reports_deleted_records_and_skips_them_if_configured(kafka: Kafk
         isolated.publish(readings(60, 10))
         line = isolated.process()
         assert (line.records, line.skipped, line.covered, line.adds_up) == (53, 17, 70, True)
-        assert "SKIPPED" in fluvial.services("ledger").out
+        assert "SKIPPED" in fluvial.run("ledger").out
 
 
 def test_recreated_topic_requires_a_higher_generation(kafka: KafkaSettings, tmp_path: Path) -> None:

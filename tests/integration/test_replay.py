@@ -210,8 +210,9 @@ def test_replay_includes_late_events_and_changes_no_other_rows(
     dry = deployment.replay(begin=begin, end=end, dry=True)
     assert deployment.table() == before
     # From here on like a large replay: in groups of partitions, with the rows in a file.
-    for limit in ("groups.GROUP_OFFSETS", "spool.SPOOL_BYTES", "table_scan.BATCH_ROWS"):
+    for limit in ("groups.GROUP_OFFSETS", "spool.SPOOL_BYTES"):
         monkeypatch.setattr(f"fluvial.pipelines.replay.{limit}", 1)
+    monkeypatch.setattr("fluvial.base.query.table_scan.BATCH_ROWS", 1)
     summary = deployment.replay(begin=begin, end=end)
     assert summary.in_table is True
     assert (summary.tally, summary.counts) == (dry.tally, dry.counts)

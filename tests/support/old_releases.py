@@ -45,7 +45,7 @@ assert fluvial.__file__.startswith({str(source)!r}), fluvial.__file__
 # A worker would spend a minute on the kernels of all aggregates of pipelines, in case a later run needs one.
 IMPORT_MAIN = """
 from fluvial.cli import main
-from fluvial.services import warm_up
+from fluvial.stream_apps import warm_up
 
 warm_up.compile_built_in_aggregates = lambda: None
 """

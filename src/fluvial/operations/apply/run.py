@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
+from typing import TYPE_CHECKING
 
 from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.cassandra.names import protect_name
@@ -35,7 +36,6 @@ from fluvial.operations.apply.planning.changes import ChangePlan, Refill
 from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
 from fluvial.operations.apply.planning.present_views import add_present_views
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts, has_alerts_topic
-from fluvial.operations.apply.recopying import Recopying, keep_copy
 from fluvial.operations.apply.resize.cleanup import delete_other_divisions
 from fluvial.operations.apply.table_seeding import store_seeds
 from fluvial.operations.apply.views.alerts import hand_over_alerts, mark_replacement, read_active_alerts
@@ -51,12 +51,16 @@ from fluvial.operations.running.waiting import Services
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing, remove_unused_files
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
+from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.outlines import PipelineOutline, UnitOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.saved.history import open_saved_rows
+
+if TYPE_CHECKING:
+    from fluvial.operations.apply.recopying import Recopying
 
 
 class Application:
@@ -87,7 +91,14 @@ class Application:
         self._removed_tables = [name for name in removed if name.startswith(TABLE_PREFIX)]
         self._new_copies = self._prepare_new_copies(catalog) if plan.copies else {}
 
+    def _keep_copy(self, topic: Topic) -> None:
+        from fluvial.operations.apply.recopying import keep_copy  # loads all formats
+
+        keep_copy(self._settings, self._catalog, topic)
+
     def _prepare_new_copies(self, catalog: Catalog) -> "dict[str, Recopying]":
+        from fluvial.operations.apply.recopying import Recopying  # loads all formats
+
         return {
             change.topic.name: Recopying(self._settings, catalog, change.topic, change.new_copy, self._report)
             for change in self._plan.copies
@@ -129,7 +140,7 @@ class Application:
         self._store_seeds()
         for change in self._plan.copies:
             if change.new_copy is None:
-                keep_copy(self._settings, self._catalog, change.topic)
+                self._keep_copy(change.topic)
         removes_anything = self._plan.dropped_tables or self._plan.lost_topics or self._removed_tables
         if self._names_with_status("paused") or removes_anything or self._plan.tables_to_validate:
             self._pause()

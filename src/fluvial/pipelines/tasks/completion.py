@@ -1,6 +1,5 @@
 """The ticks that complete an import; see `fluvial.producers.ticks`."""
 
-import time
 from bisect import bisect_right
 from collections.abc import Sequence
 
@@ -23,12 +22,12 @@ def completion_ticks(
     topic: str,
     pipelines: Sequence[PlannedPipeline],
     partitions: int,
-    now_ms: int | None = None,
+    now_ms: int,
 ) -> CompletionTicks:
     """Return the ticks that complete an import into ``topic``.
 
     ``keys`` are the different record keys, ``latest`` the latest event time of each (epoch ms). ``pipelines`` are all
-    declared pipelines, including those of other topics. ``now_ms`` is the current time, by default that of this machine.
+    declared pipelines, including those of other topics. ``now_ms`` is the current time.
     """
     completed = [
         steps
@@ -40,7 +39,6 @@ def completion_ticks(
         return CompletionTicks(keys, latest, per_partition)
     instants = np.full(len(keys), NO_TICK, np.int64)
     everywhere = NO_TICK
-    now_ms = time.time_ns() // 1_000_000 if now_ms is None else now_ms
     for steps in completed:
         times = latest
         if any(step.window.length_ms > LONGEST_AHEAD_MS for step in steps):

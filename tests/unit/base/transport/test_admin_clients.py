@@ -6,7 +6,7 @@ import fluvial
 from fluvial import producers, sinks, stream_apps
 
 # The local cluster asks its own brokers while they start, and tries again with a new client.
-CREATING_FILES = {"transport/admin.py", "operations/cluster/servers/kafka.py"}
+CREATING_FILES = {"base/transport/admin.py", "operations/cluster/servers/kafka.py"}
 
 
 def test_all_admin_clients_of_services_and_commands_have_the_same_options():

@@ -99,7 +99,7 @@ def test_servers_that_never_answer_are_reported(opened: ExitStack, monkeypatch: 
 
 def test_slow_server_gets_more_time_if_requested(opened: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
     found = [unreachable(everywhere(opened.enter_context(closed_port())), ["registry"])]
-    slow = [replace(found[0][0], reason="no answer within 4 s")]
+    slow = [replace(found[0][0], reason="no answer within 4 s", is_timeout=True)]
     answers = iter([slow, slow, []])
     monkeypatch.setattr(servers, "unreachable", lambda *_: next(answers))
     require(Settings(), ["registry"], slow_seconds=60.0)

@@ -17,6 +17,7 @@ from fluvial.pipelines.oracle.oracle import Record, run
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.pipelines.tasks.completion import closing_instant, completion_ticks
 from fluvial.producers.ticks import NO_TICK, LatestTimes
+from fluvial.settings.clients import DEFAULT_CLIENTS
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.declare.windows import Window
@@ -111,7 +112,7 @@ def test_rows_of_hopping_windows_announce_less(t: int, hops: int, lateness: int,
 def test_sensors_get_a_tick_per_key_and_one_per_partition_with_events(latest: dict[str, int], partitions: int) -> None:
     keys = spans_from_strings(list(latest))
     times = np.array(list(latest.values()))
-    made = completion_ticks(keys, times, "iot.readings", PIPELINES, partitions)
+    made = completion_ticks(keys, times, "iot.readings", PIPELINES, partitions, DEFAULT_CLIENTS.now_ms())
     expected = times // HOUR_MS * HOUR_MS + HOUR_MS + MINUTE_MS
     expected = np.maximum(expected, times // MINUTE_MS * MINUTE_MS + 2 * MINUTE_MS)
     assert made.key_instant.tolist() == expected.tolist()
@@ -122,13 +123,22 @@ def test_sensors_get_a_tick_per_key_and_one_per_partition_with_events(latest: di
 
 
 def test_posts_get_a_tick_in_every_partition() -> None:
-    made = completion_ticks(spans_from_strings(["a"]), np.array([HOUR_MS + 1]), "social.posts", PIPELINES, 8)
+    made = completion_ticks(
+        spans_from_strings(["a"]), np.array([HOUR_MS + 1]), "social.posts", PIPELINES, 8, DEFAULT_CLIENTS.now_ms()
+    )
     own = int(partition_for(made.keys, 8)[0])
     trending = 2 * HOUR_MS + MINUTE_MS
     assert made.key_instant.tolist() == [HOUR_MS + 1 + 35 * MINUTE_MS]
     assert made.partition_instant.tolist() == [trending] * 8
     # Of sessions alone, only the author's partition is ticked.
-    made = completion_ticks(spans_from_strings(["a"]), np.array([HOUR_MS + 1]), "social.posts", [AUTHOR_SESSIONS], 8)
+    made = completion_ticks(
+        spans_from_strings(["a"]),
+        np.array([HOUR_MS + 1]),
+        "social.posts",
+        [AUTHOR_SESSIONS],
+        8,
+        DEFAULT_CLIENTS.now_ms(),
+    )
     assert [p for p in range(8) if made.partition_instant[p] != NO_TICK] == [own]
 
 
@@ -152,7 +162,12 @@ def left_open(readings: list[tuple[str, int]], pipelines: Sequence[PlannedPipeli
     for sensor, t in readings:
         latest[sensor] = max(t, latest.get(sensor, t))
     made = completion_ticks(
-        spans_from_strings(list(latest)), np.array(list(latest.values())), "iot.readings", pipelines, 1
+        spans_from_strings(list(latest)),
+        np.array(list(latest.values())),
+        "iot.readings",
+        pipelines,
+        1,
+        DEFAULT_CLIENTS.now_ms(),
     )
     records = [
         Record(i, 10**6, "event", key=s.encode(), event={"sensor_id": s, "event_time": t})
@@ -179,7 +194,9 @@ def test_oracle_has_an_open_window_if_the_ticks_are_a_millisecond_earlier(
 
 
 def test_empty_import_needs_no_ticks() -> None:
-    made = completion_ticks(spans_from_strings([]), np.zeros(0, np.int64), "iot.readings", PIPELINES, 2)
+    made = completion_ticks(
+        spans_from_strings([]), np.zeros(0, np.int64), "iot.readings", PIPELINES, 2, DEFAULT_CLIENTS.now_ms()
+    )
     assert len(made.keys) == 0
     assert made.partition_instant.tolist() == [NO_TICK, NO_TICK]
     assert isinstance(AUTHOR_SESSIONS.window, Session)

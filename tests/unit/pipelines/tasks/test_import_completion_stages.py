@@ -18,6 +18,7 @@ from fluvial.pipelines.operators.copy.repartition import EventRepartition, RowRe
 from fluvial.pipelines.shipped import HASHTAG_COUNTS, POSTS_BY_HASHTAG, POSTS_BY_NETWORK
 from fluvial.pipelines.tasks.completion import completion_ticks
 from fluvial.producers.ticks import NO_TICK
+from fluvial.settings.clients import DEFAULT_CLIENTS
 from fluvial.stream_apps.worker.operators.batch import EVENT, PARTITION_TICK, StageBatch
 from fluvial.stream_apps.worker.operators.protocol import Copies, Flow, StageOutput
 from support.shipped import AUTHOR_SESSIONS, HASHTAG_MINUTE, NETWORK_MINUTE, PIPELINES, TRENDING_HOUR
@@ -85,6 +86,7 @@ def open_after(posts: Sequence[Post], earlier: int) -> dict[str, int]:
         "social.posts",
         PIPELINES,
         PARTITIONS,
+        DEFAULT_CLIENTS.now_ms(),
     ).partition_instant
     topics = []
     for p in range(PARTITIONS):

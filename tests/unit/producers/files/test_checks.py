@@ -26,6 +26,7 @@ from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.importing import FileSummary, Importer
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.ticks import TIME_PROBE, broker_clock
+from fluvial.settings.clients import DEFAULT_CLIENTS
 from support.importing import POST, READING, open_source, plan
 from support.shipped import SENSOR_MINUTE
 
@@ -87,7 +88,7 @@ async def test_event_in_the_future_is_rejected_and_causes_no_tick(tmp_path: Path
     assert dict(summary.reasons) == {"event_time: more than 300 s ahead of Kafka's clock: 2032-06-07T00:00:00.000Z": 1}
     assert json.loads((tmp_path / "monday.rejected.ndjson").read_text())["line"] == 3
     assert len(publisher.events) == 2
-    ticks = completion_ticks(*importer.latest.result(), "iot.readings", [SENSOR_MINUTE], 1)
+    ticks = completion_ticks(*importer.latest.result(), "iot.readings", [SENSOR_MINUTE], 1, DEFAULT_CLIENTS.now_ms())
     assert ticks.key_instant.tolist() == ticks.partition_instant.tolist() == [NOW_MS + 7 * MINUTE_MS]
 
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from typing import TYPE_CHECKING
 from uuid import UUID
 
 from fluvial.base.formats.avro.decode_kernel import FRAME
@@ -32,7 +33,6 @@ from fluvial.operations.apply.planning.copy_surveys import (
 )
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import event_fields
-from fluvial.producers.external.conversion import Converter, record_format
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.external.positions import CopyPosition
@@ -45,6 +45,9 @@ from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.copy_names import letter_topic
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.lineage import event_topics_of
+
+if TYPE_CHECKING:
+    from fluvial.producers.external.conversion import Converter
 
 # With other values of these options, records can have events that had none.
 _SELECTING_OPTIONS = ("topic", "format", "where", "explode", "values", "texts", "ignore", "start")
@@ -288,6 +291,8 @@ class CopyPlanner:
                 yield min(in_source.first_times.get(partition, latest_ms), self._settings.clients.now_ms()) - 1
 
     def _new_converter(self, declaration: CopyDeclaration, privacy: PrivacyRules = NO_PRIVACY_RULES) -> "Converter":
+        from fluvial.producers.external.conversion import Converter, record_format  # loads all formats
+
         topic = declaration.as_topic(self._topic.name)
         assert topic.source is not None
         return Converter(

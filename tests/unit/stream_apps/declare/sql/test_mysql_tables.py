@@ -37,7 +37,7 @@ def test_dump_is_a_plain_table_with_warnings():
     assert table_schema(table) == table_schema(read_table(PLAIN))
     subjects = ["COLLATE utf8mb4_unicode_ci", "remove AUTO_INCREMENT", "ON UPDATE", "DEFAULT current_t", "UNIQUE"]
     for subject, warning in zip(subjects, table.warnings, strict=True):
-        assert subject in warning
+        assert subject in warning.text
 
 
 @pytest.mark.parametrize(
