@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,10 +25,22 @@ def extract_release(commit: str, factory: pytest.TempPathFactory) -> Path:
         pytest.skip("the source of releases is in the git history, which this copy lacks")
     folder = factory.getbasetemp() / f"release-{commit}"
     if not folder.exists():
-        archive = subprocess.check_output(["git", "archive", commit, *_SOURCE_FOLDERS], cwd=_ROOT)
+        archive = subprocess.check_output(["git", "archive", commit, "pyproject.toml", *_SOURCE_FOLDERS], cwd=_ROOT)
         folder.mkdir()
         subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
+        _write_metadata(folder)
     return folder / "src"
+
+
+def _write_metadata(folder: Path) -> None:
+    """Faust finds its transport by an entry point, and the installed one names a module that the release lacks."""
+    project = tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    metadata = folder / "src" / f"fluvial-{project['version']}.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: fluvial\nVersion: {project['version']}\n")
+    transports = project["entry-points"]["faust.transports"]
+    lines = ["[faust.transports]", *(f"{name} = {target}" for name, target in transports.items())]
+    (metadata / "entry_points.txt").write_text("\n".join(lines))
 
 
 def build_command(source: Path, program: str) -> list[str]:

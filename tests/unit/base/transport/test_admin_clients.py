@@ -1,5 +1,6 @@
 """Without the options of `admin_client`, a client waits for minutes for a controller that is down."""
 
+import re
 from pathlib import Path
 
 import fluvial
@@ -15,6 +16,6 @@ def test_all_admin_clients_of_services_and_commands_have_the_same_options():
         path.relative_to(folder).as_posix()
         for folder in folders
         for path in folder.rglob("*.py")
-        if "AdminClient(" in path.read_text(encoding="utf-8")
+        if re.search(r"AdminClient\(|or AdminClient\b", path.read_text(encoding="utf-8"))
     }
     assert creating_files == CREATING_FILES
