@@ -72,11 +72,7 @@ def up(
     from fluvial.operations.cluster import ClusterSpec, LocalCluster
     from fluvial.settings import cluster_dir
 
-    declarations = ""
-    if files:
-        from fluvial.cli.local_declarations import check_files
-
-        declarations = check_files(files)
+    declarations = _check_declarations(files) if files else ""
     current = ClusterSpec() if fresh else LocalCluster(cluster_dir()).spec
     spec = replace(
         current,
@@ -94,12 +90,22 @@ def up(
     _print_addresses(cluster)
     next_command = "fluvial init"
     if declarations:
-        from fluvial.cli.local_declarations import ask_about, deploy
-
-        next_command = deploy(cluster, declarations, None if yes else ask_about)
+        next_command = _deploy(cluster, declarations, asks=not yes)
     typer.echo(f"Data and logs are in {cluster.directory}. Next: {next_command}. Stop with: fluvial down")
     if foreground:
         _stay(cluster)
+
+
+def _check_declarations(files: list[Path]) -> str:
+    from fluvial.cli.local_declarations import check_files
+
+    return check_files(files)
+
+
+def _deploy(cluster: "LocalCluster", declarations: str, *, asks: bool) -> str:
+    from fluvial.cli.local_declarations import ask_about, deploy
+
+    return deploy(cluster, declarations, ask_about if asks else None)
 
 
 def down(

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -79,16 +79,16 @@ def infer(
 
     Example: fluvial infer orders --sql > views.sql
     """
-    if is_file_name(topic):
-        from fluvial.producers.convert.time_formats import check_format
-        from fluvial.producers.convert.times import TimeRules
-        from fluvial.producers.convert.values import DEFAULT_NULLS
-        from fluvial.producers.files.formats import FileOptions, open_sources
-        from fluvial.producers.files.import_plan import ImportRequest
-        from fluvial.producers.files.input_files import input_files
-        from fluvial.producers.files.suggest.shapes import find_row_list
-        from fluvial.producers.files.text_files import check_encoding
+    from fluvial.producers.convert.time_formats import check_format
+    from fluvial.producers.convert.times import TimeRules
+    from fluvial.producers.convert.values import DEFAULT_NULLS
+    from fluvial.producers.files.formats import FileOptions, open_sources
+    from fluvial.producers.files.import_plan import ImportRequest
+    from fluvial.producers.files.input_files import input_files
+    from fluvial.producers.files.suggest.shapes import find_row_list
+    from fluvial.producers.files.text_files import check_encoding
 
+    if is_file_name(topic):
         warn_without_effect({"--sample": sample != SAMPLED_RECORDS}, "for a file")
         path = existing_file(topic)
         times = TimeRules(parse_zone_option(timezone) if timezone else None, time_format=check_format(time_format))
@@ -104,6 +104,10 @@ def infer(
         return
     if file_option := next(list_given_options(context, "--sample", "--sql", "--timezone"), None):
         raise typer.BadParameter(f"it is for files, and {topic} is taken for a topic", param_hint=file_option)
+    _infer_topic(topic, sample, timezone, "sql" if sql else "python")
+
+
+def _infer_topic(topic: str, sample: int, timezone: str | None, language: Literal["sql", "python"]) -> None:
     import asyncio
 
     from fluvial.base.transport.registry import open_registry
@@ -112,6 +116,7 @@ def infer(
     from fluvial.producers.external.inference import CHANGES_NOTE, suggest
     from fluvial.producers.external.sampling import detect_format, read_cleanup_policy, read_sample
 
+    sql = language == "sql"
     settings = settings_for({})
     batches = asyncio.run(read_sample(settings.kafka, topic, sample))
     cleanup_policy = read_cleanup_policy(settings.kafka, topic)

@@ -266,6 +266,10 @@ def declared_windows(settings: "Settings", request: QueryRequest) -> "dict[str, 
     """
     if not request.fill and (request.zone or not settings.worker.declarations):
         return {}
+    return _load_windows(settings, request)
+
+
+def _load_windows(settings: "Settings", request: QueryRequest) -> "dict[str, Window]":
     from fluvial.stream_apps.plan.loading import load_catalog
 
     try:

@@ -123,6 +123,7 @@ def query(
 
     Example: fluvial query meter_hour m1 --from -1d --plot
     """
+    from fluvial.base.query import QueryError
 
     settings = query_settings()
     cassandra = settings.cassandra
@@ -143,20 +144,22 @@ def query(
     form = fmt or format_of(output)
     check_output(form, output, sys.stdout.isatty())
     if plot and form != "table" and output is None:
-        from fluvial.base.query import QueryError
-
         raise QueryError("--plot and the data would both go to stdout", hint="write the data to a file with --output")
     if wait:
-        from fluvial.serving.freshness import wait_for_views
-        from fluvial.stream_apps.plan.loading import load_catalog
-
-        seconds = settings.sql.timeout_seconds if timeout is None else timeout
-        wait_for_views(settings, load_catalog(settings), [table], seconds)
+        _wait_for_view(settings, table, timeout)
     else:
         warn_without_effect({"--timeout": timeout}, "without --wait")
     found = _answer(settings, request, form, plot, output)
     if cassandra.results_archive and start is not None:
         report_expired_rows(settings, found)
+
+
+def _wait_for_view(settings: "Settings", table: str, timeout: float | None) -> None:
+    from fluvial.serving.freshness import wait_for_views
+    from fluvial.stream_apps.plan.loading import load_catalog
+
+    seconds = settings.sql.timeout_seconds if timeout is None else timeout
+    wait_for_views(settings, load_catalog(settings), [table], seconds)
 
 
 def report_expired_rows(settings: "Settings", query: "Query") -> None:
@@ -511,10 +514,6 @@ def series(
     settings = settings_for({})
     keyspace = settings.cassandra.keyspace
     if rebuild:
-        from fluvial.sinks.scans import table_lifetimes
-        from fluvial.sinks.series_catalogue import rebuild_series
-        from fluvial.stream_apps.plan.loading import load_catalog
-
         warn_without_effect(
             {
                 "PREFIX": prefix,
@@ -526,14 +525,7 @@ def series(
             "with --rebuild",
         )
 
-        rejected = 0
-        lifetimes = table_lifetimes(load_catalog(settings).engine.pipelines, settings.sink)
-        for done in rebuild_series(settings.cassandra, table, lifetimes):
-            rejected += done.rejected
-            lacking = f"; Cassandra rejects {done.rejected:,} more" if done.rejected else ""
-            typer.echo(f"{done.table}: {done.series:,} series of {done.partitions:,} partitions{lacking}", err=True)
-        if rejected:
-            raise typer.Exit(1)
+        _rebuild_series(settings, table)
         return
     with connected(settings.cassandra, "read") as session:
         if site is not None:
@@ -553,6 +545,21 @@ def series(
             _show(_with_text(found), fmt)
             if len(found) == limit:
                 typer.echo(f"Showing the first {limit:,}; continue with --after, or use --limit for more.", err=True)
+
+
+def _rebuild_series(settings: "Settings", table: str | None) -> None:
+    from fluvial.sinks.scans import table_lifetimes
+    from fluvial.sinks.series_catalogue import rebuild_series
+    from fluvial.stream_apps.plan.loading import load_catalog
+
+    rejected = 0
+    lifetimes = table_lifetimes(load_catalog(settings).engine.pipelines, settings.sink)
+    for done in rebuild_series(settings.cassandra, table, lifetimes):
+        rejected += done.rejected
+        lacking = f"; Cassandra rejects {done.rejected:,} more" if done.rejected else ""
+        typer.echo(f"{done.table}: {done.series:,} series of {done.partitions:,} partitions{lacking}", err=True)
+    if rejected:
+        raise typer.Exit(1)
 
 
 def _as_rows(tables: "list[QueryTable]") -> "pa.Table":

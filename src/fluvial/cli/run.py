@@ -72,17 +72,18 @@ def run(
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
     if processes > 1:
-        from fluvial.services.processes import BOUNDED_OPTION, run_processes
-
         arguments = ["run", *_format_options(pipelines, from_available)]
         if not until_caught_up:
-            run_processes(settings, catalog, arguments, processes)
+            _supervise(settings, catalog, arguments, processes)
             return
-        if not run_processes(settings, catalog, [*arguments, BOUNDED_OPTION], processes):
-            _exit_interrupted()
+        _supervise_bounded(settings, catalog, arguments, processes)
     if until_caught_up:
         _run_bounded(settings, catalog, accepted)
         return
+    _run_live(settings, catalog, accepted)
+
+
+def _run_live(settings: "Settings", catalog: "Catalog", accepted: "AcceptedGaps") -> None:
     from fluvial.services.deployed import run_deployed
     from fluvial.services.together import run_together
 
@@ -92,6 +93,19 @@ def run(
         "run",
         lambda revision, follow: run_together(revision.settings, revision.catalog, accepted, follow=follow),
     )
+
+
+def _supervise(settings: "Settings", catalog: "Catalog", arguments: list[str], processes: int) -> None:
+    from fluvial.services.processes import run_processes
+
+    run_processes(settings, catalog, arguments, processes)
+
+
+def _supervise_bounded(settings: "Settings", catalog: "Catalog", arguments: list[str], processes: int) -> None:
+    from fluvial.services.processes import BOUNDED_OPTION, run_processes
+
+    if not run_processes(settings, catalog, [*arguments, BOUNDED_OPTION], processes):
+        _exit_interrupted()
 
 
 def _run_bounded(settings: "Settings", catalog: "Catalog", accepted: "AcceptedGaps") -> None:
@@ -160,10 +174,12 @@ def worker(
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
     if processes > 1:
-        from fluvial.services.processes import run_processes
-
-        run_processes(settings, catalog, ["worker", *_format_options(pipelines, from_available, generation)], processes)
+        _supervise(settings, catalog, ["worker", *_format_options(pipelines, from_available, generation)], processes)
         return
+    _run_worker(settings, catalog, accepted)
+
+
+def _run_worker(settings: "Settings", catalog: "Catalog", accepted: "AcceptedGaps") -> None:
     from fluvial.services.deployed import run_deployed
     from fluvial.services.worker import run_worker
 

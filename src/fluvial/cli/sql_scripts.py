@@ -44,7 +44,8 @@ class ScriptRunner:
                 if len(statements) > 1:
                     error.message = f"statement {number}, from line {statement.location.line}: {error.message}"
                 raise
-        self._wait_for_views(statements)
+        if self._session.options.wait_seconds is not None:
+            self._wait_for_views(statements, self._session.options.wait_seconds)
 
     @cached_property
     def _writer(self) -> "TableWriter":
@@ -84,15 +85,13 @@ class ScriptRunner:
         for warning in result.warnings:
             typer.echo(f"Warning: {warning}", err=True)
 
-    def _wait_for_views(self, statements: Sequence[Statement]) -> None:
-        """With --wait, return only when the views of the written tables have the changes."""
-        session = self._session
-        if session.options.wait_seconds is None:
-            return
+    def _wait_for_views(self, statements: Sequence[Statement], seconds: float) -> None:
+        """Return only when the views of the written tables have the changes."""
         from fluvial.serving.freshness import wait_for_views  # loads the clients of Kafka
 
+        session = self._session
         tables = {statement.table.name for statement in statements if not isinstance(statement, ScriptQuery)}
         catalog = session.catalogs.complete  # planned only now, while the workers process the rows
         views = catalog.select_views(session.settings.worker.pipelines)
         if names := [view.name for view in views if tables & view.tables.keys()]:
-            wait_for_views(session.settings, catalog, names, session.options.wait_seconds)
+            wait_for_views(session.settings, catalog, names, seconds)

@@ -39,18 +39,7 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress, new_t
         check_generation(settings, catalog)
         if _wait_for_running_views(settings, catalog, new_topic):
             return
-        from fluvial.operations.running.waiting import Services
-        from fluvial.services.together import run_until_caught_up  # these load the worker and the sink
-
-        services = Services(settings, catalog, report)
-        # Checkpoints say nothing about records that no copier has read yet.
-        needs_copier = catalog.external_topics(names) and not services.members()
-        if needs_copier and not asyncio.run(run_until_caught_up(settings, catalog, report)):
-            raise KeyboardInterrupt
-        steps = list_awaited_steps(read_deployed_catalog(settings, catalog), names)
-        progress = RebuildProgress(settings, read_deployment(settings), steps)
-        services.wait_for_workers(progress, "tables")
-        services.wait_for_sinks([result.result_topic for result in catalog.select_results(names)])
+        _wait_for_services(settings, catalog, report)
     except FluvialError as error:
         if isinstance(error, BadRangeError) and new_topic is not None:
             paused_readers = list_waiting_readers(catalog, error.bad_range.topic)
@@ -64,6 +53,22 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress, new_t
         hint = "see `fluvial status` and `fluvial plan`" if isinstance(error, UnfinishedError) else error.hint
         message = f"the events are in Kafka, but not yet in the tables: {error.message}"
         raise UnfinishedError(message, hint=hint) from error
+
+
+def _wait_for_services(settings: Settings, catalog: Catalog, report: ReportProgress) -> None:
+    from fluvial.operations.running.waiting import Services
+    from fluvial.services.together import run_until_caught_up  # these load the worker and the sink
+
+    names = settings.worker.pipelines
+    services = Services(settings, catalog, report)
+    # Checkpoints say nothing about records that no copier has read yet.
+    needs_copier = catalog.external_topics(names) and not services.members()
+    if needs_copier and not asyncio.run(run_until_caught_up(settings, catalog, report)):
+        raise KeyboardInterrupt
+    steps = list_awaited_steps(read_deployed_catalog(settings, catalog), names)
+    progress = RebuildProgress(settings, read_deployment(settings), steps)
+    services.wait_for_workers(progress, "tables")
+    services.wait_for_sinks([result.result_topic for result in catalog.select_results(names)])
 
 
 def _wait_for_running_views(settings: Settings, catalog: Catalog, new_topic: str | None) -> bool:
