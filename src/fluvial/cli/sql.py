@@ -94,7 +94,7 @@ def sql(
         catalogs = SqlCatalogs(settings, options.wait_seconds)
         catalog = catalogs.complete if statement is None else catalogs.choose(statement)
         open_database = cache(lambda: connections.enter_context(connect(settings, catalog, catalogs.view_names)))
-        if expects_queries:
+        if statement is None or not _MAY_BE_SCRIPT.search(statement):  # the form of a script is checked without servers
             open_database()
         may_ask = not yes and sys.stdin.isatty()
         session = SqlSession(settings, catalog, catalogs, open_database, options, form, output, may_ask)
