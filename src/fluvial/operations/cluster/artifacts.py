@@ -187,7 +187,8 @@ def resolve(
     repository = (cache or cache_dir()) / "maven"
     repository.mkdir(parents=True, exist_ok=True)
     with locked(repository.parent / "download.lock"), closing(MavenSource(repository)) as maven:
-        missing = [a for a in artifacts if not _is_verified(repository / a.relative_path, a)]
+        # Servers share some files. Two downloads of one would delete it for each other.
+        missing = [a for a in dict.fromkeys(artifacts) if not _is_verified(repository / a.relative_path, a)]
         if missing:
             _fetch_all(missing, repository, source or maven, report)
     return [repository / a.relative_path for a in artifacts]

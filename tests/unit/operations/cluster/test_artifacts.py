@@ -60,6 +60,13 @@ def test_only_missing_files_are_downloaded(tmp_path: Path) -> None:
     assert source.served == [JAR.coordinate]
 
 
+def test_file_that_two_servers_share_is_downloaded_once(tmp_path: Path) -> None:
+    source = FakeRepository(tmp_path)
+    first_path, second_path = resolve([JAR, JAR], cache=tmp_path, source=source)
+    assert first_path == second_path
+    assert source.served == [JAR.coordinate]
+
+
 def test_damaged_file_is_downloaded_again(tmp_path: Path) -> None:
     source = FakeRepository(tmp_path)
     (path,) = resolve([JAR], cache=tmp_path, source=source)
