@@ -6,6 +6,7 @@ import importlib.util
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
@@ -88,7 +89,27 @@ def _name_declarations(settings: Settings, catalog: Catalog) -> dict[str, Declar
 def list_python_files(settings: Settings) -> list[Path]:
     """Return the Python files among the loaded declarations."""
     names = [name for name in _list_names(settings) if not _is_sql_file(name)]
-    return [Path(getattr(sys.modules.get(name), "__file__", None) or name) for name in names]
+    return [Path(_locate_module(name) or name) for name in names]
+
+
+def _locate_module(name: str) -> str | None:
+    """Return the file of a module, also if its import has failed."""
+    if name in sys.modules or _is_python_path(name):
+        return getattr(sys.modules.get(name), "__file__", None)
+    spec = importlib.util.find_spec(name) if _is_module(name) else None
+    return spec.origin if spec else None
+
+
+def forget_python_file(path: Path) -> None:
+    """Let the next load execute the present text of a file. Python's own cache misses an edit within the same second."""
+    if path.suffix != ".py":
+        return
+    with suppress(OSError):
+        Path(importlib.util.cache_from_source(str(path))).unlink()
+    for name, module in list(sys.modules.items()):
+        if (spec := getattr(module, "__spec__", None)) and spec.origin == str(path):
+            del sys.modules[name]
+    importlib.invalidate_caches()
 
 
 def list_sql_files(settings: Settings) -> list[Path]:
@@ -197,6 +218,10 @@ def _is_sql_file(name: str) -> bool:
     return name.lower().endswith(".sql") and (Path(name).exists() or not _is_module(name))
 
 
+def _is_python_path(name: str) -> bool:
+    return name.endswith(".py") or "/" in name
+
+
 def _is_for_sql(name: str, declaration: Declaration) -> bool:
     """Return whether a file has SQL, or nothing but functions for it."""
     return _is_sql_file(name) or (bool(declaration.functions) and replace(declaration, functions=()) == Declaration())
@@ -206,7 +231,7 @@ def _load_declaration(name: str) -> Declaration:
     if _is_sql_file(name):
         return Declaration.from_sql(_read_sql_file(name), name)
     try:
-        module = _import_file(name) if name.endswith(".py") or "/" in name else importlib.import_module(name)
+        module = _import_file(name) if _is_python_path(name) else importlib.import_module(name)
     except ModuleNotFoundError as e:
         raise SettingsError(f"declarations module {name}: {e}", hint=_HINT) from None
     except PipelineError as e:

@@ -86,24 +86,21 @@ def test_rounding_type_and_dropped_table_are_undone(views, tmp_path):
     assert views.differences().keys() == {"spent"}
     asyncio.run(remove_unused_files(views.settings))
 
-    advice = run(*undo, "--yes", code=1).err
-    assert (tmp_path / "views.sql").read_text() == mistake
-    saved_file, own_file = re.search(r"copy (\S+) to (\S+);", advice).groups()
-    shutil.copy(tmp_path / saved_file, own_file)
     assert "--yes" in run(*undo, code=1).err
+    assert (tmp_path / "views.sql").read_text() == mistake
     assert "Unchanged: notes_copy" in run(*undo, "--yes").out
     assert views.differences() == {}
     assert "No changes" in run("plan").out
+    assert (tmp_path / "views.sql.before-undo-1").read_text() == mistake
 
     undo = apply(views, NOTES)
-    shutil.copy(tmp_path / saved_file, own_file)
     order(views, -20, -10)
     run(*undo, "--yes")
     assert views.differences() == {}
 
     views.expire([views.catalog.tables["orders"].topic])
     assert re.search(r"up to \d+ records that Kafka has deleted since", run(*undo, "--yes", code=1).out)
-    Path(own_file).write_text(ORDERS.replace("cents BIGINT", "cents BIGINT, note VARCHAR") + NOTES)
+    (tmp_path / "views.sql").write_text(ORDERS.replace("cents BIGINT", "cents BIGINT, note VARCHAR") + NOTES)
     run("apply")
 
 

@@ -104,10 +104,11 @@ def test_tables_are_read_by_other_tools_and_restored_after_each_kind_of_loss(clu
     with deployed_views(cluster, tmp_path, SALES + SHOPS) as successor:
         successor.reference = views.reference
         sell(successor, 15_990, 16_010)
+        assert "not a backup of this deployment" in successor.commands.run("storage", "backup", "backup", code=1).err
         restore(successor, "backup")
         assert successor.differences() == {}
         assert successor.commands.run("sql", "SELECT city FROM shops WHERE shop = '7'").out.count("Graz") == 1
-        assert "not a backup of this deployment" in successor.commands.run("storage", "backup", "backup", code=1).err
+        successor.commands.run("storage", "backup", "backup")
 
 
 def test_files_move_from_kafka_to_s3_and_an_outage_loses_nothing(cluster_settings, tmp_path, monkeypatch):

@@ -11,6 +11,7 @@ from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import settle_division
 from fluvial.deployment.snapshots import capture
 from fluvial.deployment.snapshots.keeper import open_keeper
+from fluvial.errors import FluvialError
 from fluvial.operations.apply.planning import early_tasks
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.stream_apps.views.routing.positions import set_router_start
@@ -183,6 +184,37 @@ def test_backup_is_restored_onto_servers_with_a_parallelism(kind, steps, expecte
 
     assert deployment.division.tasks == deployment.settings.worker.parallelism
     assert any(expected_text in line for line in deployment.trace.lines)
+
+
+class ScheduledBackups(Recovery):
+    """The only backup is older than several lost Kafkas."""
+
+    async def back_up(self):
+        await self._run(partial(storage.backup, BACKUP))
+
+    async def lose_kafka(self, *other_systems):
+        def back_up_too_early():
+            with pytest.raises(FluvialError):
+                storage.backup(BACKUP)
+
+        async with self._traffic:
+            await self._require_stored_views()
+            if other_systems:
+                await self.back_up()
+            await self._stop_services()
+            self._empty(["kafka", *other_systems])
+            await self._start_services()
+        backed_up = {path: file for path, file in self.store.files.items() if path.startswith(BACKUP.lstrip("/"))}
+        await self._run(back_up_too_early)
+        assert backed_up.items() <= self.store.files.items()
+        await self._restore(BACKUP)
+
+
+@pytest.mark.trial
+def test_backup_serves_several_generations_of_kafka(seed):
+    steps = [("back_up",), ("lose_kafka",), ("lose_kafka",), ("lose_kafka", "storage"), ("back_up",)]
+
+    require_equal_views(ScheduledBackups(seed, steps))
 
 
 class ConcurrentDeletion(RoutedRecovery):

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
@@ -206,13 +207,15 @@ def restore(
     incomplete: Annotated[
         bool, typer.Option("--incomplete", help="Go on although records or expired events are lost.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask before tables are restored.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask before tables and files are restored.")] = False,
 ) -> None:
     """Recover from a loss, or return to a snapshot.
 
     Finds out what Kafka, the registry, Cassandra and the storage have lost, and takes the newest data that is left.
     Restored tables then read the later records from Kafka. It shows its plan, asks, and does the work of
     `fluvial init` and `fluvial apply`.
+
+    If your files have changed since a snapshot, it offers to put the former ones back, and keeps yours beside them.
 
     If it is interrupted, run it again.
 
@@ -226,8 +229,9 @@ def restore(
     from fluvial.deployment.snapshots.folder import SnapshotFolder
     from fluvial.deployment.snapshots.records import record_pending_restore
     from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
-    from fluvial.operations.apply.planning.restoring import Restore, load_catalog_of
+    from fluvial.operations.apply.planning.restoring import Restore
     from fluvial.operations.backups.backup import open_backup
+    from fluvial.operations.backups.former_files import use_declarations_of
     from fluvial.operations.backups.restore import open_own_storage
     from fluvial.operations.running.waiting import Services
     from fluvial.stream_apps.checkpoints.opening import lease_files
@@ -249,10 +253,13 @@ def restore(
 
     settings = settings_for({})
     folder = open_backup(settings.clients, source) if source else None
-    with hold_command_lease(settings, "fluvial storage restore"), lease_files(settings):
+    with hold_command_lease(settings, "fluvial storage restore"), lease_files(settings), ExitStack() as files:
         _restore_registry(settings, None if yes else _confirm)
         saved = None if snapshot is None else SnapshotFolder(folder or open_own_storage(settings)).read(snapshot)
-        catalog = load_catalog_of(settings, saved) if saved else load_catalog(settings)
+        if saved is None:
+            catalog = load_catalog(settings)
+        else:
+            catalog = files.enter_context(use_declarations_of(settings, saved, typer.echo, None if yes else _confirm))
         restoring = Restore(settings, catalog, folder, saved)
         for line in restoring.describe():
             typer.echo(line)
@@ -271,3 +278,4 @@ def restore(
         else:
             typer.echo("All tables and views are intact. Start any workers that have stopped, or reported lost files.")
             typer.echo("To undo an edit, add --snapshot with an id from `fluvial storage snapshots`.")
+        restoring.finish()

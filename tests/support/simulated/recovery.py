@@ -237,7 +237,6 @@ class Recovery(CommandLineDeployment):
         self.killed_restores += len(attempts) > 1
         if not self.killed_restores:  # it has ended before its kill
             self._max_kill_seconds /= 5
-        self._delete_files(BACKUP.lstrip("/"))  # the next one may be of another deployment
         return output
 
     # --- traffic and checks

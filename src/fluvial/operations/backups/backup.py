@@ -18,6 +18,14 @@ from fluvial.deployment.snapshots.model import Snapshot, SnapshotSummary, TableP
 from fluvial.deployment.snapshots.records import LastBackup, record_backup
 from fluvial.errors import LostFileError, StorageError
 from fluvial.operations.backups.checking import FileChecker
+from fluvial.operations.backups.lineage import (
+    SINGLE_COPY_SOURCE_FILE,
+    SOURCE_FILE,
+    continues,
+    is_backup,
+    read_lineage,
+    write_lineage,
+)
 from fluvial.operations.backups.table_progress import Lag, TableProgress
 from fluvial.paths import object_url
 from fluvial.settings import Clients, Settings
@@ -41,10 +49,6 @@ from fluvial.stream_apps.checkpoints.table_lists import (
 log = logging.getLogger(__name__)
 
 CONCURRENT_COPIES = 8
-# Each has the folder of the deployment that a backup is of. A program that keeps a single copy would delete the files of older
-# snapshots, but refuses a backup without the second.
-SOURCE_FILE = "_snapshots-of"
-SINGLE_COPY_SOURCE_FILE = "_backup-of"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,12 +92,6 @@ def require_storage(store: CheckpointStore) -> FileStorage:
             hint="set it for all services and commands; workers then move the files there",
         )
     return store.storage
-
-
-def read_source_root(backup: FileStorage) -> str:
-    """Return the `FileStorage.root` of the deployment that a backup is of; empty if the folder is no backup."""
-    content = backup.get(f"{backup.root}/{SOURCE_FILE}") or backup.get(f"{backup.root}/{SINGLE_COPY_SOURCE_FILE}")
-    return (content or b"").decode(errors="replace")
 
 
 def locate_copy(file: StoredFile, origin: FileStorage, target: FileStorage) -> StoredFile:
@@ -297,12 +295,15 @@ class Backup:
         """After a disaster, the scheduled backup of a new, empty deployment must not replace the only copy."""
         target = self._target
         is_empty = not target.has_marker() and not target.list_table_folders()
-        if not is_empty and read_source_root(target) != self._storage.root:
-            raise StorageError(
-                f"{target} has tables, and is not a backup of this deployment", hint="choose an empty folder"
-            )
+        lineage = read_lineage(self._storage)
+        if not is_empty and not (is_backup(target) and continues(self._storage, target)):
+            hint = "choose an empty folder"
+            if len(lineage) == 1 and is_backup(target):
+                hint += f". If this deployment replaces that one, first let `fluvial storage restore {target}` finish"
+            raise StorageError(f"{target} has tables, and is not a backup of this deployment", hint=hint)
         write = target.overwrite if is_empty else target.put
         write(f"{target.root}/{SOURCE_FILE}", self._storage.root.encode())
+        write_lineage(target, lineage)
         if target.get(single_copy_path := f"{target.root}/{SINGLE_COPY_SOURCE_FILE}") is not None:
             with self._noting_refusal():
                 target.delete(single_copy_path)

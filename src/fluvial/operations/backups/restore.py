@@ -29,8 +29,17 @@ from fluvial.deployment.snapshots.model import (
     list_stored_files,
 )
 from fluvial.errors import LostFileError, OutdatedStorageError, StorageError
-from fluvial.operations.backups.backup import copy_files, locate_copy, read_source_root
+from fluvial.operations.backups.backup import copy_files, locate_copy
 from fluvial.operations.backups.checking import FileChecker
+from fluvial.operations.backups.lineage import (
+    LineageEntry,
+    continues,
+    find_entry,
+    find_last_snapshot_ms,
+    is_backup,
+    read_lineage,
+    write_lineage,
+)
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints, open_storage
@@ -57,13 +66,17 @@ _PRESENT = "its present state"
 
 @dataclass(frozen=True, slots=True)
 class _Candidate:
-    """A state of a partition. It ``is_foreign`` if another deployment has stored it, such as one whose Kafka is lost."""
+    """A state of a partition. It ``is_foreign`` if another deployment has stored it, such as one whose Kafka is lost.
+
+    Of these deployments, a successor has a greater ``since_ms``; see `LineageEntry`.
+    """
 
     table: ListedTable
     origin: str
     erasure_number: int
     is_foreign: bool = False
     schema: Mapping[str, Any] | None = None
+    since_ms: int = 0
 
     @property
     def layout(self) -> tuple[object, ...]:
@@ -96,12 +109,14 @@ class Survey:
         self._catalog = catalog
         self._backup = backup
         self._checker = FileChecker()
+        self._begun_ms = settings.clients.now_ms()
         self.storage = open_own_storage(settings)
         topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
         self._store = open_checkpoints(settings) if read_logs(settings, [topic]) else None
         self.replaces_storage = self._find_storage_error() is not None
         self.is_storage_lost = self.replaces_storage and not self.storage.was_marked
         self._folders = self._list_folders()
+        self._lineages = {folder: read_lineage(folder) for folder in self._folders}
         # Lists before checkpoints, so that running workers cannot make a list look newer.
         self._listed = [candidate for folder in self._folders for candidate in self._read_lists(folder)]
         self.deployment = read_deployment(settings)
@@ -195,6 +210,21 @@ class Survey:
         present = group_by_table(self.present.values())
         names = [name for name in self._catalog.tables if name not in self.list_unrestored_drops()]
         return {name: table for name in names if (table := self._choose_table(name, present.get(name, [])))}
+
+    def record_lineage(self) -> None:
+        """Let the backups of the lost deployment accept this one. Call it when the restore has finished."""
+        storage = open_own_storage(self._settings)  # a new checkpoint topic has a new folder
+        if len(read_lineage(storage)) > 1:
+            return
+        sources = {folder: lineage for folder, lineage in self._lineages.items() if folder is not self.storage}
+        lineage = max(sources.values(), key=lambda one: one[-1].since_ms, default=[LineageEntry(storage.root)])
+        if lineage[-1].root != storage.root:
+            since_ms = max([lineage[-1].since_ms + 1, *map(find_last_snapshot_ms, sources)])
+            # No backup is newer than the folder of its deployment.
+            if any(own == lineage and not is_backup(folder) for folder, own in sources.items()):
+                since_ms = max(since_ms, self._begun_ms)
+            lineage = [*lineage, LineageEntry(storage.root, since_ms)]
+        write_lineage(storage, lineage)
 
     def repair_storage(self) -> list[str]:
         """Copy the `replacements`, and write lost lists again. Return the folders of these lists."""
@@ -318,16 +348,17 @@ class Survey:
                 f"{backup} has no tables",
                 hint="name a folder of `fluvial storage backup`, or that of a former deployment; both contain `tables`",
             )
-        root = read_source_root(backup)
-        # If only Kafka is lost, the folder that the backup was copied from is newer.
-        folders |= {one: True for one in self.storage.list_other_deployments() if one.root == root and one.has_marker()}
-        return folders | {backup: root != self.storage.root}
+        # If only Kafka is lost, the folder that the backup was copied from is newer, and so are those restored from it.
+        others = (one for one in self.storage.list_other_deployments() if str(one) != str(backup))
+        folders |= {one: True for one in others if continues(one, backup) and one.has_marker()}
+        return folders | {backup: not is_backup(backup) or read_lineage(backup)[-1].root != self.storage.root}
 
     def _read_lists(self, storage: FileStorage) -> Iterator[_Candidate]:
         for folder in storage.list_table_folders():
             try:
                 if table := read_list(storage, folder):
-                    yield _Candidate(table, str(storage), self._folder_erasures[storage], self._folders[storage])
+                    candidate = _Candidate(table, str(storage), self._folder_erasures[storage], self._folders[storage])
+                    yield replace(candidate, since_ms=self._lineages[storage][-1].since_ms)
             except LostFileError as error:
                 log.warning("%s", error.message)
 
@@ -349,13 +380,15 @@ class Survey:
         candidates = []
         for storage, snapshot in self.snapshots:
             origin = f"snapshot {snapshot.summary.id} in {storage}"
+            author = find_entry(self._lineages[storage], snapshot.summary.taken_ms)
             candidates += [
                 _Candidate(
                     table,
                     origin,
                     snapshot.summary.erasure_number,
-                    self._folders[storage],
+                    self._folders[storage] or (storage is self._backup and author.root != self.storage.root),
                     snapshot.schemas.get(table.name),
+                    author.since_ms,
                 )
                 for table in snapshot.tables.values()
             ]
@@ -368,7 +401,7 @@ class Survey:
         candidates += [one for one in (*self._snapshot_candidates, *self._listed) if one.table.name == name]
         own_ids = {one.table.topic_id for one in candidates if not one.is_foreign}
         of_lost_log = [one for one in candidates if one.table.topic_id not in own_ids]
-        of_own_log = [one for one in candidates if one.table.topic_id in own_ids]
+        of_own_log = [replace(one, since_ms=0) for one in candidates if one.table.topic_id in own_ids]
         rebuild = self.deployment.rebuilds.get(TABLE_PREFIX + name)
         was_restored = rebuild is not None and rebuild.keeps_below
         has_lost_rows = any(one.table.component["history"]["periods"] for one in of_lost_log)
@@ -457,7 +490,7 @@ class Survey:
         first_offsets = dict(enumerate(topic_log.first_offsets)) if topic_log.topic_id == table.topic_id else {}
         deleted_records = max(first_offsets.get(table.partition, 0) - next_offset, 0)
         missing_records = table.component["history"]["missing_records"] + deleted_records
-        return generation, -missing_records, next_offset
+        return candidate.since_ms, generation, -missing_records, next_offset
 
     def _find_log(self, table: ListedTable) -> Log:
         topic = self.deployment.division.name_task_topic(self._catalog.tables[table.name].topic)

@@ -2,14 +2,12 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.base.transport.erased import AnnouncedDeletion
 from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table
-from fluvial.errors import StorageError
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
@@ -60,28 +58,6 @@ def _has_columns(schema: Mapping[str, Any], former_schema: Mapping[str, Any]) ->
         return True
     has_same_types = all(rules.types.get(name) == sql_type for name, sql_type in former.types.items())
     return has_same_types and set(rules.not_null) & former.types.keys() <= set(former.not_null)
-
-
-def export_declarations(snapshot: Snapshot) -> str:
-    """Write the declarations of a snapshot into a folder of their own, and return what the user must do with them."""
-    if not snapshot.declarations:
-        return "take the declarations of that time from version control, because the snapshot has none"
-    folder = Path(f"snapshot-{snapshot.summary.id}")
-    names = [Path(name).name for name in snapshot.declarations]
-    if len(set(names)) < len(names):
-        names = [f"{number}-{name}" for number, name in enumerate(names, 1)]
-    try:
-        folder.mkdir(exist_ok=True)
-        for name, text in zip(names, snapshot.declarations.values(), strict=True):
-            if not (folder / name).exists():
-                (folder / name).write_bytes(text.encode(errors="surrogateescape"))
-    except OSError as error:
-        raise StorageError(
-            f"cannot write the snapshot's declarations to {folder}: {error.strerror}",
-            hint="repeat the command in a writable directory",
-        ) from None
-    copies = [f"{folder / name} to {path}" for name, path in zip(names, snapshot.declarations, strict=True)]
-    return f"copy {' and '.join(copies)}"
 
 
 class Undo:

@@ -3,7 +3,6 @@
 Each run begins with what it finds, so one that was interrupted is finished by the next.
 """
 
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
@@ -19,57 +18,25 @@ from fluvial.deployment.provision.table_subjects import read_table_schemas
 from fluvial.deployment.provision.tables import TableDefinitions
 from fluvial.deployment.snapshots.erasures import spread_erasure_number
 from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table
-from fluvial.deployment.snapshots.records import read_declaration_files, read_pending_restore, record_pending_restore
+from fluvial.deployment.snapshots.records import read_pending_restore, record_pending_restore
 from fluvial.deployment.stores.losses import describe_losses, find_losses
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table
-from fluvial.errors import PipelineError, SchemaError, SettingsError, StorageError
+from fluvial.errors import StorageError
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.early_tasks import choose_replacement, replace_early_tasks, stop_early_tasks
 from fluvial.operations.apply.planning.kept_partitions import count_origin_partitions, with_kept_partitions
 from fluvial.operations.apply.planning.snapshot_views import SnapshotViews
 from fluvial.operations.backups.backup import open_backup
 from fluvial.operations.backups.restore import Survey
-from fluvial.operations.backups.undo import Undo, export_declarations, list_other_declarations
+from fluvial.operations.backups.undo import Undo
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.saved.folder import SavedView
-
-log = logging.getLogger(__name__)
-
-
-def load_catalog_of(settings: Settings, snapshot: Snapshot) -> Catalog:
-    """Return the present declarations, which must include those of a snapshot. Blocking.
-
-    Raises:
-        StorageError: they don't. Those of the snapshot are in a new folder then.
-    """
-    try:
-        catalog = load_catalog(settings)
-    except (SettingsError, PipelineError, SchemaError) as error:
-        problem = error.message
-    else:
-        # After an upgrade, the same texts may have other digests.
-        texts = sorted(snapshot.declarations.values())
-        has_same_texts = bool(texts) and texts == sorted(read_declaration_files(settings).values())
-        differences = list(list_other_declarations(snapshot, catalog))
-        if differences and has_same_texts:
-            log.warning(
-                "workers had another version of %s than the snapshot's files, as after an edit without `fluvial apply`; "
-                "check the plan",
-                ", ".join(differences),
-            )
-        if has_same_texts or not differences:
-            return catalog
-        problem = f"the snapshot has another declaration of {', '.join(differences)}"
-    raise StorageError(
-        f"nothing was restored: {problem}", hint=f"{export_declarations(snapshot)}; then repeat this command"
-    )
 
 
 def add_pending_restore(settings: Settings, catalog: Catalog, options: PlanOptions) -> PlanOptions:
@@ -188,6 +155,10 @@ class Restore:
         record_pending_restore(settings, "")
         spread_erasure_number(settings, self._survey.erasure_number)
         return repaired_folders
+
+    def finish(self) -> None:
+        """Let the scheduled backups go on. Call it when the plan is carried out."""
+        self._survey.record_lineage()
 
     def extend_options(self, options: PlanOptions) -> PlanOptions | None:
         """Return the options of the `fluvial apply` that must follow; None if nothing is left to do."""
