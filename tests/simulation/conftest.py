@@ -12,6 +12,7 @@ from support.trials.report import SIMULATION_ROW, Outcome
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, help="simulate this seed and print its log")
     parser.addoption("--seeds", type=int, help="simulate this number of new random seeds")
+    parser.addoption("--steps", help="simulate this sequence of the lifecycle test")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -19,6 +20,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     for parameter, constant in (("seed", "FIXED_SEEDS"), ("view_seed", "FIXED_VIEW_SEEDS")):
         if parameter in metafunc.fixturenames and hasattr(metafunc.module, constant):
             metafunc.parametrize(parameter, _choose_seeds(metafunc) or getattr(metafunc.module, constant))
+    if "steps" in metafunc.fixturenames and hasattr(metafunc.module, "GIVEN_STEPS"):
+        chosen_steps = metafunc.config.getoption("--steps", default=None)
+        metafunc.parametrize("steps", [chosen_steps] if chosen_steps else metafunc.module.GIVEN_STEPS)
 
 
 def _choose_seeds(metafunc: pytest.Metafunc) -> list[int]:
