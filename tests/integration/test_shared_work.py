@@ -115,6 +115,6 @@ def test_reader_falls_back_to_its_own_copy_and_continues_a_slow_view(cluster_set
         views.catch_up("--pipelines", "sales")
         assert "compute view counts again, because it is paused or left out" in run("plan", "--rebuild", "sizes").out
         # Without that flag, its checkpoint is that of a slow view.
-        with mock.patch("fluvial.operations.apply.planning.running_views.IS_LEFT_OUT", "unused"):
+        with mock.patch("fluvial.operations.apply.loading.states.IS_LEFT_OUT", "unused"):
             assert SHARES in run("apply", "--rebuild", "sizes").out
         assert (views.differences(), count_copies(views)) == ({}, 1)

@@ -23,9 +23,11 @@ from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.stream_apps.views.storage import segments
+from fluvial.testing.kafka import PartitionLog
 from fluvial.testing.loop import NO_PROCESS, current_process
 from fluvial.testing.simulation import CHECKPOINTS
 from support.seeds import mark_as_trials
+from support.settings import configured
 from support.simulated.expiring_shop import (
     CUSTOMERS,
     RETENTION_SECONDS,
@@ -52,8 +54,8 @@ SQL = TABLES + declare_views(SELECTS, OPTIONS)
 class RestoredShop(ExpiringShop):
     """It is backed up under traffic, and suffers a loss. The first restore is killed while it publishes rows."""
 
-    def __init__(self, seed, loss):
-        super().__init__(seed, SQL, SELECTS)
+    def __init__(self, seed, loss, selects=SELECTS):
+        super().__init__(seed, TABLES + declare_views(selects, OPTIONS), selects)
         self._loss = loss
         self._snapshot = None
         self.restore_plans = []
@@ -65,7 +67,7 @@ class RestoredShop(ExpiringShop):
         await asyncio.gather(*map(self._move, CUSTOMERS), *(self._order(40 * age) for age in range(16)))
         await self._wait_until_none(self._find_differences)
         with mock.patch.object(expiry_pacing, "IMPORT_PAUSE_MS", 0):
-            await self._wait_until_none(lambda: {"balances"} - list_views_with_horizon(read_manifests(self.settings)))
+            await self._wait_until_none(lambda: {"odd"} - list_views_with_horizon(read_manifests(self.settings)))
             await self._wait_for_checkpoints(())
             await self.run_command("backup", self._back_up)
             await self._delete_processed_records()
@@ -122,6 +124,42 @@ class RestoredShop(ExpiringShop):
         folder = SnapshotFolder(open_backup(self.settings.clients, BACKUP))
         self._snapshot = folder.read(folder.list_ids()[-1])
 
+    async def _lose_storage_after_resize(self):
+        await self._resize()
+        await self._lose_storage()
+
+    async def _lose_storage_after_edit(self):
+        """No view reads the column, and no order breaks the rule."""
+        self._install(declare(SQL.replace("cents BIGINT)", "cents BIGINT CHECK (cents > 0), note VARCHAR)")))
+        await self._run_apply(PlanOptions())
+        await self._lose_storage_after_resize()
+
+    async def _lose_storage_after_edit_of_views(self):
+        self._selects = {name: select.replace("SELECT", "SELECT 1 AS one,") for name, select in self._selects.items()}
+        self._install(declare(TABLES + declare_views(self._selects, OPTIONS)))
+        await self._run_apply(PlanOptions())
+        await self._lose_storage_after_resize()
+
+    async def _lose_storage_after_added_partitions(self):
+        await self._advance_lists()
+        self.kafka.topics["orders"] += [PartitionLog()]
+        self._delete_storage()
+
+    async def _lose_kafka_and_get_other_partitions(self):
+        await self._lose_kafka()
+        self.settings = configured(self.settings, kafka={"topic_partitions": "orders=1,customers=3"})
+
+    async def _resize_after_mistake(self):
+        await self._make_mistake()
+        self._install(declare(SQL.replace("cents BIGINT)", "cents BIGINT CHECK (cents < 300))")))
+        await self._resize()
+        self._install(declare(SQL))
+
+    async def _resize(self):
+        """Fewer tasks must merge their totals of expired events."""
+        self.settings = configured(self.settings, worker={"parallelism": 1 if self.parallelism else 3})
+        await self._run_apply(PlanOptions())
+
     async def _advance_lists(self):
         await self._send_traffic()
         await asyncio.sleep(STEP_SECONDS + 15)
@@ -176,16 +214,28 @@ class RestoredShop(ExpiringShop):
 
 
 LOSSES = ("lose_everything", "lose_kafka", "set_kafka_back", "lose_checkpoints", "lose_storage", "make_mistake")
+IN_OTHER_TASKS = (
+    "lose_storage_after_resize",
+    "lose_storage_after_edit",
+    "lose_storage_after_added_partitions",
+    "lose_kafka_and_get_other_partitions",
+    "resize_after_mistake",
+)
 
 
 @pytest.mark.parametrize(
     ("loss", "tasks"),
-    [("lose_everything", 2), *mark_as_trials(*((loss, None) for loss in LOSSES), ("lose_storage", 2))],
+    [
+        ("lose_everything", 2),
+        ("lose_storage_after_edit", 2),
+        *mark_as_trials(*((loss, None) for loss in (*LOSSES, *IN_OTHER_TASKS))),
+        *mark_as_trials(("lose_storage", 2), ("lose_storage_after_resize", 2), ("resize_after_mistake", 3)),
+    ],
 )
 def test_views_equal_sql_over_expired_events_after_a_restore(loss, tasks, monkeypatch):
     monkeypatch.setattr(RestoredShop, "parallelism", tasks)
     monkeypatch.setattr(expiry_marks, "STEPS_PER_RETENTION", RETENTION_SECONDS // STEP_SECONDS)
-    if loss in ("lose_storage", "lose_kafka"):  # or all rows would be in the checkpoints
+    if loss.startswith(("lose_storage", "lose_kafka")):  # or all rows would be in the checkpoints
         monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
         monkeypatch.setattr("fluvial.stream_apps.checkpoints.segments.MOVED_BYTES", 1)
     deployment = RestoredShop(1, loss)
@@ -194,3 +244,24 @@ def test_views_equal_sql_over_expired_events_after_a_restore(loss, tasks, monkey
 
     assert deployment._list_failures() == []
     assert ["balances" in plan.continuations for plan in deployment.restore_plans] == [True, True]
+
+
+TOTALS = {
+    "odd": SELECTS["odd"],
+    "by_shop": "SELECT shop, count(*) AS orders, sum(cents)::BIGINT AS cents, max(cents) AS most FROM orders GROUP BY ALL",
+    "buyers": "SELECT shop, count(DISTINCT cents % 7) AS kinds FROM orders GROUP BY ALL",
+    "largest": "SELECT id, cents FROM orders ORDER BY cents DESC, id LIMIT 5",
+}
+
+
+def test_edited_views_get_their_frozen_totals_in_fewer_tasks(monkeypatch):
+    monkeypatch.setattr(RestoredShop, "parallelism", 3)
+    monkeypatch.setattr(expiry_marks, "STEPS_PER_RETENTION", RETENTION_SECONDS // STEP_SECONDS)
+    monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
+    monkeypatch.setattr("fluvial.stream_apps.checkpoints.segments.MOVED_BYTES", 1)
+    deployment = RestoredShop(1, "lose_storage_after_edit_of_views", TOTALS)
+    deployment.run()
+    print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")
+
+    assert deployment._list_failures() == []
+    assert [plan.continuations for plan in deployment.restore_plans] == [{}]

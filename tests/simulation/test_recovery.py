@@ -6,13 +6,12 @@ from unittest import mock
 import pytest
 
 from fluvial.base.formats.durations import DAY_MS
-from fluvial.cli import change, storage
+from fluvial.cli import change
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import settle_division
 from fluvial.deployment.snapshots import capture
 from fluvial.deployment.snapshots.keeper import open_keeper
 from fluvial.errors import FluvialError
-from fluvial.operations.apply.planning import early_tasks
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.stream_apps.views.routing.positions import set_router_start
 from support.deletions import select_events
@@ -116,31 +115,9 @@ class EarlyWorkers(InitializedServers):
         await self._send_orders(6)
         await self._wait_until_none(lambda: [] if sum(one["rows"] for one in self._read_lists()) >= 6 else ["no lists"])
         await self._run(lambda: open_keeper(self.settings).take("daily"))
-        await self._run(self._interrupt_restore)
         output = await super()._restore(source)
         await self.require_lists()
         return output
-
-    def _interrupt_restore(self):
-        """Do nothing: the first attempt is killed at a random moment."""
-
-
-class HalfReplacedTasks(EarlyWorkers):
-    def _interrupt_restore(self):
-        with mock.patch.object(early_tasks, "delete_checkpoints", side_effect=EOFError), pytest.raises(EOFError):
-            storage.restore(BACKUP, yes=True)
-
-
-class DeclinedRestore(EarlyWorkers):
-    """The user declines the plan after the tasks are replaced, and goes on with the new orders for a while."""
-
-    def _interrupt_restore(self):
-        with mock.patch.object(change, "apply_changes"):
-            storage.restore(BACKUP, yes=True)
-        self.settings = configured(self.settings, worker={"parallelism": None})
-        change.apply(incomplete=True, yes=True)
-        assert sum(one["rows"] for one in self._read_lists()) >= 6
-        self.settings = configured(self.settings, worker={"parallelism": 3})
 
 
 class SurvivingCassandra(InitializedServers):
@@ -163,10 +140,9 @@ class BackupOfLists(SurvivingCassandra):
         pytest.param(NewServers, [], "continue its state", marks=pytest.mark.trial),
         pytest.param(BackupOfLists, [], f"rows from {BACKUP}", marks=pytest.mark.trial),
         (EarlyWorkers, [], "continue its state"),
-        pytest.param(DeclinedRestore, [], "continue its state", marks=pytest.mark.trial),
         pytest.param(SurvivingCassandra, [], "continue its state", marks=pytest.mark.trial),
         pytest.param(
-            HalfReplacedTasks, [("resize",), ("set_parallelism", "4")], "continue its state", marks=pytest.mark.trial
+            EarlyWorkers, [("resize",), ("set_parallelism", "4")], "continue its state", marks=pytest.mark.trial
         ),
         pytest.param(
             EarlyWorkers,

@@ -216,8 +216,8 @@ def apply_changes(
         typer.echo(f"Interrupted. Run {command} again to continue.", err=True)
         raise
     has_resized = changes.is_first_step or (changes.tasks and options.waits)
-    if has_resized and (note := protect_resized_views(settings)):
-        typer.echo(note)
+    if has_resized:
+        protect_resized_views(settings)
     if changes.is_first_step:
         typer.echo("The tables and views continue.\n")
         apply_changes(archive, options, ask)

@@ -4,7 +4,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime
-from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -223,7 +222,6 @@ def restore(
 
     Example: fluvial storage restore --snapshot 20260301-093000-123456
     """
-    from fluvial.base.diagnostics.progress import no_report
     from fluvial.cli.change import apply_changes
     from fluvial.deployment.provision.lease import hold_command_lease
     from fluvial.deployment.snapshots.folder import SnapshotFolder
@@ -233,7 +231,6 @@ def restore(
     from fluvial.operations.backups.backup import open_backup
     from fluvial.operations.backups.former_files import use_declarations_of
     from fluvial.operations.backups.restore import open_own_storage
-    from fluvial.operations.running.waiting import Services
     from fluvial.stream_apps.checkpoints.opening import lease_files
     from fluvial.stream_apps.plan.loading import load_catalog
 
@@ -265,12 +262,6 @@ def restore(
             typer.echo(line)
         if restoring.needs_setup and not yes:
             _confirm("Set up what is missing?")
-        if restoring.new_division is not None:
-            if not yes:
-                _confirm("Replace the tasks?")
-            services = Services(settings, catalog, no_report)
-            restoring.replace_tasks(partial(services.wait_until_gone, services.members()))
-            restoring = Restore(settings, catalog, folder, saved)
         for repaired_folder in restoring.prepare():
             typer.echo(f"The list of {repaired_folder} is written again.")
         if options := restoring.extend_options(PlanOptions(incomplete=incomplete)):

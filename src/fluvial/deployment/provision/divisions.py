@@ -38,7 +38,17 @@ def adopt_division(
     if admin.topic_shapes([newest.topic]).get(newest.topic) != TopicShape(newest.topic_id, newest.partitions):
         number = find_free_number(admin, catalog, number - 1)
     version_base = max((one.version_base for one in of_snapshots if one.number == number), default=0)
-    division = Division(number, newest.partitions, version_base)
+    return _switch_division(settings, catalog, Division(number, newest.partitions, version_base))
+
+
+def begin_routing(settings: Settings, catalog: Catalog, tasks: int) -> Division:
+    """Record and return the first routed division. The caller restores all tables into it."""
+    number = find_free_number(KafkaAdmin.connect(settings.kafka), catalog, 0)
+    return _switch_division(settings, catalog, Division(number, tasks))
+
+
+def _switch_division(settings: Settings, catalog: Catalog, division: Division) -> Division:
+    deployment = read_deployment(settings)
     _store_first(settings, catalog, replace(deployment, division=division, revision=deployment.revision + 1, reloads=0))
     return division
 

@@ -22,10 +22,10 @@ from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.changes.views.table_rows import continue_partition
+from fluvial.operations.apply.loading.loader import select_plans
 from fluvial.operations.apply.moving.later_tables import follow_tables
 from fluvial.operations.apply.moving.restarting import copy_views, restart_stage
 from fluvial.operations.apply.planning.changes import ChangePlan
-from fluvial.operations.apply.planning.replayed_views import select_plans
 from fluvial.operations.apply.views.continuation import can_read_on
 from fluvial.services.encoders import topic_encoders
 from fluvial.settings import Settings
@@ -37,6 +37,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER
 from fluvial.stream_apps.views.messages.result_records import MAX_RECORD_BYTES
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.worker.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
@@ -74,12 +75,14 @@ class ContinuedViews:
         log = read_logs(self._settings, [topic])[topic]
         self._source.schemas.registry = inputs.registry
         readers = [one for one in self._plan.continuations.values() if table.name in one.view.tables]
-        for replayed, target in zip(self._source.tables[table.name], partitions, strict=True):
-            self._targets[topic, replayed.partition] = target
-            if target.table.history.horizon_ms == replayed.component["history"].get("horizon_ms", 0):
+        for target in partitions:
+            number = target.table.partition
+            self._targets[topic, number] = target
+            stage = self._settler.stages[topic, number]
+            if target.table.history.horizon_ms == stage.operators_of(TableOperator)[0].table.history.horizon_ms:
                 continue
-            if can_read_on(inputs, replayed, log):
-                asyncio.run(self._read_log(self._settler.stages[topic, replayed.partition], target.next_offset))
+            if not self._source.is_divided and can_read_on(inputs, self._source.tables[table.name][number], log):
+                asyncio.run(self._read_log(stage, target.next_offset))
             elif not all(table.name in reader.gaps for reader in readers):
                 problem = f"events of table {table.name} have expired since the plan was made"
                 raise ChangeError(problem, hint="repeat this command")

@@ -31,10 +31,10 @@ from fluvial.deployment.snapshots.erasures import spread_erasure_number
 from fluvial.deployment.snapshots.schema_ids import list_settled_topics, read_recorded_schemas
 from fluvial.operations.apply.continuing import ContinuedViews
 from fluvial.operations.apply.engine import ApplyFacet, ApplyHost, UnitRebuilds
+from fluvial.operations.apply.loading.present import add_present_views
 from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import ChangePlan, Refill
 from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
-from fluvial.operations.apply.planning.present_views import add_present_views
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts, has_alerts_topic
 from fluvial.operations.apply.resize.cleanup import delete_other_divisions
 from fluvial.operations.apply.table_seeding import store_seeds

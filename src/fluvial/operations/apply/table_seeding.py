@@ -35,11 +35,13 @@ from fluvial.deployment.provision.topics import topic_specs
 from fluvial.deployment.snapshots.erasures import read_folder_erasure
 from fluvial.errors import LostFileError, ViewMemoryError
 from fluvial.operations.apply.continuing import ContinuedViews
+from fluvial.operations.apply.moving.placing import KeyPlacement
+from fluvial.operations.apply.moving.tables import TableMove
 from fluvial.operations.apply.planning.changes import ChangePlan
-from fluvial.operations.apply.planning.running_views import RunningViews
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
 from fluvial.operations.apply.views.frozen_seeds import FrozenSeeds
+from fluvial.operations.apply.views.running_views import RunningViews
 from fluvial.operations.apply.views.scanned_rows import ScannedRows
 from fluvial.services.encoders import topic_encoders
 from fluvial.settings import Settings
@@ -366,6 +368,15 @@ class TableSeeding:
         self._frozen.move(targets, choose)
         return [TablePartition(table, self._find_next_offset(table.partition, partitions)) for table in targets]
 
+    def _move_with_ids(self, sources: Sequence[StoredTable]) -> list[StoredTable]:
+        """Divide the rows as the `StateLoader` has divided the views that continue with them."""
+        declared = self._step.table
+        targets = [open_table(declared, self._former.workspace, task) for task in range(self._partition_count)]
+        placement = KeyPlacement(declared, self._inputs.schema, len(sources))
+        TableMove(sources, targets, placement).copy_rows(None)
+        self._frozen.move(targets, placement.choose_tasks)
+        return targets
+
     def _drop_copied_events(self, tables: Sequence[StoredTable]) -> None:
         if self._recipe.kept_until_ms is not None:
             for table in tables:
@@ -376,7 +387,9 @@ class TableSeeding:
         tables = [partition.table for partition in partitions]
         origin_offsets = self._choose_origin_offsets(tables)
         self._drop_copied_events(tables)
-        if self._recipe.redistributes:
+        if self._recipe.redistributes and self._recipe.keeps_ids:
+            tables = self._move_with_ids(tables)
+        elif self._recipe.redistributes:
             tables, choose = rows.redistribute(tables, self._partition_count)
             self._require_planned(tables)
             self._frozen.move(tables, choose)

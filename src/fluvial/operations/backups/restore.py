@@ -167,11 +167,6 @@ class Survey:
             return []
         return [name for name in self._catalog.tables if self.deployment.is_removed(TABLE_PREFIX + name)]
 
-    def list_own_partitions(self) -> list[ListedTable]:
-        """Return all states of tables that this deployment has stored, also in its snapshots."""
-        candidates = (*self._listed, *self._snapshot_candidates)
-        return [*self.present.values(), *(one.table for one in candidates if not one.is_foreign)]
-
     def list_undeclared_tables(self) -> list[str]:
         """Return the stored tables that cannot be restored, because they are not declared."""
         return sorted({candidate.table.name for candidate in self._listed} - self._catalog.tables.keys())

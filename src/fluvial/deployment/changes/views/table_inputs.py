@@ -50,6 +50,15 @@ class TableInputs:
         """The same for the table's own topic. Only a routed table has another log."""
         return self.has_former_log
 
+    @property
+    def skips_expiry(self) -> bool:
+        """Whether restored rows keep their horizon while they get the later records. Workers write new marks afterwards.
+
+        The mistake before an undo may be a retention, or a view that has frozen wrong rows. And views that continue a
+        snapshot could not read the records after an edit themselves.
+        """
+        return self.former.is_undone or (self.former.restored is not None and self.recipe.converts)
+
     @cached_property
     def available_offsets(self) -> list[int]:
         """The first offset of each partition that the log or the archive has."""

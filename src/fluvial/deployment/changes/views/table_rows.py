@@ -64,7 +64,7 @@ class TableRows:
         self._plan = replace(plan, steps=(self._step,))
         self._generation = generation
         self._report = report
-        #: Whether an undo has passed over expiry marks, so that its rows no longer follow from the log.
+        #: Whether it has passed over expiry marks, so that its rows no longer follow from the log.
         self.has_skipped_expiry = False
 
     # --- before
@@ -266,9 +266,8 @@ class TableRows:
         )
         return continue_partition(factory, partition)
 
-    def _skip_undone_expiry(self, records: RecordColumns) -> RecordColumns:
-        """The mistake may be a retention, or a view that has frozen wrong rows. Workers write new marks afterwards."""
-        if not self._former.is_undone or not (mark_offsets := list(read_horizons(records))):
+    def _skip_expiry(self, records: RecordColumns) -> RecordColumns:
+        if not self._inputs.skips_expiry or not (mark_offsets := list(read_horizons(records))):
             return records
         self.has_skipped_expiry = True
         return _drop_records(records, mark_offsets)
@@ -284,7 +283,7 @@ class TableRows:
             records = _drop_records(fetched, list_undone_marks(fetched, undone_deletions))
             if not self._recipe.accepts_losses:
                 require_fitting_deletions(operator.table.declared, records, first)
-            output = await asyncio.to_thread(stage.process, self._skip_undone_expiry(records), end)
+            output = await asyncio.to_thread(stage.process, self._skip_expiry(records), end)
             if output.dead and listener.publish_letters:
                 await listener.publish_letters(output.dead)
             activity = f"records of partition {stage.partition}"

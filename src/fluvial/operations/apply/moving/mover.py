@@ -76,7 +76,7 @@ class _Draft:
 
 
 class StateMover:
-    """Moves the state for one resize. Blocking.
+    """Moves the state for one resize or restore. Blocking.
 
     Its methods take all partitions of all tables and shuffle topics, with the same declarations as the new ones. No erasure
     may finish between two passes, because the files of the draft would keep the removed rows.

@@ -33,6 +33,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     Scan,
     Total,
 )
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.traversal import before_exchange
 from fluvial.stream_apps.views.nodes.partials import fold_groups
 from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
@@ -87,6 +88,71 @@ def expires_with_input(part: Part, number: int) -> bool:
     return node.accesses[0].position == source.accesses[0].position and cutoffs.get(node) == cutoffs.get(source)
 
 
+class PartialMerge:
+    """Adds the partial results of one node to those in another task.
+
+    Attributes:
+        failures: the first row that the node has left out, if any.
+    """
+
+    def __init__(self, node: Recompute, view: PlannedView) -> None:
+        self._node = node
+        self._view = view
+        self.failures: list[Failure] = []
+
+    def add(self, remainder: NodeRunner, heir: NodeRunner, task: int) -> None:
+        """Give the runner in a task the results of another, of which no row will be removed."""
+        if isinstance(self._node, Total):
+            self._add_totals(remainder, heir, task)
+        else:
+            self._add_rows(remainder.stores[0], heir)
+
+    def feed(self, runner: NodeRunner, changes: pa.Table) -> None:
+        """Apply changes of the node's input."""
+        deque(run_node(runner, [changes if len(changes) else None], self.failures), maxlen=0)
+        del self.failures[1:]
+
+    def _add_rows(self, store: Store, heir: NodeRunner) -> None:
+        for rows in store.scan():
+            ids = rows[SOURCE_ID if isinstance(self._node, Leaders) else ID]
+            inputs = with_columns(rows, {ID: ids}).select([ID, SIGN, *self._node.inputs[0].columns])
+            is_shortlist = numbers_of(rows, POSITION) > LAST
+            self.feed(heir, take_rows(inputs, ~is_shortlist))
+
+    def _add_totals(self, remainder: NodeRunner, heir: NodeRunner, task: int) -> None:
+        node = self._node
+        assert isinstance(node, Total)
+        for source, target in zip(remainder.stores[:-1], heir.stores[:-1], strict=True):
+            for rows in source.scan():
+                target.write(rows)
+                heir.adopt_failures(remainder, numbers_of(rows, SCOPE))
+        output = heir.stores[-1]
+        for totals in remainder.stores[-1].scan():
+            old = output.read(Regions.of_rows(numbers_of(totals, SCOPE), numbers_of(totals, POSITION)))
+            new = self._merge_totals(node, output, old, totals)
+            new = with_columns(new, {ID: make_distinct(hash_rows(new, node.groups, seed=1 + task))})
+            output.write(pa.concat_tables([with_sign(old, REMOVED), with_sign(new, ADDED).select(old.schema.names)]))
+
+    def _merge_totals(self, node: Total, store: Store, first: pa.Table, second: pa.Table) -> pa.Table:
+        if isinstance(node, Accumulate | Fold):
+            merges = {
+                column: Partial("sum" if partial.function == "count" else partial.function, column)
+                for column, partial in node.partials.items()
+            }
+            return fold_groups(node.groups, merges, first, second)[0]
+        # The statement of a total merges all previous results of a group.
+        view = self._view
+        no_changes = store.workspace.schema_of([*KEY_COLUMNS, *node.inputs[0].columns], view.types).empty_table()
+        query = f"SELECT {select_list(node.select, view.types)} {node.clauses}"
+        try:
+            return store.workspace.run(query, [no_changes, pa.concat_tables([first, second])], view.types)
+        except ExpressionError as error:
+            raise MoveError(
+                f"cannot add up the partial results of view {view.name}: {view.describe_column(str(error))}",
+                hint="do not lower worker.parallelism, or give the sum a wider type",
+            ) from None
+
+
 class PartialMove:
     """Fills the runners of one node in a new part, whose earlier nodes have their rows."""
 
@@ -98,7 +164,7 @@ class PartialMove:
         self._new = new
         self._number = number
         self._runners = new.list_runners(number)
-        self._failures: list[Failure] = []
+        self._merge = PartialMerge(node, new.view)
 
     def compute(self) -> None:
         """Compute the node and its frozen states from the beginning. If it `must_subtract`, the old part must be settled."""
@@ -127,16 +193,14 @@ class PartialMove:
 
     def _apply(self, portions: PlacedRows) -> None:
         for task, rows in portions:
-            self._feed(self._runners[task], rows)
+            self._merge.feed(self._runners[task], rows)
         for runner in self._runners:
             runner.expire(self._new.frontiers)
-        if self._failures:
+        if self._merge.failures:
             view = self._new.view
-            log.warning("view %s leaves out a result: %s", view.name, view.describe_column(self._failures[0].message))
-
-    def _feed(self, runner: NodeRunner, changes: pa.Table) -> None:
-        deque(run_node(runner, [changes if len(changes) else None], self._failures), maxlen=0)
-        del self._failures[1:]
+            log.warning(
+                "view %s leaves out a result: %s", view.name, view.describe_column(self._merge.failures[0].message)
+            )
 
     def _read_input(self, part: Part, since: Part | None) -> PlacedRows:
         """Yield the rows whose groups the node still has."""
@@ -159,7 +223,7 @@ class PartialMove:
         partitions = range(len(self._old.list_hosts(self._number)))
         remainders = [self._old.fork_runner(self._number, partition) for partition in partitions]
         for partition, rows in self._read_input(self._old, None):
-            self._feed(remainders[partition], with_sign(rows, REMOVED))
+            self._merge.feed(remainders[partition], with_sign(rows, REMOVED))
         return remainders
 
     def _inherit(self, remainders: Sequence[NodeRunner], heirs: Sequence[NodeRunner]) -> None:
@@ -167,50 +231,8 @@ class PartialMove:
             task = find_heir(partition, len(heirs))
             if task == partition:
                 _copy_states([remainder], [heirs[task]])
-            elif isinstance(self._node, Total):
-                self._add_totals(remainder, heirs[task], task)
             else:
-                self._add_rows(remainder.stores[0], heirs[task])
-
-    def _add_rows(self, store: Store, heir: NodeRunner) -> None:
-        for rows in store.scan():
-            ids = rows[SOURCE_ID if isinstance(self._node, Leaders) else ID]
-            inputs = with_columns(rows, {ID: ids}).select([ID, SIGN, *self._node.inputs[0].columns])
-            is_shortlist = numbers_of(rows, POSITION) > LAST
-            self._feed(heir, take_rows(inputs, ~is_shortlist))
-
-    def _add_totals(self, remainder: NodeRunner, heir: NodeRunner, task: int) -> None:
-        node = self._node
-        assert isinstance(node, Total)
-        for source, target in zip(remainder.stores[:-1], heir.stores[:-1], strict=True):
-            for rows in source.scan():
-                target.write(rows)
-                heir.adopt_failures(remainder, numbers_of(rows, SCOPE))
-        output = heir.stores[-1]
-        for totals in remainder.stores[-1].scan():
-            old = output.read(Regions.of_rows(numbers_of(totals, SCOPE), numbers_of(totals, POSITION)))
-            new = self._merge_totals(node, output, old, totals)
-            new = with_columns(new, {ID: make_distinct(hash_rows(new, node.groups, seed=1 + task))})
-            output.write(pa.concat_tables([with_sign(old, REMOVED), with_sign(new, ADDED).select(old.schema.names)]))
-
-    def _merge_totals(self, node: Total, store: Store, first: pa.Table, second: pa.Table) -> pa.Table:
-        if isinstance(node, Accumulate | Fold):
-            merges = {
-                column: Partial("sum" if partial.function == "count" else partial.function, column)
-                for column, partial in node.partials.items()
-            }
-            return fold_groups(node.groups, merges, first, second)[0]
-        # The statement of a total merges all previous results of a group.
-        view = self._new.view
-        no_changes = store.workspace.schema_of([*KEY_COLUMNS, *node.inputs[0].columns], view.types).empty_table()
-        query = f"SELECT {select_list(node.select, view.types)} {node.clauses}"
-        try:
-            return store.workspace.run(query, [no_changes, pa.concat_tables([first, second])], view.types)
-        except ExpressionError as error:
-            raise MoveError(
-                f"cannot add up the partial results of view {view.name}: {view.describe_column(str(error))}",
-                hint="do not lower worker.parallelism, or give the sum a wider type",
-            ) from None
+                self._merge.add(remainder, heirs[task], task)
 
 
 def _copy_states(sources: Sequence[NodeRunner], targets: Sequence[NodeRunner]) -> None:

@@ -14,8 +14,8 @@ from fluvial.operations.apply.views.view_history import ViewHistories
 from fluvial.stream_apps.views.saved.folder import SavedView
 
 if TYPE_CHECKING:
-    from fluvial.operations.apply.planning.replayed_views import ReplayedViews
-    from fluvial.operations.apply.planning.snapshot_views import SnapshotViews
+    from fluvial.operations.apply.loading.loader import StateLoader
+    from fluvial.operations.apply.loading.snapshots import SnapshotViews
     from fluvial.operations.apply.views.continuation import Continuation
 
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
@@ -150,7 +150,7 @@ class ChangePlan:
     is_first_step: bool = False
     histories: ViewHistories = field(default_factory=dict)
     continuations: "Mapping[str, Continuation]" = field(default_factory=dict)
-    replayed_views: "ReplayedViews | None" = None
+    replayed_views: "StateLoader | None" = None
 
     @property
     def undone_tables(self) -> list[str]:

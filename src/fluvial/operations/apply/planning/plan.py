@@ -29,9 +29,9 @@ from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_
 from fluvial.operations.apply.planning.prepared_steps import plan_prepared_steps
 from fluvial.operations.apply.planning.reasons import Findings
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts
-from fluvial.operations.apply.planning.running_views import RunningViews
 from fluvial.operations.apply.resize.planning import ResizePlanner
 from fluvial.operations.apply.views.plan import Damage, find_altered_tables, forget_repaired_losses, plan_retentions
+from fluvial.operations.apply.views.running_views import RunningViews
 from fluvial.operations.apply.views.unchanged_views import PresentStates, add_sharing_views
 from fluvial.operations.apply.views.view_history import ViewHistories
 from fluvial.settings import Settings
@@ -241,7 +241,7 @@ class _ChangePlanner:
             restored_rows={name: one for name, one in self._options.restored_rows.items() if name not in continuations},
             histories=self._histories,
             continuations=continuations,
-            replayed_views=self._options.snapshot_views,
+            replayed_views=self._options.snapshot_views.loader if self._options.snapshot_views else None,
         )
 
     @cached_property

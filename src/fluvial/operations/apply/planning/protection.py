@@ -68,14 +68,13 @@ def protect_deletion(settings: Settings, table: str) -> str:
     return f"No snapshot can undo this: {obstacle}."
 
 
-def protect_resized_views(settings: Settings) -> str:
-    """Take a snapshot, because views cannot continue one of other tasks. Return what the user must know. Blocking."""
+def protect_resized_views(settings: Settings) -> None:
+    """Take a snapshot, from which a restore need not move the state again. Blocking."""
     try:
         if keeper := open_keeper(settings):
             keeper.take("after resize")
     except FluvialError as error:
         log.warning("the new tasks have no snapshot until workers take the next: %s", error.message)
-    return "Back up now: a restore of an earlier backup may have to rebuild the views." if settings.storage.url else ""
 
 
 def _describe_way_back(settings: Settings, summary: SnapshotSummary) -> str:

@@ -3,17 +3,18 @@
 Each run begins with what it finds, so one that was interrupted is finished by the next.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
 
 from fluvial.base.cassandra import cassandra_errors, connected
+from fluvial.base.formats.division import Division
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, existing_topics
 from fluvial.base.transport.erased import read_deletions
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.provision.deployment import provision
-from fluvial.deployment.provision.divisions import adopt_division
+from fluvial.deployment.provision.divisions import adopt_division, begin_routing
 from fluvial.deployment.provision.table_subjects import read_table_schemas
 from fluvial.deployment.provision.tables import TableDefinitions
 from fluvial.deployment.snapshots.erasures import spread_erasure_number
@@ -22,10 +23,9 @@ from fluvial.deployment.snapshots.records import read_pending_restore, record_pe
 from fluvial.deployment.stores.losses import describe_losses, find_losses
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table
 from fluvial.errors import StorageError
+from fluvial.operations.apply.loading.snapshots import SnapshotViews, count_deployed_partitions
 from fluvial.operations.apply.planning.changes import PlanOptions
-from fluvial.operations.apply.planning.early_tasks import choose_replacement, replace_early_tasks, stop_early_tasks
 from fluvial.operations.apply.planning.kept_partitions import count_origin_partitions, with_kept_partitions
-from fluvial.operations.apply.planning.snapshot_views import SnapshotViews
 from fluvial.operations.backups.backup import open_backup
 from fluvial.operations.backups.restore import Survey
 from fluvial.operations.backups.undo import Undo
@@ -57,7 +57,6 @@ class Restore:
 
     Attributes:
         tables: those that are rebuilt from other rows than their present ones.
-        new_division: that of these rows, if `replace_tasks` must precede the restore.
     """
 
     def __init__(
@@ -79,8 +78,6 @@ class Restore:
             self._schemas = {name: next(read_table_schemas(registry, one), {}) for name, one in subjects.items()}
         self._damaged_steps = survey.list_damaged_steps()
         self.tables = survey.choose_tables() if snapshot is None else self._choose_undone_tables(snapshot)
-        restored = [partition for table in self.tables.values() for partition in table.partitions]
-        self.new_division = choose_replacement(settings, catalog, survey, restored) if backup else None
         self._empty_servers = list(self._find_empty_servers())
         self._losses = [] if self._empty_servers else describe_losses(find_losses(settings, catalog))
         self._losses += [f"the newest checkpoints of {topic}" for topic in survey.list_set_back_topics()]
@@ -106,9 +103,6 @@ class Restore:
             yield f"Table {name} was dropped, and only returns from a snapshot or backup that no erasure has followed."
         yield from self._empty_servers
         yield from self._missing_results
-        if self.new_division is not None:
-            yield "The deployment will get the tasks of the backup. Its present state and snapshots are discarded first."
-            yield "Kafka has all their records. Views stand still until this command or `fluvial apply` has finished."
         if survey.is_storage_lost:
             yield f"{survey.storage} is lost, and will be set up again. Make sure that storage.url is right and mounted."
         elif survey.replaces_storage:
@@ -128,24 +122,13 @@ class Restore:
         if self.tables and (self._snapshot is None or self.needs_setup):
             yield "Afterwards, repeat any undo that is newer than these rows, and any erasure that Kafka has lost."
 
-    def replace_tasks(self, wait_for_services: Callable[[], None]) -> None:
-        """Give the deployment the `new_division`; see `early_tasks`. Another run must follow."""
-        assert self.new_division is not None
-        settings = self._with_former_partitions()
-        deployment = stop_early_tasks(settings, self._catalog, self._survey.deployment)
-        wait_for_services()
-        replace_early_tasks(settings, self._catalog, deployment, self.new_division)
-
     def prepare(self) -> list[str]:
         """Create what is missing on the servers and in the storage. Return the folders whose lists are written again."""
         settings = self._settings
         group = settings.worker.group
         if self._survey.replaces_storage and KafkaAdmin.connect(settings.kafka).describe_group(group).members:
             raise StorageError(f"workers of the group {group} are running", hint="stop them, and repeat the restore")
-        divisions = [snapshot.deployment.division for _, snapshot in self._survey.snapshots]
-        catalog = self._catalog.with_division(
-            adopt_division(settings, self._catalog, self._list_partitions(), divisions)
-        )
+        catalog = self._catalog.with_division(self._settle_division())
         if self._empty_servers:
             kafka = self._with_former_partitions().kafka
             provision(kafka, settings.registry, settings.cassandra, group, catalog)
@@ -170,7 +153,7 @@ class Restore:
         has_lost_state = self._empty_servers or self._losses or self._restored_views or survey.has_lost_checkpoints
         if self._snapshot or self.tables or rebuilt_steps or is_unfinished or has_lost_state or self._missing_results:
             if self._snapshot_views is not None:
-                self._snapshot_views.replay()
+                self._snapshot_views.load()
             return replace(
                 options,
                 rebuild=rebuilt_steps,
@@ -194,10 +177,25 @@ class Restore:
                 continue
             candidate = SnapshotViews(self._settings, self._catalog, snapshot)
             candidate.exclude_other_tables(tables, survey.deployment)
-            if best is None or len(candidate.views) > len(best.views):  # the next check reads all files
+            if best is None or len(candidate.loader.views) > len(best.loader.views):  # the next check reads all files
                 candidate.exclude_damaged(survey.has_files)
-                best = max(best or candidate, candidate, key=lambda one: len(one.views))
+                best = max(best or candidate, candidate, key=lambda one: len(one.loader.views))
         return best
+
+    def _settle_division(self) -> Division:
+        """Views can only move into task topics. So a deployment gets these if its topics have other partitions than theirs."""
+        settings = self._settings
+        divisions = [snapshot.deployment.division for _, snapshot in self._survey.snapshots]
+        division = adopt_division(settings, self._catalog, self._list_partitions(), divisions)
+        if division.is_routed or self._snapshot is not None or not self.tables or self._snapshot_views is None:
+            return division
+        former_counts = self._snapshot_views.count_partitions()
+        counts = count_deployed_partitions(self._with_former_partitions(), self._catalog.with_division(division))
+        if former_counts.items() <= counts.items():
+            return division
+        present = group_by_table(one for one in self._list_partitions() if one.name not in self.tables)
+        self.tables |= {name: RestoredTable("its present state", partitions) for name, partitions in present.items()}
+        return begin_routing(settings, self._catalog, settings.worker.parallelism or max(former_counts.values()))
 
     def _choose_undone_tables(self, snapshot: Snapshot) -> dict[str, RestoredTable]:
         present = self._survey.present.values()

@@ -1,4 +1,4 @@
-"""The tasks that a resize replaces: loads their state, seals their logs, and brings them to one moment."""
+"""The tasks that a resize replaces: seals their logs, and brings them to one moment."""
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
@@ -15,6 +15,8 @@ from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.deployed import read_deployed
+from fluvial.operations.apply.loading.loader import restore_stages
+from fluvial.operations.apply.loading.states import read_states
 from fluvial.operations.apply.moving.settling import Settler, Stages
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId
@@ -22,17 +24,14 @@ from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.log.bounds import read_logs
-from fluvial.stream_apps.views.deployment.table_starter import TableStarter
 from fluvial.stream_apps.views.messages.marks import ERASURE_HEADER, mark_record
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.routing.reading import read_merged
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
-from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.worker.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, StageOutput
 from fluvial.stream_apps.worker.output import publish_output
 from fluvial.stream_apps.worker.publishing import wait_for_deliveries
-from fluvial.stream_apps.worker.rebuilds import select_sql_components
 from fluvial.stream_apps.worker.seals import SEAL, SEAL_HEADER, find_seal
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.stage_factory import StageFactory
@@ -75,7 +74,6 @@ class FormerTasks:
         #: The caller connects it.
         self.reader = open_log_reader(settings.kafka, factory.plans, wait_ms=FETCH_WAIT_MS)
         self._store = open_checkpoints(settings)
-        self._store.segments.keep = lambda file: cache_segment(settings.worker, file)
         self._places = partitions_of({topic: factory.partitions[topic] for topic in factory.plans})
         self._state_ids = [StateId(*place, settings.worker.generation) for place in self._places]
         self._tables = [step.table for plan in factory.plans.values() for step in plan.tables]
@@ -85,17 +83,9 @@ class FormerTasks:
 
     def load(self) -> Stages:
         """Return the stages of the newest checkpoints. Blocking."""
-        checkpoints = self._store.load(self._state_ids)
-        stages = {}
-        for place in self._state_ids:
-            stage = stages[place.topic, place.partition] = self._factory.new_stage(place.topic, place.partition)
-            if (checkpoint := checkpoints.get(place)) is not None:
-                checkpoint["components"] = select_sql_components(checkpoint)
-                checkpoint.pop("read_offset", None)
-            starter = TableStarter(stage, checkpoint, self._factory.settings, self._factory.table_logs)
-            if (snapshot := starter.add_first_states(stage.rebuilds.with_seeds(checkpoint, ()))) is not None:
-                stage.restore(snapshot)
-        return stages
+        states = read_states(self._settings, self._factory.partitions)
+        # Only pipelines may have read further than the tables and views.
+        return restore_stages(self._factory, {place: {**state, "read_offset": 0} for place, state in states.items()})
 
     async def require_no_erasure(self) -> None:
         """Check that none has begun since this object was created. The copied files would keep its id."""

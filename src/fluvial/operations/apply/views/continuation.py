@@ -9,7 +9,6 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import Rebuild
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.provision.alterations import TableChange
-from fluvial.deployment.provision.topics import topic_specs
 from fluvial.operations.apply.planning.copies import PlanSources
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
@@ -20,7 +19,8 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.tables.history import TableHistory
 
 if TYPE_CHECKING:
-    from fluvial.operations.apply.planning.snapshot_views import SnapshotViews
+    from fluvial.operations.apply.loading.loader import StateLoader
+    from fluvial.operations.apply.loading.snapshots import SnapshotViews
     from fluvial.operations.apply.views.tables import TablePlanner
 
 
@@ -49,18 +49,20 @@ def plan_continuation(
     source: "SnapshotViews", name: str, tables: Sequence["TablePlanner"], sources: PlanSources
 ) -> Continuation | str:
     """Return how a view continues, or why it is computed again."""
-    if name not in source.views:
-        return source.obstacles[name]
-    view = source.views[name]
+    loader = source.loader
+    if name not in loader.views:
+        return loader.obstacles[name]
+    view = loader.views[name]
     snapshot = source.snapshot
-    if obstacle := next(_find_obstacles(source, view, tables, sources), ""):
+    if obstacle := next(_find_obstacles(source, view, tables), ""):
         return obstacle
     expired = [table.find_expired_events() for table in tables]
     gaps = {}
     for table, events in zip(tables, expired, strict=True):
-        replayed = source.tables[events.table_name]
         log = sources.deployed.log(table.step.table.task_topic)
-        if any(_may_expire(table.inputs, one) and not can_read_on(table.inputs, one, log) for one in replayed):
+        advances = _compare_horizons(loader, table.inputs)
+        expiring = (one for one, advance_ms in advances if advance_ms > 0 or _reads_expiry_marks(table.inputs))
+        if not all(can_read_on(table.inputs, one, log) for one in expiring):
             if events.horizon_ms > snapshot.summary.taken_ms:
                 return f"the snapshot is older than the horizon of table {events.table_name}"
             gaps[events.table_name] = (
@@ -87,7 +89,8 @@ def would_lose_results(view: PlannedView, expired: Sequence[ExpiredEvents], now_
 
 def can_read_on(inputs: TableInputs, replayed: ListedTable, log: Log) -> bool:
     """Return whether the log has the records that a partition has got since the snapshot."""
-    if not inputs.has_former_log or inputs.former.is_undone or log.topic_id != replayed.topic_id:
+    is_same_log = (replayed.topic, replayed.topic_id) == (inputs.recipe.step.table.task_topic, log.topic_id)
+    if not (is_same_log and inputs.has_former_log) or inputs.skips_expiry or inputs.recipe.redistributes:
         return False
     history = TableHistory.from_json(replayed.component["history"])
     present = inputs.former.partitions[replayed.partition].history
@@ -98,43 +101,32 @@ def can_read_on(inputs: TableInputs, replayed: ListedTable, log: Log) -> bool:
     return has_same_numbers and log.first_offsets[replayed.partition] <= replayed.component["next_offset"]
 
 
-def _may_expire(inputs: TableInputs, replayed: ListedTable) -> bool:
-    """Return whether the seeds of a partition may have a later horizon than the snapshot."""
-    recipe = inputs.recipe
-    reads_expiry_marks = recipe.is_rebuilt and inputs.has_former_log and not inputs.former.is_undone
-    if recipe.step.table.retention_ms and reads_expiry_marks:
-        return True
-    horizon_ms = TableHistory.from_json(replayed.component["history"]).horizon_ms
-    return inputs.former.partitions[replayed.partition].history.horizon_ms > horizon_ms
+def _reads_expiry_marks(inputs: TableInputs) -> bool:
+    """Return whether the seeds of a table may have a later horizon than its stored rows."""
+    reads_log = inputs.recipe.is_rebuilt and inputs.has_former_log
+    return reads_log and bool(inputs.recipe.step.table.retention_ms) and not inputs.skips_expiry
 
 
-def _find_obstacles(
-    source: "SnapshotViews", view: PlannedView, tables: Sequence["TablePlanner"], sources: PlanSources
-) -> Iterator[str]:
-    settings = sources.settings
-    division = sources.deployed.deployment.division
-    # A new generation can begin at any `version_base`.
-    if (view.division.number, view.division.tasks) != (division.number, division.tasks):
-        yield "the snapshot has other tasks, as from before a resize"
-    counts = {
-        spec.name: spec.partitions for spec in topic_specs(sources.catalog, settings.kafka, settings.worker.group)
-    }
-    counts |= {topic: len(log.end_offsets) for topic, log in sources.deployed.logs.items()}
-    for topic, count in source.count_partitions().items():
-        if topic in view.topics.values() and counts.get(topic) != count:
-            yield f"topic {topic} had {count} partitions in the snapshot"
+def _compare_horizons(loader: "StateLoader", inputs: TableInputs) -> list[tuple[ListedTable, int]]:
+    """Return the loaded partitions of a table, each with the milliseconds by which its stored rows have a later horizon."""
+    loaded = loader.tables[inputs.recipe.step.table.name]
+    loaded_horizons = [TableHistory.from_json(one.component["history"]).horizon_ms for one in loaded]
+    horizons = [one.history.horizon_ms for one in inputs.former.partitions]
+    if loader.is_divided:  # each task has got the latest one
+        return [(loaded[0], max(horizons) - max(loaded_horizons))]
+    return [(one, horizons[one.partition] - loaded_horizons[one.partition]) for one in loaded]
+
+
+def _find_obstacles(source: "SnapshotViews", view: PlannedView, tables: Sequence["TablePlanner"]) -> Iterator[str]:
     for table in tables:
         name = table.step.table.name
         recipe = table.inputs.recipe
-        former = table.inputs.former
-        if recipe.converts or recipe.rereads or recipe.redistributes or recipe.log == "copied":
-            yield f"the rows of table {name} are converted, moved or read again"
+        if table.regroups_keys or recipe.log == "copied" or (recipe.redistributes and not source.loader.is_divided):
+            yield f"the rows of table {name} are grouped by other keys, or copied again"
         if recipe.log != "same" and _has_deletion_marks(table.inputs):
             yield f"the log of table {name} has a DELETE that names events by other offsets"
-        for replayed in source.tables[name]:
-            horizon_ms = TableHistory.from_json(replayed.component["history"]).horizon_ms
-            if former.partitions[replayed.partition].history.horizon_ms < horizon_ms:
-                yield f"table {name} has events that had expired in the snapshot"
+        if any(advance_ms < 0 for _, advance_ms in _compare_horizons(source.loader, table.inputs)):
+            yield f"table {name} has events that had expired in the snapshot"
         has_expiry = table.step.table.retention_ms or table.find_expired_events().horizon_ms
         if has_expiry and view.name not in source.snapshot.saved_views:
             yield "the snapshot lacks its rows"

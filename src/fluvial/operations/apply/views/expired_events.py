@@ -201,21 +201,12 @@ class ExpiredEvents:
         return sources
 
     def _keeps_groups(self) -> bool:
-        """Return whether the same events count, and no partial results of several partitions would have to be merged."""
+        """Return whether the same events count, under the same record keys."""
         former = self._former
         stateful = self._recipe.step
         has_same_rules = not self._recipe.converts or former.edit.keeps_events
         has_same_key = former.record_key in ("", stateful.describe()["record key"])
-        return has_same_rules and has_same_key and not self.describe_missing_partitions()
-
-    def describe_missing_partitions(self) -> str:
-        """Return what a topic needs that was created again with fewer partitions; otherwise an empty text."""
-        count = self._former.partition_count
-        if not self._horizons or not 0 < len(self._former.log.end_offsets) < count:
-            return ""
-        if self._recipe.step.table.division.is_routed:
-            return f"at least the former {count} tasks. First run `fluvial apply` with worker.parallelism={count}"
-        return f"the former {count} partitions of topic {self._recipe.step.table.topic}. Add them with Kafka's tools"
+        return has_same_rules and has_same_key
 
     def _list_candidates(self) -> Iterator[FrozenSource]:
         table = self._recipe.step.name

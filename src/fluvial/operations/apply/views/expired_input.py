@@ -79,7 +79,6 @@ class ExpiredInput:
         self._horizons = {table.table_name: table.horizon_ms for table in tables if table.horizon_ms}
         self._clock_ms = now_ms
         self._events = " and ".join(f"{name} before {iso_from_ms(time)}" for name, time in self._horizons.items())
-        self._need = next(filter(None, (table.describe_missing_partitions() for table in tables)), EXPIRED_EVENTS)
         frontier = Frontiers(view, self._horizons, self._clock_ms).bounds[view.nodes[-1]]
         self._settled_rows = name_old_rows(view, frontier)
         self.cutoffs: dict[str, FrozenRows] = {}
@@ -264,18 +263,18 @@ class ExpiredInput:
         losses = dict.fromkeys(self._list_missed_changes(), "")
         frozen = self.frozen_rows
         if self.lacks_events:
-            losses[_LostShare.of(self._events, "all columns", self._locate(counts))] = self._need
+            losses[_LostShare.of(self._events, "all columns", self._locate(counts))] = EXPIRED_EVENTS
         elif harmed := self._list_harmed_columns(self.lacks):
             events = self._describe_events(harmed)
-            losses[_LostShare.of(events, _name_columns(harmed), self._locate(counts))] = self._need
+            losses[_LostShare.of(events, _name_columns(harmed), self._locate(counts))] = EXPIRED_EVENTS
         if frozen is not None and not self.keeps_frozen_rows(table):
             count = f": {counts.describe_frozen_rows()}" if counts else ""
-            losses[f"{_describe_rows(frozen)}, whose events have expired{count}"] = self._need
+            losses[f"{_describe_rows(frozen)}, whose events have expired{count}"] = EXPIRED_EVENTS
         elif frozen is not None and self._has_changing_frozen_rows:
             count = _count(counts, RowRange(self._settled_rows, frozen))
             changes = f"further changes of {_describe_rows(frozen)}{count}"
             if self._freezes_open_rows:
-                losses[f"{changes}, even by punctual events"] = self._need
+                losses[f"{changes}, even by punctual events"] = EXPIRED_EVENTS
             else:
                 losses[f"{changes}, by late events or joined rows"] = ""
         return losses

@@ -11,8 +11,11 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.deployment.changes.views.rewriting import ChoosePartitions
+from fluvial.operations.apply.moving.partials import PartialMerge
+from fluvial.operations.apply.moving.stores import find_heir
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import FirstStatefulNode
 from fluvial.stream_apps.plan.views.nodes import ID, SCOPE, KeptEvents
+from fluvial.stream_apps.plan.views.placement import is_partial
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions
 from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
@@ -52,7 +55,12 @@ class FrozenMove:
         self._next_id = _FIRST_EXPIRED_ID
 
     def add(self, source: FrozenState, partition: int) -> None:
-        """Distribute the state of a former partition."""
+        """Distribute the state of a former partition. Call it in the order of their numbers."""
+        if partition >= len(self.states) and is_partial(self._stateful.node):
+            task = find_heir(partition, len(self.states))
+            PartialMerge(self._stateful.node, self._stateful.plan).add(source.runner, self.states[task].runner, task)
+            self.states[task].adopt_gaps(source)
+            return
         scope_parts = [[_NO_SCOPES] for _ in self.states]
         stores = source.runner.stores
         for number, store in enumerate(stores):

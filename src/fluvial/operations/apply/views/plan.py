@@ -21,6 +21,7 @@ from fluvial.deployment.provision.alterations import TableChange
 from fluvial.deployment.provision.retention import find_short_retentions
 from fluvial.deployment.provision.table_subjects import is_latest, list_later_versions
 from fluvial.deployment.provision.topics import required_retentions
+from fluvial.operations.apply.loading.states import UNFINISHED
 from fluvial.operations.apply.planning.changes import Change, PlanOptions, table_effects
 from fluvial.operations.apply.planning.copies import NewCopy, PlanSources
 from fluvial.operations.apply.views.continuation import plan_continuation, would_lose_results
@@ -28,7 +29,6 @@ from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.operations.apply.views.edits.view_losses import ViewLosses
 from fluvial.operations.apply.views.expired_input import ExpiredInput
 from fluvial.operations.apply.views.plan_choice import choose_plan
-from fluvial.operations.apply.views.unchanged_views import UNFINISHED
 from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.views.planned import PlannedView

@@ -20,10 +20,10 @@ from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.stored_rows import KeyspaceReader, numbers
 from fluvial.operations.apply.planning.changes import ChangePlan
-from fluvial.operations.apply.planning.running_views import RunningViews
 from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
+from fluvial.operations.apply.views.running_views import RunningViews
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog

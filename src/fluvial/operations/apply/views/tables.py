@@ -44,6 +44,7 @@ class TablePlanner:
 
     Attributes:
         reasons: why it is rebuilt, together with its views.
+        regroups_keys: whether rows that were in different partitions get the same record key, or have it.
         loses_view_state: whether the change discards the state of a view in its topic.
     """
 
@@ -71,14 +72,17 @@ class TablePlanner:
         )
         if step.table.task_topic in damage.emptied:
             self._former.prefer_newer_lists()
-        self._replayed = options.snapshot_views.tables[step.table.name] if options.snapshot_views else []
+        self._loader = options.snapshot_views.loader if options.snapshot_views else None
+        self._replayed = self._loader.tables[step.table.name] if self._loader else []
         self._former.prefer_replayed(self._replayed)
         self._last = self._former.last_rebuild
         self._edit = self._former.edit
         self._is_named = not {step.name, step.table.name}.isdisjoint(options.rebuild)
         self._require_own_division()
         self._fate = self._find_fate()
-        self._moves = list(self._find_moves())
+        regroupings = list(self._find_regroupings())
+        self.regroups_keys = bool(regroupings)
+        self._moves = [*self._find_other_tasks(), *regroupings]
         unchanged = TableRecipe(step, is_rebuilt=True, log=self._fate)
         self._former_rows = self._open_rows(self._open_inputs(unchanged))
         self._has_lost_files = False
@@ -322,19 +326,27 @@ class TablePlanner:
                 hint="stop the workers, and run `fluvial storage restore`",
             )
 
-    def _find_moves(self) -> Iterator[str]:
-        """Yield why rows are not in the partitions of their record keys."""
+    def _find_other_tasks(self) -> Iterator[str]:
+        """Yield why its rows are divided among other partitions than the deployed ones."""
         former = self._former
         count = len(former.log.end_offsets)
         if self._is_routed:
-            if former.was_unrouted or former.partition_count not in (0, self._table.division.tasks):
-                yield "its rows are from before a resize"
+            # The loader has levelled the horizons of the views that continue with these rows.
+            follows_views = bool(self._restored and self._replayed and self._loader and self._loader.is_divided)
+            has_other_count = former.partition_count not in (0, self._table.division.tasks)
+            if former.was_unrouted or has_other_count or follows_views:
+                yield "its rows are of other tasks"
+        elif count and (former.partition_count != count or self._table.task_topic in self._damage.widened):
+            yield f"topic {self._table.task_topic} has {count} partitions now"
+
+    def _find_regroupings(self) -> Iterator[str]:
+        """Yield why the rows of a record key are not in one partition."""
+        former = self._former
+        if self._is_routed:
             before = describe_routing(rename_columns(former.keyed_table, self._edit.new_names))
             after = describe_routing(self._table)
             if any(before[name] != after[name] for name in before.keys() & after.keys()):
                 yield "the types of its record key change"
-        elif count and (former.partition_count != count or self._table.task_topic in self._damage.widened):
-            yield f"topic {self._table.task_topic} has {count} partitions now"
         record_key = self.step.describe()["record key"]
         former_key = former.record_key or self._read_registered_key() or record_key
         if former_key != record_key:

@@ -8,16 +8,14 @@ from fluvial.base.transport.deployment import PRESENT_STATE, Rebuild
 from fluvial.deployment.changes.compare import find_state_failures, list_deployed_digests, lost_checkpoints
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.operations.apply.loading.states import UNFINISHED, StoredStates
 from fluvial.operations.apply.views.continuation import Continuation
 from fluvial.operations.backups.checking import FileChecker, list_files
 from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 if TYPE_CHECKING:
     from fluvial.operations.apply.views.tables import TablePlanner
-
-UNFINISHED = "an earlier rebuild is not finished"
 
 
 class PresentStates:
@@ -46,8 +44,6 @@ class PresentStates:
         return Continuation(view, PRESENT_STATE, last, {}, former_tables, is_resumed=last.is_awaiting_present_rows)
 
     def _find_obstacles(self, view: PlannedView, tables: Sequence["TablePlanner"]) -> Iterator[str]:
-        if not view.has_shared_shuffle:
-            yield "it has a plan of release 0.3"
         if self._deployed.is_generation_raised:
             yield "worker.generation is raised"
         for topic in view.topics.values():
@@ -57,24 +53,11 @@ class PresentStates:
             yield from _find_table_obstacles(table)
         yield from find_state_failures(view, self._deployed)
         if view.name not in self._rebuilds or not self._rebuilds[view.name].is_awaiting_present_rows:
-            yield from self._find_missing_checkpoints(view)
+            # One run begins either with the checkpoints, or with the seeds of an interrupted run.
+            if any(rebuild.is_awaiting_present_rows for rebuild in self._rebuilds.values()):
+                yield UNFINISHED
+            yield from StoredStates.of_manifests(self._deployed).find_obstacles(view)
         yield from self._find_lost_files(view)
-
-    def _find_missing_checkpoints(self, view: PlannedView) -> Iterator[str]:
-        """One run begins either with the checkpoints, or with the seeds of an interrupted run."""
-        names = [view.name, *(TABLE_PREFIX + table for table in view.tables)]
-        rebuilds = [self._rebuilds[name] for name in names if name in self._rebuilds]
-        is_other_resumed = any(rebuild.is_awaiting_present_rows for rebuild in self._rebuilds.values())
-        if is_other_resumed or any(rebuild.status != "done" for rebuild in rebuilds):
-            yield UNFINISHED
-        seeded_topics = {table.topic for rebuild in rebuilds for table in rebuild.tables if table.seed}
-        stored = {(state.topic, state.partition) for state in self._deployed.current(view.name, view.name)}
-        for topic in view.topics.values():
-            checkpoints = self._deployed.checkpoints_of(topic)
-            for number, first_offset in enumerate(self._deployed.log(topic).first_offsets):
-                follows_from_log = not (number in checkpoints or first_offset or topic in seeded_topics)
-                if (topic, number) not in stored and not follows_from_log:
-                    yield f"the workers have no state of it in {topic}[{number}]"
 
     def _find_lost_files(self, view: PlannedView) -> Iterator[str]:
         for topic in view.topics.values():

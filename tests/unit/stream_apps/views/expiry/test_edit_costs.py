@@ -29,7 +29,7 @@ def test_windows_only_stop_following_punctual_events_if_that_is_accepted(window_
     windows = f"hop(sales, sold, INTERVAL {window_days} DAY, INTERVAL 1 DAY)"
     statement = f"CREATE MATERIALIZED VIEW v AS SELECT window_start, count(*) AS n FROM {windows} GROUP BY ALL"
     [view] = Catalog([Declaration.from_sql(TABLE + statement)]).views
-    events = mock.Mock(table_name="sales", horizon_ms=int(1000 * HORIZON.timestamp()), describe_missing_partitions=str)
+    events = mock.Mock(table_name="sales", horizon_ms=int(1000 * HORIZON.timestamp()))
     events.find_frozen_times.return_value = {}
     events.find_lacks.return_value = {}
     rows = pa.table({"window_start": [datetime(2026, 6, day, tzinfo=UTC) for day in range(1, 21)]})

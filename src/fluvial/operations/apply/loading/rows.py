@@ -7,21 +7,26 @@ its checkpoints. These overlap, but a replay repeats the versions of the workers
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.query.views.versions import scan_versions
 from fluvial.base.transport.dead_letters import DeadLetter
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.result_records import ViewChanges, cells_to_records, changes_to_records
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.stream_apps.views.saved.entries import convert_changes, describe_entries
+from fluvial.stream_apps.views.saved.entries import convert_changes, convert_scanned_rows, describe_entries
 from fluvial.stream_apps.views.saved.folder import SavedView
-from fluvial.stream_apps.views.saved.history import open_saved_rows
+from fluvial.stream_apps.views.saved.history import RowHistory, open_saved_rows, read_declared_history
 from fluvial.stream_apps.views.saved.merging import open_merge
 from fluvial.stream_apps.views.storage.portions import cut_portions
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
@@ -36,7 +41,7 @@ _SEEDED_ROWS = "continued_rows"
 class ContinuedRows:
     """Collects the output of a `Settler`. Blocking.
 
-    The published rows of a view are either among the ``saved_views`` of a snapshot, or they are given to `add`.
+    The published rows of a view are either among the ``saved_views`` of a snapshot, or `read_published` reads them.
 
     Attributes:
         letters: the dead letters, by the topic of their stage. Workers may not have got so far.
@@ -52,11 +57,28 @@ class ContinuedRows:
         self._changes = defaultdict[str, list[tuple[ViewChanges, Segment]]](list)
         self.letters = defaultdict[str, list[DeadLetter]](list)
 
-    def clear(self, view_name: str) -> None:
-        """Begin to collect the published rows of a view."""
-        self._entries[view_name] = []
+    def read_published(self, view: PlannedView) -> RowHistory:
+        """Read a view's rows from the storage and the result topic if these have all, because Cassandra may have lost some."""
+        settings = self._settings
+        self._entries[view.name] = []
+        add = partial(self._add, view.name)
+        history = read_declared_history(settings, open_checkpoints(settings).storage, view.layout).skip_lost_files()
+        if history.gap or history.saved.layout != view.layout:
+            with cassandra_errors(), connected(settings.cassandra, "write") as session:
+                for cells in scan_versions(session, settings.cassandra.keyspace, view.layout, view.layout.cql_types):
+                    add(convert_scanned_rows(view.layout, cells))
+            # The topic has what the sinks have written during that scan, and what they have yet to write.
+            history = read_declared_history(settings, None, view.layout)
+        history.read_entries(add)
+        return history
 
-    def add(self, view_name: str, entries: pa.Table) -> None:
+    def read_newer(self, history: RowHistory) -> None:
+        """Add the rows that were published since `read_published` has returned a history."""
+        log = read_logs(self._settings, [history.topic])[history.topic]
+        saved = replace(history.saved, next_offsets=history.log.end_offsets)
+        replace(history, saved=saved, log=log).read_topic(partial(self._add, saved.layout.name))
+
+    def _add(self, view_name: str, entries: pa.Table) -> None:
         """Keep some published rows; see `saved.entries`."""
         if len(entries):
             self._entries[view_name].append(Segment(self._workspace, serialize_rows(entries)))
@@ -76,10 +98,10 @@ class ContinuedRows:
         with open_merge(self._settings) as merge:
             for entries in chain(self._read_entries(view), self._read_changes(view)):
                 merge.add(entries)
-            self.clear(view.name)
+            self._entries[view.name] = []
             self._changes[view.name].clear()
             for entries in cut_portions(merge.read_rows()):
-                self.add(view.name, entries)
+                self._add(view.name, entries)
         numbered = enumerate(self._entries[view.name])
         return with_prefix(_SEEDED_ROWS, {str(number): segment.state() for number, segment in numbered})
 

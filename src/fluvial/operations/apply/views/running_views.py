@@ -13,9 +13,10 @@ from fluvial.base.transport.deployment import FrozenRows, Rebuild
 from fluvial.base.transport.erased import read_skipped_by_views
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.operations.apply.loading.states import StoredStates
 from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.checkpoints.snapshots import part_of
-from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.expiry.listed_rows import find_dropped_rows
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE, ViewScan
@@ -25,7 +26,6 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.runtime.view_operator import split_runners
 from fluvial.stream_apps.views.runtime.view_runner import StoredPosition, read_applied_times
 from fluvial.stream_apps.views.tables.history import TableHistory
-from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds, view_generations
 from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE, SOURCE_HISTORY
@@ -145,32 +145,36 @@ class RunningViews:
             yield cutoffs
 
     def _load_partitions(self, view: PlannedView) -> Iterator[tuple[PartitionId, Start, dict[str, Arrays]]]:
-        logs = read_logs(self._settings, list(view.topics.values()))
+        topics = list(view.topics.values())
+        states = {(topic, at): one for topic in topics for at, one in self._load_snapshots(topic, view.name).items()}
+        stored = StoredStates(self._deployment, states, read_logs(self._settings, topics))
+        for obstacle in self._find_obstacles(view, stored):
+            raise _ObstacleError(obstacle)
         for table, topic in view.topics.items():
-            snapshots = self._load_snapshots(topic, view.name)
-            if topic not in logs:
-                raise _ObstacleError(f"it has no checkpoint in {topic}")
-            for number, end in enumerate(logs[topic].end_offsets):
-                if number in snapshots:
-                    component = snapshots[number]["components"][view.name]
-                    self._require_healthy(view, component)
-                    _require_same_log(snapshots[number], component["next_offset"], logs[topic])
+            log = stored.logs[topic]
+            for number, end in enumerate(log.end_offsets):
+                if (topic, number) in states:
+                    component = states[topic, number]["components"][view.name]
+                    if not log.first_offsets[number] <= component["next_offset"] <= end:
+                        raise _ObstacleError(f"{topic} does not have the records that follow its checkpoint")
                     rows = None if table == SHUFFLE else self._find_table(view, table, number, component)
-                    states = split_runners(view, topic, component["generation"], component["arrays"])
-                    yield (topic, number), Start(component["next_offset"], rows), states
-                elif end or SHUFFLE in view.topics or self._load_table(view, table, number) or self._is_seeded(view):
+                    runners = split_runners(view, topic, component["generation"], component["arrays"])
+                    yield (topic, number), Start(component["next_offset"], rows), runners
+                elif end or SHUFFLE in view.topics or self._load_table(view, table, number):
                     raise _ObstacleError(f"it has no checkpoint in {topic}[{number}]")
                 else:
                     yield (topic, number), Start(0), {}
 
-    def _require_healthy(self, view: PlannedView, component: _Component) -> None:
-        if not view.matches(component["fingerprint"]):
-            raise _ObstacleError("it has the plan of another release")
-        is_current = component["generation"] == self._deployment.generation(view.name)
-        if PAUSED in component or component.get(IS_LEFT_OUT) or not is_current:
-            raise _ObstacleError("it is paused or left out")
-        if component["skipped"] or any(loss.kind != "former" for loss in self._find_rebuild(view).losses):
-            raise _ObstacleError("it is incomplete")
+    def _find_obstacles(self, view: PlannedView, stored: StoredStates) -> Iterator[str]:
+        components = stored.list_components(view.name)
+        yield from stored.find_missing_states(view.name, view.topics.values())
+        if not all(view.matches(component["fingerprint"]) for component in components):
+            yield "it has the plan of another release"
+        if stored.has_stopped(view.name):
+            yield "it is paused or left out"
+        has_losses = any(loss.kind != "former" for loss in self._find_rebuild(view).losses)
+        if has_losses or any(component["skipped"] for component in components):
+            yield "it is incomplete"
 
     def _load_table(self, view: PlannedView, table: str, number: int) -> _Component | None:
         snapshot = self._load_snapshots(view.topics[table], TABLE_PREFIX + table).get(number)
@@ -203,13 +207,6 @@ def _is_plain_copy(component: _Component, of_table: TableHistory) -> bool:
     # The frozen states of the new views are those at the table's horizon.
     has_same_events = (history.missing_records, history.horizon_ms) == (of_table.missing_records, of_table.horizon_ms)
     return has_same_columns and has_same_events and not has_differed
-
-
-def _require_same_log(snapshot: Mapping[str, Any], offset: int, log: Log) -> None:
-    number = snapshot["partition"]
-    has_same_shape = (snapshot.get("topic_id"), snapshot.get("partitions")) == (log.topic_id, len(log.end_offsets))
-    if not has_same_shape or not log.first_offsets[number] <= offset <= log.end_offsets[number]:
-        raise _ObstacleError(f"{snapshot['topic']} does not have the records that follow its checkpoint")
 
 
 def _list_read_parts(view: PlannedView, reader: PlannedView, continued: Collection[str]) -> list[PlannedView]:

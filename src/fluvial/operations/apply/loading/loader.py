@@ -1,0 +1,217 @@
+"""Makes stages of stored states outside a worker, brings them to one moment, and divides them among any number of tasks."""
+
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import DatumWriter, SchemaSource, StaticSchemas, load_schema
+from fluvial.base.formats.division import Division
+from fluvial.base.transport.admin import partitions_of
+from fluvial.base.transport.erased import ErasedOffsets
+from fluvial.deployment.snapshots.in_flight import InFlightRecords
+from fluvial.deployment.snapshots.model import SavedCheckpoint
+from fluvial.errors import MoveError
+from fluvial.operations.apply.loading.rows import ContinuedRows
+from fluvial.operations.apply.loading.states import States, StoredStates, name_steps
+from fluvial.operations.apply.moving.cuts import cut_in_flight
+from fluvial.operations.apply.moving.mover import StateMover
+from fluvial.operations.apply.moving.settling import Settler, Stages
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable, with_segments
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.log.bounds import Log
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TableStep
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.views.deployment.table_starter import TableStarter
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.views.storage.segments import cache_segment
+from fluvial.stream_apps.worker.encoding import TopicEncoders
+from fluvial.stream_apps.worker.stage_factory import StageFactory
+
+# No registry gets so far.
+_LAST_SCHEMA_ID = (1 << 31) - 1
+
+
+class InFlightSchemas:
+    """The writer schemas of some in-flight records. Later records have those of the ``registry``."""
+
+    def __init__(self, schemas: Mapping[str, Any]) -> None:
+        self._schemas = dict(schemas)
+        self.registry: SchemaSource = StaticSchemas({})
+
+    def add(self, schema: Any) -> int:
+        """Return the id of a further schema, for records that stay in memory."""
+        schema_id = _LAST_SCHEMA_ID - len(self._schemas)
+        self._schemas[str(schema_id)] = schema
+        return schema_id
+
+    def by_id(self, schema_id: int | UUID) -> Any:
+        """See `SchemaSource`."""
+        return self._schemas.get(str(schema_id)) or self.registry.by_id(schema_id)
+
+
+def restore_stages(factory: StageFactory, states: States) -> Stages:
+    """Return the stages of all partitions of a factory, with their states. Blocking."""
+    stages = {}
+    for place in partitions_of({topic: factory.partitions[topic] for topic in factory.plans}):
+        stage = stages[place] = factory.new_stage(*place)
+        starter = TableStarter(stage, states.get(place), factory.settings, factory.table_logs)
+        if (state := starter.add_first_states(stage.rebuilds.with_seeds(states.get(place), ()))) is not None:
+            stage.restore(state)
+    return stages
+
+
+class StateLoader:
+    """Loads the views that continue a stored state in a new generation. Blocking.
+
+    Attributes:
+        title: what the progress of a command calls that state.
+        views: those that can continue, with the plans of that state.
+        obstacles: why each of the others cannot. The text follows "because".
+        former_tables: the declarations of that state, for the tables that have been edited since, by name.
+        tables: after `load`, the partitions of their tables at the ends of the in-flight records, by name.
+        is_divided: whether `divide` has moved the stages, so that they are no longer those of the ``tables``.
+    """
+
+    settler: Settler
+    schemas: InFlightSchemas
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, views: Iterable[PlannedView], rows: ContinuedRows, title: str
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self.title = title
+        self.views = {view.name: view for view in views}
+        self.obstacles: dict[str, str] = {}
+        self.former_tables: dict[str, SqlTable] = {}
+        self.tables = defaultdict[str, list[ListedTable]](list)
+        self.is_divided = False
+        self.rows = rows
+
+    def exclude(self, find_obstacles: Callable[[PlannedView], Iterable[str]]) -> None:
+        """Give up the views that have an obstacle."""
+        for name, view in list(self.views.items()):
+            if obstacle := next(iter(find_obstacles(view)), ""):
+                self.obstacles[name] = obstacle
+                del self.views[name]
+
+    def load(
+        self, stored: StoredStates, in_flight: InFlightRecords, erased_offsets: Mapping[str, ErasedOffsets]
+    ) -> None:
+        """Bring the views and their tables to the ends of the in-flight records; see `StageFactory.skipped_by_views`.
+
+        Raises:
+            FluvialError: a view fails, or a file cannot be read.
+        """
+        self._deployment = stored.deployment
+        self.schemas = InFlightSchemas(in_flight.schemas)
+        counts = {topic: len(log.end_offsets) for topic, log in stored.logs.items()}
+        factory = replace(self._open_factory(counts), skipped_by_views=erased_offsets)
+        stages = restore_stages(factory, {place: self._open_state(state) for place, state in stored.states.items()})
+        self._begin_settling(stages)
+        for records in cut_in_flight(stages, in_flight.batches):
+            self.settler.replay(records)
+        self._collect_tables(stored.logs)
+
+    def divide(self, division: Division, partition_counts: Mapping[str, int]) -> None:
+        """Move the loaded stages into the topics of a division, unless they are of these.
+
+        Raises:
+            FluvialError: a view fails, or its state cannot move.
+        """
+        settler = self.settler
+        settler.keep_steps(name_steps(self.views.values()))
+        if Counter(topic for topic, _ in settler.stages).items() <= partition_counts.items():
+            return
+        if not division.is_routed:  # there, the ids of result rows depend on their partitions
+            raise MoveError("its topics had other partitions", hint="let `fluvial apply` finish the resize")
+        settler.drain()
+        # The rows that the views change from now on must replace those that they have computed so far.
+        version_base = self._catalog.division.version_base + max(one.live_offset for one in settler.stages.values())
+        division = replace(division, version_base=version_base)
+        self._catalog = self._catalog.with_division(division)
+        self.views = {view.name: view for view in self._catalog.views if view.name in self.views}
+        # The recorded offsets are those of the former topics.
+        rebuilds = {name: one.as_removed() for name, one in self._deployment.rebuilds.items()}
+        self._deployment = replace(self._deployment, rebuilds=rebuilds, division=division)
+        mover = StateMover(self._open_factory(partition_counts))
+        self._begin_settling(mover.move(settler.stages, dict.fromkeys(self.tables, ())))
+        self.is_divided = True
+
+    def _open_factory(self, partition_counts: Mapping[str, int]) -> StageFactory:
+        plans = select_plans(self._catalog, self.views.values())
+        schemas = {topic: self._catalog.schema_of(topic) for topic in plans}
+        for table in (replace(one, division=self._catalog.division) for one in self.former_tables.values()):
+            if table.task_topic in plans:
+                plans[table.task_topic] = _with_table(plans[table.task_topic], table)
+                schemas[table.task_topic] = table_schema(table)
+        settings = self._settings.worker.model_copy(
+            update={
+                "generation": self._deployment.worker_generation,
+                "dead_letter_ratio": float("inf"),
+                "dead_letter_run": sys.maxsize,
+            }
+        )
+        decoders = {topic: Decoder(schema, self.schemas) for topic, schema in schemas.items()}
+        counts = {topic: partition_counts[topic] for topic in plans}
+        return StageFactory(settings, plans, decoders, counts, self._deployment)
+
+    def _open_state(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        components = {}
+        for name in state["components"].keys() & name_steps(self.views.values()):
+            component = with_segments(state["components"][name], partial(cache_segment, self._settings.worker))
+            if name in self.views:
+                component["fingerprint"] = with_installed_duckdb(component["fingerprint"])
+            components[name] = component
+        return {**state, "components": dict(sorted(components.items()))}
+
+    def _begin_settling(self, stages: Stages) -> None:
+        # Each division may have another schema.
+        schema = next(iter(self.views.values())).shuffle_schema
+        schema_id = self.schemas.add(schema)
+        encoders = {self._catalog.shuffle_topic: Encoder(schema, schema_id)}
+        writers = TopicEncoders(encoders, DatumWriter(load_schema("fluvial.DeadLetter"), 0))
+        self.settler = Settler(stages, writers, self.rows.add_output)
+
+    def _collect_tables(self, logs: Mapping[str, Log]) -> None:
+        for (topic, number), stage in self.settler.stages.items():
+            if not stage.plan.tables:
+                continue
+            stage.join_views()
+            state = stage.state() | {"topic_id": logs[topic].topic_id, "partitions": len(logs[topic].end_offsets)}
+            for table in SavedCheckpoint(topic, number, "checkpoint", state).list_tables():
+                self.tables[table.name].append(table)
+            for view in stage.operators_of(ViewOperator):
+                if not view.shares:
+                    self.views.pop(view.name, None)
+                    self.obstacles[view.name] = "it had other rows than its table"
+
+
+def select_plans(catalog: Catalog, views: Iterable[PlannedView]) -> dict[str, TopicPlan]:
+    """Return the plans that run only some views and their tables, by topic."""
+    names = name_steps(views)
+    plans = {topic: plan for topic, plan in catalog.plans().items() if any(step.name in names for step in plan.steps)}
+    return {
+        topic: replace(
+            plan,
+            upstream_topics=tuple(upstream for upstream in plan.upstream_topics if upstream in plans),
+            steps=tuple(step for step in plan.steps if step.name in names),
+        )
+        for topic, plan in plans.items()
+    }
+
+
+def _with_table(plan: TopicPlan, table: SqlTable) -> TopicPlan:
+    steps = tuple(TableStep(table) if isinstance(step, TableStep) else step for step in plan.steps)
+    return replace(plan, steps=steps, event_time=table_topic(table).event_time)

@@ -1,0 +1,137 @@
+"""Chooses the views whose state a restore or an undo takes from a snapshot."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.deployment.changes.views.edits.declarations import find_edit
+from fluvial.deployment.provision.topics import topic_specs
+from fluvial.deployment.snapshots.model import Snapshot, group_by_table, list_stored_files
+from fluvial.errors import FluvialError, StorageUnavailableError
+from fluvial.operations.apply.loading.loader import StateLoader
+from fluvial.operations.apply.loading.rows import ContinuedRows
+from fluvial.operations.apply.loading.states import StoredStates, name_steps
+from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
+from fluvial.operations.backups.undo import list_other_declarations
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.snapshots import StoredFile
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.readable import can_read_output
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+
+
+class SnapshotViews:
+    """The declared views, as one snapshot has them. Blocking.
+
+    Attributes:
+        digests: those of their states, by name.
+        loader: has the views that can continue.
+    """
+
+    def __init__(self, settings: Settings, catalog: Catalog, snapshot: Snapshot) -> None:
+        self.snapshot = snapshot
+        self._settings = settings
+        self._stored = stored = StoredStates.of_snapshot(snapshot)
+        self._tables = group_by_table(snapshot.tables.values())
+        self.digests: dict[str, str] = {
+            view.name: one["fingerprint"] for view in catalog.views for one in stored.list_components(view.name)
+        }
+        self._edited = set(list_other_declarations(snapshot, catalog))
+        plan_digests = {name: with_installed_duckdb(digest) for name, digest in self.digests.items()}
+        self._catalog = catalog = catalog.with_division(snapshot.deployment.division).with_versions(plan_digests)
+        views = catalog.select_views(settings.worker.pipelines)
+        self.loader = StateLoader(settings, catalog, views, ContinuedRows(settings, snapshot.saved_views), "snapshot")
+        self._find_former_tables()
+        self.loader.exclude(self._find_obstacles)
+
+    def count_partitions(self) -> dict[str, int]:
+        """Return the numbers of partitions that the topics of its views have had."""
+        topics = {topic for view in self.loader.views.values() for topic in view.topics.values()}
+        return {topic: len(self.snapshot.logs[topic].end_offsets) for topic in topics}
+
+    def exclude_other_tables(self, tables: Mapping[str, Sequence[ListedTable]], deployment: DeploymentRecord) -> None:
+        """Keep the views whose tables have only got further records or been resized since. Their events keep their ids."""
+
+        def find_obstacles(view: PlannedView) -> Iterator[str]:
+            rebuild = deployment.rebuilds.get(view.name)
+            if rebuild is not None and rebuild.snapshot == self.snapshot.summary.id:
+                return  # an interrupted run has rebuilt them from this snapshot
+            for name in view.tables:
+                partitions = (*self._tables.get(name, ()), *tables.get(name, ()))
+                is_unchanged = len({(one.topic_id, one.component["generation"]) for one in partitions}) <= 1
+                last = deployment.rebuilds.get(TABLE_PREFIX + name)
+                if not is_unchanged and (last is None or last.has_rewritten_rows):
+                    yield f"table {name} was rebuilt after the snapshot"
+
+        self.loader.exclude(find_obstacles)
+
+    def exclude_damaged(self, is_intact: Callable[[Iterable[StoredFile]], bool]) -> None:
+        """Keep the views that have all their files."""
+
+        def find_obstacles(view: PlannedView) -> Iterator[str]:
+            components = (one for name in name_steps([view]) for one in self._stored.list_components(name))
+            files = [file for component in components for file in list_stored_files(component)]
+            if saved := self.snapshot.saved_views.get(view.name):
+                files += saved.files
+            if not is_intact(files):
+                yield "a file of the snapshot is missing or damaged"
+
+        self.loader.exclude(find_obstacles)
+
+    def load(self) -> None:
+        """Load the views into the deployed tasks. If that fails, none of them continues."""
+        loader = self.loader
+        try:
+            if loader.views:
+                loader.load(self._stored, self.snapshot.read_in_flight(), {})
+            if loader.views:
+                deployed = self._catalog.with_division(read_deployment(self._settings).division)
+                loader.divide(deployed.division, count_deployed_partitions(self._settings, deployed))
+        except StorageUnavailableError:
+            raise
+        except FluvialError as error:
+            obstacle = f"the snapshot cannot be loaded: {error.message}"
+            loader.exclude(lambda _: [obstacle])
+            loader.tables.clear()
+
+    def _find_former_tables(self) -> None:
+        for name, partitions in self._tables.items():
+            if f"table {name}" in self._edited and name in self._catalog.tables and name in self.snapshot.schemas:
+                components = [one.component for one in partitions]
+                schemas = [self.snapshot.schemas[name]]
+                edit = find_edit(self._catalog.tables[name], schemas, components, partitions[0].description)
+                if edit.is_known:
+                    self.loader.former_tables[name] = edit.former
+
+    def _find_obstacles(self, view: PlannedView) -> Iterator[str]:
+        snapshot = self.snapshot
+        if snapshot.summary.tail_gap:
+            yield f"the snapshot lacks the records that were in flight: {snapshot.summary.tail_gap}"
+        unknown_tables = view.tables.keys() - self.loader.former_tables.keys()
+        for name in sorted(self._edited & {f"view {view.name}", *(f"table {table}" for table in unknown_tables)}):
+            yield f"the snapshot has another declaration of {name}"
+        if view.name not in self.digests:
+            yield "the snapshot lacks its state"
+        yield from (f"in the snapshot, {obstacle}" for obstacle in self._stored.find_obstacles(view))
+        if self._stored.has_stopped(view.name):
+            yield "in the snapshot, it is paused or left out"
+        saved = snapshot.saved_views.get(view.name)
+        if saved is None:
+            tables = [table for name in view.tables for table in self._tables.get(name, ())]
+            has_horizon = any(table.component["history"].get("horizon_ms") for table in tables)
+            if has_horizon or not can_read_output(view):
+                yield "the snapshot lacks its rows"
+        elif view.name in snapshot.summary.unsaved_views:
+            yield "the snapshot lacks its newest rows"
+        elif (saved.rows.layout, saved.rows.generation) != (view.layout, snapshot.deployment.generation(view.name)):
+            yield "the snapshot has its rows with other columns or options"
+
+
+def count_deployed_partitions(settings: Settings, catalog: Catalog) -> dict[str, int]:
+    """Return how many each topic has, or gets when it is created. Blocking."""
+    specs = topic_specs(catalog, with_kept_partitions(settings, catalog).kafka, settings.worker.group)
+    counts = {spec.name: spec.partitions for spec in specs}
+    return counts | KafkaAdmin.connect(settings.kafka).find_partition_counts(counts)
