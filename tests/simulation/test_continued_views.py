@@ -202,6 +202,7 @@ class RestoredShop(ExpiringShop):
 
         application = Application(self.settings, self.catalog, plan, report)
         application.start()
+        self.loop.call_soon(self._may_serve.set, context=NO_PROCESS)
         store = open_checkpoints(self.settings)
         seeds = [
             one

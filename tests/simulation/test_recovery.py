@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from fluvial.base.formats.durations import DAY_MS
-from fluvial.cli import change
+from fluvial.cli import change, storage
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import settle_division
 from fluvial.deployment.snapshots import capture
