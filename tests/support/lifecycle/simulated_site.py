@@ -33,12 +33,12 @@ from fluvial.settings import merge_settings
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable, read_list
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog, plan_declarations, reload_sql_files
-from fluvial.stream_apps.views.scheduling import expiry_pacing
+from fluvial.stream_apps.views.scheduling import cache_tasks, expiry_pacing
 from fluvial.testing import simulation
 from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.kafka import NetworkConditions, PartitionLog
 from fluvial.testing.loop import NO_PROCESS, Process, ProcessKilled, current_process
-from fluvial.testing.simulation import Plan
+from fluvial.testing.simulation import CHECKPOINTS, SEGMENTS, Plan
 from support.expiring import START_MS
 from support.lifecycle.running import ROUTED_TASKS, SequenceRun, declare_first
 from support.lifecycle.simulated_clients import BlockingRunner, SimulatedTransactions, UnsandboxedDatabase
@@ -50,8 +50,11 @@ from support.simulated.sql_deployments import ViolationError
 from support.simulated.stored_tables import _draw_plan
 from support.simulated.view_operations import declare
 
-TRAFFIC_SECONDS = 8.0
-FAULT_SECONDS_PER_STEP = 30.0
+TRAFFIC_SECONDS = 5.0
+# A run costs about as much as it lasts, and every epoch takes several fetches.
+FETCH_WAIT_SECONDS = (0.05, 0.3)
+COMPACTION_SECONDS = 5.0
+FAULT_SECONDS_PER_STEP = 20.0
 MAX_OVERLAP_SECONDS = 4.0
 
 
@@ -65,7 +68,9 @@ def simulate(run: SequenceRun) -> tuple[str | None, list[str]]:
 
 def _choose_plan(run: SequenceRun) -> Plan:
     if "faults" in run.sequence.traits:
-        return _draw_plan(run.seed, FAULT_SECONDS_PER_STEP * (len(run.sequence.steps) + 1))
+        plan = _draw_plan(run.seed, FAULT_SECONDS_PER_STEP * (len(run.sequence.steps) + 1))
+        network = replace(plan.network_conditions, latency=NetworkConditions().latency)
+        return replace(plan, fetch_wait=FETCH_WAIT_SECONDS, network_conditions=network)
     return replace(
         _draw_plan(run.seed, 1.0),
         faults=(),
@@ -104,6 +109,7 @@ class SimulatedSite(CommandLineDeployment):
         with (
             mock.patch.multiple(simulation, WORKERS=service_count, SINKS=service_count),
             mock.patch.object(asyncio, "Runner", BlockingRunner),
+            mock.patch.object(cache_tasks, "gc"),  # it would collect the garbage of all simulated processes
         ):
             super().run()
 
@@ -113,6 +119,20 @@ class SimulatedSite(CommandLineDeployment):
             await blocking.run_blocking(partial(self._sequence_run.take_steps, self))
         except LifecycleError as error:
             raise ViolationError(error) from None
+
+    def end_faults(self) -> None:
+        super().end_faults()
+        self.fetching.wait = FETCH_WAIT_SECONDS
+
+    async def read_tables(self) -> None:
+        """Compact the checkpoints instead, or commands would spend most of their time on former ones."""
+        while True:
+            ends = {place: end for place, end in self._list_ends().items() if place.topic in (CHECKPOINTS, SEGMENTS)}
+            topic_ids = dict(self.brokers.topic_ids)
+            await asyncio.sleep(COMPACTION_SECONDS)
+            for place, end in ends.items():
+                if self.brokers.topic_ids.get(place.topic) == topic_ids[place.topic]:
+                    self.brokers.expire(*place, end)
 
     def find_failure(self) -> str | None:
         return next(iter(self._list_failures()), None)
