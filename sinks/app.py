@@ -21,7 +21,6 @@ from fluvial.base.diagnostics.traces import NO_TRACING, Tracer
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.schema import RegistryUnavailableError
 from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns, RowError, Spans
-from fluvial.base.formats.parsing.timestamps import readable_utc
 from fluvial.base.transport.app import BatchApp, BatchTopic, batch_app
 from fluvial.base.transport.background import BackgroundTasks
 from fluvial.base.transport.bad_ranges import BadRangeError
@@ -29,7 +28,7 @@ from fluvial.base.transport.dead_letter_limit import DeadLetterLimits
 from fluvial.base.transport.deletions import is_deletion
 from fluvial.base.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records
 from fluvial.base.transport.fetch import FetchedBatch
-from fluvial.base.transport.gaps import AcceptedGaps, Gap, GapPolicy
+from fluvial.base.transport.gaps import GAP_HINT, AcceptedGaps, Gap, GapPolicy
 from fluvial.base.transport.joined_batches import EXPANSION, read_records
 from fluvial.base.transport.lag import GroupMetrics
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
@@ -137,13 +136,14 @@ class Sink:
         *,
         from_available: AcceptedGaps | None = None,
         on_skipped: Callable[[Gap], Awaitable[None]] | None = None,
+        is_settled: Callable[[Gap], bool] = lambda gap: False,
         idle_topic: str | None = None,
         limits: DeadLetterLimits | None = None,
         traces: Tracer = NO_TRACING,
     ) -> None:
         """Check the tables and prepare their statements. `close` closes the session. Blocking.
 
-        ``from_available`` has the gaps in the log that are accepted; ``on_skipped`` is awaited for each.
+        ``from_available`` has the gaps in the log that are accepted; see `GapPolicy` for ``on_skipped`` and ``is_settled``.
         An app needs a topic. So while there are no others, it reads ``idle_topic``, and ignores its records.
         ``limits`` are those by which the topics' functions for dead letters refuse records.
 
@@ -189,7 +189,12 @@ class Sink:
             topics=[BatchTopic(name) for name in self._topics or self._idle_topics],
             on_revoked=self._on_revoked,
             gaps=GapPolicy(
-                from_available or AcceptedGaps(), on_skipped, hint=gap_hint, rereads=True, restore=REPLAY_HINT
+                from_available or AcceptedGaps(),
+                on_skipped,
+                hint=gap_hint,
+                rereads=True,
+                restore=REPLAY_HINT,
+                is_settled=is_settled,
             ),
             instance_id=settings.instance_id,
             web_port=settings.web_port,
@@ -657,15 +662,8 @@ def _urgency(plan: InsertPlan, ages: RowAges) -> Urgency:
 
 
 def gap_hint(gaps: Sequence[Gap]) -> str:
-    """Return the possible commands."""
-    accept = " ".join(f"--from-available {g.choice}" for g in gaps)
-    if not any(g.lost for g in gaps):
-        return f"write all rows that the topic has now, which never replaces newer ones: fluvial sink {accept}"
-    until = [g.first_ms for g in gaps if g.first_ms is not None]
-    when = f" (published before {readable_utc(max(until))})" if until else ""
-    return (
-        f"1. continue with the remaining rows, once: fluvial sink {accept}. "
-        f"2. Then recompute the lost rows{when} from the events: fluvial replay PIPELINE --from … --to …, "
-        "or fluvial apply --rebuild VIEW. "
-        "3. Keep rows longer than a sink may be down: increase the topic's retention.ms"
-    )
+    """Return the next step."""
+    if any(gap.lost for gap in gaps):
+        return GAP_HINT
+    options = " ".join(f"--from-available {gap.choice}" for gap in gaps)
+    return f"write all rows that the topic has now, which never replaces newer ones: fluvial sink {options}"

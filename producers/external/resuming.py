@@ -4,7 +4,7 @@ import logging
 from collections.abc import Mapping
 from dataclasses import replace
 
-from fluvial.base.transport.gaps import AcceptedGaps, Gap
+from fluvial.base.transport.gaps import GAP_HINT, AcceptedGaps, Gap
 from fluvial.errors import FluvialError
 from fluvial.producers.external.history import CopyDeclaration, CopyHistory
 from fluvial.producers.external.positions import CopyPosition
@@ -50,7 +50,7 @@ def resume(
             if offsets[partition] != gap.wanted:
                 if not accepted.accepts(gap):
                     hint = f"to continue without these records, start once with --from-available {gap.choice}, or all"
-                    raise SourceLostError(str(gap), hint=hint)
+                    raise SourceLostError(str(gap), hint=GAP_HINT if gap.lost else hint)
                 log.warning("%s; continuing at %d, as accepted", gap, offsets[partition])
                 skipped += gap.lost
         position = replace(stored, offsets=offsets, skipped=skipped, history=current.history)

@@ -208,9 +208,7 @@ async def test_protobuf_with_references_and_records_that_were_deleted_unread(
             send("deleted", "b")
             for deleted in source.admin.delete_records([TopicPartition(source.name, 0, 2)]).values():
                 deleted.result(60)
-            with pytest.raises(
-                FluvialError, match=f"1 offsets were deleted unread.*--from-available {source.name}:0@1"
-            ):
+            with pytest.raises(FluvialError, match=r"1 offsets were deleted unread.*`fluvial plan`"):
                 await catch_up(deployment)
             await catch_up(deployment, f"{source.name}:0@1")
             assert deployment.ids() == ["a", "b"]

@@ -202,7 +202,10 @@ def test_a_gap_of_a_copier_is_reported_and_stops_new_views(cluster_settings, tmp
             producer.produce(source.name, json.dumps(SALES[0], default=datetime.isoformat))
             assert producer.flush(60) == 0
             expire(views, source.name)
-            views.catch_up("--from-available", "all")
+            assert "`fluvial plan`" in views.commands.run("run", "--until-caught-up", code=1).err
+            assert "before they were copied" in views.commands.run("apply", "--yes", code=1).out
+            views.commands.run("apply", "--incomplete", "--yes")
+            views.catch_up()
             assert list_incomplete(views) == {"counts", "buyers"}
             declare(views, sql + TOTAL)
             assert "that a copier has skipped" in views.commands.run("apply", "--yes", code=1).out
@@ -210,9 +213,9 @@ def test_a_gap_of_a_copier_is_reported_and_stops_new_views(cluster_settings, tmp
             producer.produce(source.name, json.dumps(SALES[0], default=datetime.isoformat))
             assert producer.flush(60) == 0
             declare(views, sql)
-            views.commands.run("apply", "--rebuild", "sales", "--incomplete", "--yes")
-            views.commands.run("apply", "--rebuild", "counts", "--yes")
-            assert list_incomplete(views) == {"buyers"}
+            views.commands.run("apply", "--rebuild", "table:sales", "--yes")
+            assert list_incomplete(views) == set()
+            assert views.read("counts").to_pylist() == [{"buyer": "a", "n": 1}]
 
 
 @pytest.mark.trial

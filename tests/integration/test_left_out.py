@@ -98,8 +98,8 @@ def test_a_left_out_view_catches_up_unless_its_records_are_gone(shops):
     shops.sell(20)
     error = shops.fail_to_catch_up()
     assert "Error: sizes cannot continue" in error
-    assert "fluvial apply --rebuild sizes" in error
-    assert "while it was left out" in shops.plan()["sizes"]["reasons"][0]
+    assert "`fluvial plan`" in error
+    assert "that follow its checkpoints" in shops.plan()["sizes"]["reasons"][0]
     assert views.read("sizes") == rows
     assert views.differences("shops,visited") == {}
 
@@ -132,7 +132,7 @@ def test_damaged_checkpoints_hold_back_only_their_views(shops):
 
     error = shops.fail_to_catch_up()
     assert "Error: visited cannot continue" in error
-    assert "from the stored tables: `fluvial apply --rebuild visited`" in error
+    assert "checkpoints are damaged: `fluvial apply --rebuild visited`" in error
     assert views.read("visited") == rows
     assert views.differences("shops,sizes") == {}
 

@@ -144,7 +144,7 @@ async def test_sink_reports_deleted_records_and_skips_them_if_configured(
         with pytest.raises(MissingOffsetsError, match=r"offset 10: .* 5 offsets were deleted unread") as stopped:
             async with running_sink(kafka, keyspace, topic, declared, target, group=group) as sink:
                 await eventually(lambda: sink.sink.app.failure is not None)
-        assert f"fluvial sink --from-available {topic}:0@10" in stopped.value.hint
+        assert "`fluvial plan`" in stopped.value.hint
         assert committed(kafka, group, topic) == [10]
         chosen = AcceptedGaps([f"{topic}:0"])
         async with running_sink(kafka, keyspace, topic, declared, target, group=group, from_available=chosen) as sink:

@@ -1,7 +1,6 @@
 """`fluvial apply` in a routed division, under traffic and faults: after each step, the views must equal SQL."""
 
 import asyncio
-import re
 from functools import partial
 from unittest import mock
 
@@ -78,9 +77,7 @@ class RoutedChanges(OperatedViews):
             log.records = []
             log.start = log.end
         await self._wait_until_none(lambda: [] if self._gap_hint else ["no worker has noticed the gap"])
-        assert "own topic may still have" in self._gap_hint
-        names = re.search(r"--rebuild (\S+)`", self._gap_hint)[1]
-        await self._run_apply(PlanOptions(rebuild=tuple(names.split(","))))
+        await self._run_apply(PlanOptions())
 
     async def _lose_shuffle(self) -> None:
         self._lose(self.deployment.catalog.shuffle_topic)

@@ -102,4 +102,4 @@ def test_router_only_skips_deleted_records_on_request(monkeypatch: pytest.Monkey
 
     assert (deployment.stuck, deployment.unexpected_exits) == (None, [])
     assert "30 offsets were deleted unread" in deployment.errors[0].message
-    assert "--from-available orders:1@" in deployment.errors[0].hint
+    assert "`fluvial plan`" in deployment.errors[0].hint

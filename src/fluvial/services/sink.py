@@ -77,6 +77,7 @@ class WatchedSink(Sink):
     """A sink that notices lost stores, and follows changes of views."""
 
     stores: StoreWatch
+    deployment: DeploymentRecord
     #: By result topic.
     view_generations: dict[str, int]
 
@@ -100,6 +101,7 @@ class WatchedSink(Sink):
         alerts = self.topics.get(settings.kafka.topic(ALERTS_TOPIC))
         if alerts is not None and all(topic.name != alerts.name for topic in topics):
             topics.append(alerts)  # former versions may still publish some
+        self.deployment = deployment
         self.view_generations = _list_view_generations(catalog, deployment)
         await self.reload(topics)
         check = await asyncio.to_thread(StoreCheck, settings, catalog, deployment, self._session, registry)
@@ -188,10 +190,12 @@ def build_sink(
             topics,
             from_available=from_available,
             on_skipped=lambda gap: record_sink_gap(settings, sink.view_generations, gap.topic),
+            is_settled=lambda gap: sink.deployment.can_skip_to(gap.topic, gap.partition, gap.first),
             idle_topic=settings.kafka.topic(deployment_topic(settings.worker.group)) if catalog.tables else None,
             limits=limits,
             traces=traces,
         )
+        sink.deployment = deployment
         sink.view_generations = _list_view_generations(catalog, deployment)
         if catalog.tables:
             sink.app.early_commit.burst = VIEW_COMMIT_BURST

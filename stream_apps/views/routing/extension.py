@@ -16,7 +16,7 @@ from fluvial.base.diagnostics import metrics
 from fluvial.base.diagnostics.metrics import MetricFamily
 from fluvial.base.formats.avro.schema import RegistryUnavailableError
 from fluvial.base.transport.admin import KafkaRequestError
-from fluvial.base.transport.gaps import AcceptedGaps, Gap, GapPolicy, MissingOffsetsError
+from fluvial.base.transport.gaps import GAP_HINT, AcceptedGaps, GapPolicy, MissingOffsetsError
 from fluvial.base.transport.groups import CommittedOffsets
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.publisher import ProducerRecord
@@ -136,8 +136,8 @@ class Routers(WorkerExtension):
         [operator] = state.stage.operators_of(TableOperator)
         table = plan.tables[0].table
         schema = self._context.factory.decoders[plan.topic].reader_schema
-        hint = partial(_describe_choices, table.name)
-        gaps = GapPolicy(self._accepted_gaps, hint=hint, readers=lambda _: [step.owner for step in plan.steps])
+        readers = [step.owner for step in plan.steps]
+        gaps = GapPolicy(self._accepted_gaps, hint=lambda _: GAP_HINT, readers=lambda _: readers)
         route = Route(self._settings, self._registry, table, schema, operator.table.history, gaps)
         router = Router(route, partial(self._publish, state))
         router.has_spare_time = self._context.cpu_budget.has_spare_time
@@ -227,12 +227,3 @@ async def _report_stray_cancellation(work: Awaitable[None]) -> None:
 def _is_permanent(error: Exception) -> bool:
     is_denied = is_topic_denied(error) or (isinstance(error, KafkaRequestError) and error.is_denied)
     return is_denied or isinstance(error, MissingOffsetsError | PublishError | CorruptRecordBatchError)
-
-
-def _describe_choices(table: str, gaps: Iterable[Gap]) -> str:
-    options = " ".join(f"--from-available {gap.choice}" for gap in gaps)
-    return (
-        f"1. Continue without them, once; the table counts them as missing: fluvial worker {options}. "
-        f"2. Or, if `fluvial archive` has them: `fluvial apply --rebuild {table} --archive DIR`. "
-        "3. Keep records longer than the workers may be down: increase the topic's retention.ms"
-    )

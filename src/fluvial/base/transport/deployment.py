@@ -234,6 +234,7 @@ class DeploymentRecord:
         division: how the keys of tables and views are divided among tasks.
         seal: the number of the last seal that a resize has begun to write; see `fluvial.stream_apps.worker.seals`.
         lifted_seal: workers ignore the seals up to this number.
+        skippable_offsets: sinks do without the records before these if Kafka has deleted them, by topic and partition.
     """
 
     worker_generation: int = 0
@@ -248,6 +249,7 @@ class DeploymentRecord:
     division: Division = field(default_factory=Division)
     seal: int = 0
     lifted_seal: int = 0
+    skippable_offsets: Mapping[str, Sequence[int]] = field(default_factory=dict)
 
     @property
     def is_sealed(self) -> bool:
@@ -258,6 +260,10 @@ class DeploymentRecord:
         """Return whether only views and the columns of tables have changed since an earlier record."""
         has_same_generation = self.recorded_generation == earlier.recorded_generation
         return has_same_generation and 0 <= self.revision - earlier.revision <= self.reloads
+
+    def can_skip_to(self, topic: str, partition: int, offset: int) -> bool:
+        """Return whether `fluvial apply` has dealt with the records of a sink before an offset."""
+        return offset <= dict(enumerate(self.skippable_offsets.get(topic, ()))).get(partition, 0)
 
     def generation(self, pipeline: str) -> int:
         """Return the generation of a pipeline's rows, late events and alerts, and of the copies that it reads."""
@@ -329,6 +335,8 @@ def encode_deployment(deployment: DeploymentRecord) -> bytes:
             del rebuild["frozen_rows"]
         if not rebuild["tables"]:  # readers of the first format reject attributes that they do not know
             del rebuild["tables"]
+    if not deployment.skippable_offsets:
+        del stored["skippable_offsets"]
     if not deployment.required_columns:
         del stored["required_columns"]
     if deployment.required_columns or any(_EDITED_ATTRIBUTES & one.keys() for one in stored["rebuilds"].values()):
@@ -370,6 +378,7 @@ def decode_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
         Division(**stored.get("division", {})),
         stored.get("seal", 0),
         stored.get("lifted_seal", 0),
+        stored.get("skippable_offsets", {}),
     )
 
 

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from faust.types import TP  # slow to import, and readers of tables do without
 
 ALL = "all"
+# A service only sees its own gaps, and only the first of these.
+GAP_HINT = "run `fluvial plan`, which names all that is missing, and then `fluvial apply`"
 _CHOICE = re.compile(r"(?P<topic>[a-zA-Z0-9._-]+):(?P<partition>\d+)(?:@(?P<offset>\d+))?")
 
 # The time limit for reading from a log only to complete an error message.
@@ -117,6 +119,7 @@ class GapPolicy:
     others. ``rereads``: a log that ends too early can be accepted, too, and is read from its start, because processing a record
     again changes nothing. ``restore`` describes how to recompute the results of deleted records. ``readers`` returns
     the views and pipelines that need the records of a gap, and ``can_skip`` whether they could do without them.
+    A gap that ``is_settled`` needs no acceptance, because `fluvial apply` has dealt with it.
     """
 
     accepted: AcceptedGaps = field(default_factory=AcceptedGaps)
@@ -126,6 +129,7 @@ class GapPolicy:
     restore: str = ""
     readers: Callable[[Gap], Iterable[str]] = lambda gap: ()
     can_skip: Callable[[Gap], bool] = lambda gap: True
+    is_settled: Callable[[Gap], bool] = lambda gap: False
 
     def accepts(self, gap: Gap) -> bool:
         """Return whether the gap has been accepted."""
@@ -174,6 +178,9 @@ async def start_offsets(
         gap = Gap(tp.topic, tp.partition, start.required, first, end)
         if first <= start.required <= end:
             policy.accepted.settle(tp.topic, tp.partition)
+        elif gap.lost and policy.is_settled(gap):
+            policy.accepted.settle(tp.topic, tp.partition)
+            log.info("Continuing at offset %d, as applied: %s", first, gap)
         elif policy.accepts(gap):
             log.error("Continuing at offset %d, as requested: %s", first, gap)
             if not gap.lost:

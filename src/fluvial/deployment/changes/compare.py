@@ -101,14 +101,16 @@ def _find_lost_states(view: PlannedView, deployed: Deployed) -> Iterator[str]:
 
 
 def missed_records(owner: str, deployed: Deployed) -> list[str]:
-    """Return which topics have lost records while a view or pipeline was left out."""
+    """Return which topics have lost records that the checkpoints of a view or pipeline need.
+
+    A running worker may be further, but it would stop at the next rebalance or restart.
+    """
     topics = set()
     for state in deployed.states_by_owner.get(owner, ()):
         first_offsets = dict(enumerate(deployed.log(state.topic).first_offsets))
-        # One that runs may be ahead of its checkpoint.
-        if state.is_left_out and state.next_offset < first_offsets.get(state.partition, 0):
+        if state.next_offset < first_offsets.get(state.partition, 0):
             topics.add(state.topic)
-    return [f"Kafka has deleted records of {topic} while it was left out" for topic in sorted(topics)]
+    return [f"Kafka has deleted records of {topic} that follow its checkpoints" for topic in sorted(topics)]
 
 
 def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> list[str]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.deployment import AcceptedLoss, Rebuild, read_deployment
+from fluvial.base.transport.gaps import GAP_HINT
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.registry import open_registry
@@ -35,10 +36,11 @@ CASSANDRA_LOSS = "that Cassandra has lost"
 
 @dataclass(frozen=True, slots=True)
 class IncompleteView:
-    """A view, and what it lacks."""
+    """A view, and what it lacks. It ``is_stopped`` by a gap that nobody has accepted yet."""
 
     view: str
     lacks: tuple[str, ...]
+    is_stopped: bool = False
 
     @property
     def problem(self) -> str:
@@ -48,6 +50,8 @@ class IncompleteView:
     @property
     def hint(self) -> str:
         """How to complete it."""
+        if self.is_stopped:
+            return GAP_HINT
         if all(CASSANDRA_LOSS in lack for lack in self.lacks):
             return f"nothing can compute these rows again; `fluvial apply --rebuild {self.view}` ends this warning"
         return (
@@ -91,14 +95,15 @@ def find_incomplete_views(
         lacks += describe_worker_gaps(view.name, generation, manifests)
         # A recorded loss is usually the table's, in other words.
         lacks = lacks or list(describe_table_lacks(settings, view, generation, manifests))
+        unread = [router_gaps[name] for name in view.tables if name in router_gaps]
         if rebuild is None or rebuild.status == "done":
             starts = _list_starts(view, rebuild, shuffle_starts.get(view.name), first_offsets)
-            lacks += _describe_unread_records(settings, view, starts, manifests, first_offsets)
-        lacks += [router_gaps[name] for name in view.tables if name in router_gaps]
+            unread += _describe_unread_records(settings, view, starts, manifests, first_offsets)
+        lacks += unread
         if sink_gaps.get(view.result_topic) == generation:
             lacks.append(f"changes in {view.result_topic} that a sink has skipped")
         if lacks:
-            incomplete_views.append(IncompleteView(view.name, tuple(dict.fromkeys(lacks))))
+            incomplete_views.append(IncompleteView(view.name, tuple(dict.fromkeys(lacks)), is_stopped=bool(unread)))
     return tuple(incomplete_views)
 
 

@@ -96,7 +96,8 @@ def _check_views(status: PipelineView) -> Iterator[Problem]:
         details["paused", paused.reason][paused.view] = problem
     for one in status.incomplete_views:
         problem = Problem(one.problem, one.hint, "its rows differ from its SELECT over all records", "views")
-        details[f"incomplete, lacking {one.lacks[0]}", "run fluvial doctor"][one.view] = problem
+        remedy = "run fluvial plan" if one.is_stopped else "run fluvial doctor"
+        details[f"incomplete, lacking {one.lacks[0]}", remedy][one.view] = problem
     for view in status.views:
         if state_and_remedy := _describe_state(status, view):
             details[state_and_remedy][view.view] = None

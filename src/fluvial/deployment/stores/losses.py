@@ -50,7 +50,7 @@ LOST_SHARE = 0.5
 MANY_TABLES = 20
 THREADS = 3
 
-LossKind = Literal["topic recreated", "log truncated", "partitions added", "table lost"]
+LossKind = Literal["topic recreated", "log truncated", "partitions added", "table lost", "rows unwritten"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +72,11 @@ class Loss:
     generation: int
     stops_services: bool
     topic: str = ""
+
+    @property
+    def is_of_table(self) -> bool:
+        """Whether Cassandra lacks rows."""
+        return self.kind in ("table lost", "rows unwritten")
 
 
 class StoreLostError(FluvialError):

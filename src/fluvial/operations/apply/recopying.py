@@ -19,7 +19,7 @@ from fluvial.deployment.changes import ChangeError, UnfinishedError
 from fluvial.deployment.provision.alterations import replace_schema
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.errors import PublishError
-from fluvial.operations.apply.planning.copies import NewCopy
+from fluvial.operations.apply.planning.copies import CopyChange, NewCopy
 from fluvial.operations.running.waiting import POLL_SECONDS, STOP_SECONDS
 from fluvial.producers.external.conversion import Converter, new_converter
 from fluvial.producers.external.copier import FETCH_BYTES, TRANSACTION_SECONDS, announce_copied, publish_portion
@@ -35,13 +35,14 @@ from fluvial.stream_apps.plan.copy_names import copier_id, letter_topic, positio
 from fluvial.stream_apps.plan.graph import Catalog
 
 
-def keep_copy(settings: Settings, catalog: Catalog, topic: Topic) -> None:
-    """Record that a copy keeps its events, and that only copiers with the current declaration continue it. Blocking.
+def keep_copy(settings: Settings, catalog: Catalog, change: CopyChange) -> None:
+    """Record that a copy keeps its events, and where copiers with the current declaration continue it. Blocking.
 
     Raises:
         SchemaError: its events cannot be read with the new schema.
         FluvialError: a server fails.
     """
+    topic = change.topic
     declared = CopyDeclaration.of(topic, catalog.schema_of(topic.name))
     with open_registry(settings.registry) as registry:
         registry.register(f"{topic.name}-value", catalog.schema_of(topic.name))
@@ -49,7 +50,13 @@ def keep_copy(settings: Settings, catalog: Catalog, topic: Topic) -> None:
     def accept(position: CopyPosition) -> CopyPosition:
         history = position.history.including(declared).retiring_all_but(declared)
         accepted = tuple(other.digest for other in history.declarations if other.digest != declared.digest)
-        return replace(position, history=replace(history, accepted=accepted, is_assumed=False))
+        history = replace(history, accepted=accepted, is_assumed=False)
+        skipped = 0 if change.forgets_gaps else position.skipped
+        skipped += offsets_between(position.offsets, change.first_offsets)
+        offsets = dict(position.offsets)
+        for partition, first in change.first_offsets.items():
+            offsets[partition] = max(first, offsets.get(partition, 0))
+        return replace(position, history=history, offsets=offsets, skipped=skipped)
 
     asyncio.run(_update_position(settings, topic.name, accept))
 

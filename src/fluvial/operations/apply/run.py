@@ -34,6 +34,7 @@ from fluvial.operations.apply.engine import ApplyFacet, ApplyHost, UnitRebuilds
 from fluvial.operations.apply.loading.present import add_present_views
 from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import ChangePlan, Refill
+from fluvial.operations.apply.planning.copies import CopyChange
 from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts, has_alerts_topic
 from fluvial.operations.apply.resize.cleanup import delete_other_divisions
@@ -51,7 +52,6 @@ from fluvial.operations.running.waiting import Services
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing, remove_unused_files
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
-from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.outlines import PipelineOutline, UnitOutline
@@ -91,10 +91,10 @@ class Application:
         self._removed_tables = [name for name in removed if name.startswith(TABLE_PREFIX)]
         self._new_copies = self._prepare_new_copies(catalog) if plan.copies else {}
 
-    def _keep_copy(self, topic: Topic) -> None:
+    def _keep_copy(self, change: CopyChange) -> None:
         from fluvial.operations.apply.recopying import keep_copy  # loads all formats
 
-        keep_copy(self._settings, self._catalog, topic)
+        keep_copy(self._settings, self._catalog, change)
 
     def _prepare_new_copies(self, catalog: Catalog) -> "dict[str, Recopying]":
         from fluvial.operations.apply.recopying import Recopying  # loads all formats
@@ -140,7 +140,7 @@ class Application:
         self._store_seeds()
         for change in self._plan.copies:
             if change.new_copy is None:
-                self._keep_copy(change.topic)
+                self._keep_copy(change)
         removes_anything = self._plan.dropped_tables or self._plan.lost_topics or self._removed_tables
         if self._names_with_status("paused") or removes_anything or self._plan.tables_to_validate:
             self._pause()

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.query.table_scan import WindowRange
 from fluvial.base.transport.deployment import Horizon, Rebuild
+from fluvial.deployment.changes.compare import missed_records
 from fluvial.deployment.changes.stored_rows import ALL_TIMES, numbers
 from fluvial.operations.apply.planning.changes import Change, table_effects
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
@@ -98,6 +99,8 @@ class UnitDescriber:
             yield from self._incomplete_rows(step, pipeline, rebuild)
         if limit is None:
             return
+        if missed_records(step.name, self._deployed):
+            yield "any events that Kafka has deleted before it had processed them"
         boundary = iso_from_ms(limit.complete_from)
         if rebuild.horizon is None:
             yield f"complete rows before {boundary} can be replaced by incomplete ones"

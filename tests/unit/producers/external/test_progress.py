@@ -51,11 +51,12 @@ def test_an_added_partition_is_copied_from_its_beginning() -> None:
 
 
 @pytest.mark.parametrize(
-    ("offset", "message", "next_offset"), [(4, "6 offsets were deleted", 10), (70, "truncated", 50)]
+    ("offset", "message", "next_offset"),
+    [(4, "6 offsets were deleted.*`fluvial plan`", 10), (70, "truncated.*--from-available orders:0@70", 50)],
 )
 def test_missing_records_need_a_decision(offset: int, message: str, next_offset: int) -> None:
     stored = replace(CURRENT, offsets={0: offset, 1: 5})
-    with pytest.raises(SourceLostError, match=f"{message}.*--from-available orders:0@{offset}"):
+    with pytest.raises(SourceLostError, match=message):
         resumed(stored)
     assert resumed(stored, "orders:0") == {0: next_offset, 1: 5}
 

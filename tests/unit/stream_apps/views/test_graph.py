@@ -151,7 +151,7 @@ def test_reader_cannot_skip_records_that_the_view_which_it_reads_has_processed()
 
     suspend(run._stages[place], run._stages[place].branches[-1:])
     assert not advisor.can_skip(gap)
-    assert "`fluvial apply --rebuild reader`" in advisor.describe_choices([gap])
+    assert "--from-available" not in advisor.describe_choices([gap])
 
 
 def run_first_records():

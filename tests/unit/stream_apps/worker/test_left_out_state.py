@@ -123,4 +123,4 @@ def test_a_gap_among_shuffled_rows_cannot_be_accepted():
     gap = Gap(stages.deployment.catalog.views[0].shuffle_topic, 0, wanted=0, first=1, end=1)
     assert advisor.can_skip(replace(gap, topic=READINGS))
     assert not advisor.can_skip(gap)
-    assert "fluvial apply --rebuild total" in advisor.describe_choices([gap])
+    assert "`fluvial plan`" in advisor.describe_choices([gap])

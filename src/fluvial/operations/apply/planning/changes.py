@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 # "restore": the table of a view gets the rows back that Cassandra has lost.
 # "resize": the state of all tables and views moves into other tasks.
 # "resolve": a rule that is no longer declared has alerts that fire.
-Action = Literal["resize", "configure", "restore", "copy", "alter", "add", "rebuild", "finish", "remove", "resolve"]
+# "skip": sinks continue after records that Kafka has deleted.
+Action = Literal[
+    "resize", "configure", "restore", "copy", "alter", "add", "rebuild", "finish", "remove", "resolve", "skip"
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,11 @@ class PlanOptions:
     restored: Mapping[str, RestoredTable] = field(default_factory=dict)
     restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
     snapshot_views: "SnapshotViews | None" = None
+
+    @property
+    def forgets_named_gaps(self) -> bool:
+        """Whether the accepted gaps of the tables in ``rebuild`` count as repaired. The other options are other remedies."""
+        return self.forgets_gaps and not (self.incomplete or self.fills_tables)
 
 
 @dataclass(frozen=True, slots=True)

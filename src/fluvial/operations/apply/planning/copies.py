@@ -1,9 +1,9 @@
 """Plan what happens to the copy of an external topic whose declaration has changed."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
 from uuid import UUID
@@ -14,7 +14,7 @@ from fluvial.base.formats.avro.header_ids import schema_id_of
 from fluvial.base.formats.division import Division
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
-from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.admin import KafkaAdmin, KafkaRequestError
 from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
@@ -72,12 +72,21 @@ class NewCopy:
 
 @dataclass(frozen=True, slots=True)
 class CopyChange:
-    """What happens to the copy ``topic``. Without a ``new_copy``, it keeps its events. The texts are as in `Change`."""
+    """What happens to the copy ``topic``. Without a ``new_copy``, it keeps its events. The texts are as in `Change`.
+
+    Attributes:
+        first_offsets: copiers skip to these offsets of the source, by partition.
+        forgets_gaps: whether the records that they have skipped so far count as sent again.
+    """
 
     topic: Topic
-    effects: tuple[str, ...]
-    losses: tuple[str, ...]
+    effects: tuple[str, ...] = ()
+    losses: tuple[str, ...] = ()
     new_copy: NewCopy | None = None
+    reasons: tuple[str, ...] = ()
+    needs: tuple[str, ...] = ()
+    first_offsets: Mapping[int, int] = field(default_factory=dict)
+    forgets_gaps: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +154,40 @@ class CopyPlanner:
         effect = f"keep its events, and copy further records of {self._external.topic} by the new declaration"
         loss = "the change for all events that are copied already: in them and in their rows, a new field is null or its default"
         return CopyChange(self._topic, (effect,), () if self.changes_only_defaults else (loss,))
+
+    def skip_gaps(self, change: CopyChange) -> CopyChange:
+        """Add that copiers go on without the records which the source has deleted before they were copied."""
+        source = self._external.topic
+        try:
+            log = read_logs(self._settings, [source]).get(source, Log())
+        except KafkaRequestError as error:
+            if not error.is_denied:  # only copiers need a permission for the source
+                raise
+            return change
+        first_offsets = dict(enumerate(log.first_offsets))
+        count = offsets_between(self._position.offsets, first_offsets) if self._has_copy and self._is_same(log) else 0
+        if not count:
+            return change
+        return replace(
+            change,
+            reasons=(*change.reasons, f"Kafka has deleted records of {source} before they were copied"),
+            effects=(*change.effects, "let the copiers continue after them"),
+            losses=(*change.losses, f"up to {count:,} records of {source}"),
+            needs=("`fluvial apply --incomplete`, which goes on without the deleted records",),
+            first_offsets=first_offsets,
+        )
+
+    def forget_gaps(self, change: CopyChange) -> CopyChange:
+        """Add that the records which copiers have skipped were sent again. Nothing can check that."""
+        if not self._position.skipped:
+            return change
+        loss = f"the warning that it lacks up to {self._position.skipped:,} records. Only accept this if they were sent again"
+        return replace(
+            change,
+            reasons=(*change.reasons, "--rebuild names its table"),
+            losses=(*change.losses, loss),
+            forgets_gaps=True,
+        )
 
     def plan_new_copy(self) -> CopyChange:
         """Return the change that replaces the copy. It reads the copy and its source.

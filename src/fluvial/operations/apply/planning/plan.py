@@ -125,12 +125,14 @@ class _ChangePlanner:
         changes = [
             *plan_retentions(findings.sources),
             *findings.plan_copies(),
+            *findings.sink_gaps.plan(self._options),
             *find_altered_tables(findings.sources, self._options),
         ]
         findings.find_lost_stores()
         findings.find_changed_declarations()
         findings.add_readers(readers)
-        damage = Damage(findings.emptied, findings.widened, findings.lost_generations, findings.new_copies)
+        repaired = {copy.topic.name for copy in findings.copies if copy.forgets_gaps}
+        damage = Damage(findings.emptied, findings.widened, findings.lost_generations, findings.new_copies, repaired)
         tables = findings.compare_stored_tables(damage)
         self._keep_unchanged_states(tables, damage)
         if (catalog := self._choose_versions(tables)) is not self._catalog:
@@ -218,6 +220,7 @@ class _ChangePlanner:
                 recorded_generation=self._settings.worker.generation,
                 retentions={**self._deployment.retentions, **retentions},
                 required_columns={table: names for table, names in required_columns.items() if names},
+                skippable_offsets=findings.sink_gaps.skippable_offsets,
             ),
             tuple(name for name in (*findings.pipeline_names, *self._views) if name not in changed),
             (*rule_notes(findings.plans, self._catalog.engine.alerts, self._deployed), *view_notes),

@@ -28,7 +28,8 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
     changes = [
         one
         for one in plan.changes
-        if one.action not in ("finish", "configure", "restore", "resize", "resolve") and one.name not in pipelines
+        if one.action not in ("finish", "configure", "restore", "resize", "resolve", "skip")
+        if one.name not in pipelines
     ]
     has_tables = catalog.tables or any(change.name.startswith(TABLE_PREFIX) for change in changes)
     if not changes or not has_tables:

@@ -17,6 +17,7 @@ from fluvial.deployment.stores.saved_views import SavedViews
 from fluvial.errors import StorageUnavailableError
 from fluvial.operations.apply.planning.changes import Change, PlanOptions
 from fluvial.operations.apply.planning.copies import INTERRUPTED, CopyChange, CopyPlanner, NewCopy, PlanSources
+from fluvial.operations.apply.planning.sink_gaps import SinkGaps
 from fluvial.operations.apply.planning.trusted_views import list_trusted_views
 from fluvial.operations.apply.views.lost_table import LostTable
 from fluvial.operations.apply.views.plan import Damage, ViewPlanner
@@ -68,7 +69,8 @@ class Findings:
             losses = check.find_losses(trusted_names=trusted_names)
             if losses and trusted_names:  # their cause may have reached the others too
                 losses = check.find_losses()
-        self._store_losses = self.saved_views.add_losses(losses)
+        self.sink_gaps = SinkGaps(settings, catalog, self.deployment)
+        self._store_losses = [*self.saved_views.add_losses(losses), *self.sink_gaps.list_losses()]
         self.lost_tables = dict(self._examine_lost_tables())
         self.views = {
             view.name: ViewPlanner(view, self.sources, options, self.lost_tables.get(view.name)) for view in views
@@ -126,12 +128,19 @@ class Findings:
             reasons = planner.find_reasons() + (["--rebuild names it"] if is_named else [])
             if not reasons and self._awaits_new_copy(name):
                 reasons.append(INTERRUPTED)
-            if not reasons:
-                continue
             keeps_copy = self.options.keep_copies or (planner.changes_only_defaults and not self._awaits_new_copy(name))
-            copy = planner.plan_kept_copy() if keeps_copy and not is_named else planner.plan_new_copy()
+            copy = CopyChange(self._external[name])
+            if reasons:
+                copy = planner.plan_kept_copy() if keeps_copy and not is_named else planner.plan_new_copy()
+            if copy.new_copy is None and name in self._list_repaired_topics():
+                copy = planner.forget_gaps(copy)
+            if copy.new_copy is None:
+                copy = planner.skip_gaps(copy)
+            if not (reasons := [*reasons, *copy.reasons]):
+                continue
             self.copies.append(copy)
-            changes.append(Change(name, "copy", 0, tuple(reasons), copy.effects, losses=copy.losses))
+            needs = () if self.options.incomplete else copy.needs
+            changes.append(Change(name, "copy", 0, tuple(reasons), copy.effects, losses=copy.losses, needs=needs))
             if copy.new_copy is not None:
                 self.new_copies[name] = copy.new_copy
                 self._note_new_copy(name, copy.new_copy.cut)
@@ -140,6 +149,11 @@ class Findings:
                 for view in (view for view in views if any(table.topic == name for table in view.tables.values())):
                     self._add_reason(view.name, describe_new_copy(name))
         return changes
+
+    def _list_repaired_topics(self) -> set[str]:
+        """Return the topics of the tables whose accepted gaps the user declares repaired."""
+        names = self.options.rebuild if self.options.forgets_named_gaps else ()
+        return {table.topic for table in self.catalog.tables.values() if TABLE_PREFIX + table.name in names}
 
     def _awaits_new_copy(self, topic: str) -> bool:
         """Return whether a rebuild is recorded whose first offsets were to come from a new copy."""
@@ -155,7 +169,7 @@ class Findings:
     def _examine_lost_tables(self) -> "Iterator[tuple[str, LostTable]]":
         for view in self.saved_views.views:
             losses = [loss for loss in self._store_losses if loss.pipeline == view.name]
-            if any(loss.kind == "table lost" for loss in losses):
+            if any(loss.is_of_table for loss in losses):
                 yield view.name, LostTable(self.settings, self.saved_views.storage, view, losses)
 
     def find_lost_stores(self) -> None:
@@ -173,8 +187,8 @@ class Findings:
                 self._note_lost_topic(topic, "Kafka was set back", self.emptied)
         origins = {table.topic for table in self.catalog.routed_tables.values()}
         for loss in self._store_losses:
-            self.lost_generations[loss.pipeline] = loss.generation
-            if loss.kind == "table lost" and loss.pipeline in self.lost_tables:
+            self.lost_generations[loss.pipeline] = max(loss.generation, self.lost_generations.get(loss.pipeline, 0))
+            if loss.is_of_table and loss.pipeline in self.lost_tables:
                 continue  # it may need no rebuild
             if loss.kind != "partitions added" and loss.topic in origins:
                 self.emptied.add(loss.topic)
@@ -186,6 +200,8 @@ class Findings:
                 self._note_lost_topic(
                     loss.topic, loss.reason, self.widened if loss.kind == "partitions added" else self.emptied
                 )
+        for name, reason in self.sink_gaps.list_alert_reasons().items():
+            self._add_reason(name, reason)
         self._find_lost_pipelines()
 
     def _find_set_back_topics(self) -> list[str]:

@@ -36,14 +36,16 @@ class LostTable:
         if history.gap:
             _require_own_storage(settings)
         self._gap = history.gap or next((loss.reason for loss in losses if loss.topic == view.result_topic), "")
-        self.reason = next(loss.reason for loss in losses if loss.kind == "table lost")
+        self.reason = next(loss.reason for loss in losses if loss.is_of_table)
+        # Then it has all rows that were written, and only lacks later changes.
+        self._is_only_behind = all(loss.kind == "rows unwritten" for loss in losses)
         has_layout = history.saved.layout == view.layout
         # After an accepted loss, a backup of Cassandra may have brought back just what the history lacks.
         lacks_frozen_rows = history.rebuild and any(loss.kind == "frozen" for loss in history.rebuild.losses)
         is_exact = has_layout and history.is_settled and not self._gap and not lacks_frozen_rows
-        self._unknown_rows = (
-            retry_if_replaced(lambda: count_unknown_rows(settings, storage, view.layout)) if is_exact else 0
-        )
+        self._unknown_rows = 0
+        if is_exact and not self._is_only_behind:
+            self._unknown_rows = retry_if_replaced(lambda: count_unknown_rows(settings, storage, view.layout))
         self.refill = Refill(view.name, history.saved.generation, has_layout, bool(self._gap), is_exact)
 
     def list_effects(self) -> list[str]:
@@ -73,7 +75,7 @@ class LostTable:
         if not self._gap:
             return {}
         saved_ms = self._history.saved.saved_ms
-        if not self._history.is_same_log and saved_ms >= frozen.before_ms:
+        if (self._is_only_behind or not self._history.is_same_log) and saved_ms >= frozen.before_ms:
             # They were saved after their time, and nothing shows that they have changed since.
             return {f"any changes of {rows} after {iso_from_ms(saved_ms)}, when they were last saved": ""}
         return {f"any of {rows} {CASSANDRA_LOSS}, because {self._gap}": _BACKUP}

@@ -60,12 +60,13 @@ _READABLE_RECORDS = (
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """The topics with lost records or more partitions, the generations of lost rows, and the new copies."""
+    """The topics with lost records or more partitions, the generations of lost rows, and the new and repaired copies."""
 
     emptied: Collection[str]
     widened: Collection[str]
     generations: Mapping[str, int]
     new_copies: Mapping[str, NewCopy]
+    repaired_copies: Collection[str] = ()
 
 
 class ViewPlanner:
@@ -260,7 +261,7 @@ class ViewPlanner:
         rebuild = plan_view_rebuild(self.view, self._deployed, raised_by, [table.plan_input() for table in tables])
         rebuild = replace(rebuild, dropped_before_ms=self._find_dropped_time())
         if self.continuation is not None:
-            return self._plan_continued(self.continuation, rebuild, reasons, list(self._find_gaps(damage, tables)))
+            return self._plan_continued(self.continuation, rebuild, reasons, damage, tables)
         inputs = " and ".join(f"table {table}" for table in self.view.tables) or "its constants"
         effects = self._lost_table.list_effects() if self._lost_table else []
         cause = f", because {self._obstacle}" if self._obstacle else ""
@@ -352,11 +353,23 @@ class ViewPlanner:
         return [f"the expired events of {one.table_name} that it has kept" for one in expired if one.horizon_ms]
 
     def _plan_continued(
-        self, continuation: "Continuation", rebuild: Rebuild, reasons: Sequence[str], gaps: Sequence[AcceptedLoss]
+        self,
+        continuation: "Continuation",
+        rebuild: Rebuild,
+        reasons: Sequence[str],
+        damage: Damage,
+        tables: "Sequence[TablePlanner]",
     ) -> tuple[Rebuild, Change]:
         """Like `plan`. It lacks what it has lacked in the snapshot, and what its tables have missed since."""
-        known_losses = [loss for loss in continuation.rebuild.losses if loss.kind != "former"]
-        new_losses = [loss for loss in dict.fromkeys([*gaps, *self._find_earlier_losses()]) if loss not in known_losses]
+        gaps = list(self._find_gaps(damage, tables))
+        repaired_topics = {topic for _, topic in list_repaired_losses(tables)}
+
+        def is_lasting(loss: AcceptedLoss) -> bool:
+            return loss in gaps or loss.kind not in ("deleted", "lost") or loss.topic not in repaired_topics
+
+        known_losses = [loss for loss in continuation.rebuild.losses if loss.kind != "former" and is_lasting(loss)]
+        losses = filter(is_lasting, dict.fromkeys([*gaps, *self._find_earlier_losses()]))
+        new_losses = [loss for loss in losses if loss not in known_losses]
         change = Change(
             self.view.name,
             "rebuild",
@@ -447,7 +460,8 @@ class ViewPlanner:
                     "lost", topic, f"the records that {topic} has lost, unless they were published again"
                 )
             yield from table.find_losses(self.view)
-        yield from read_copier_gaps(self._sources.settings.kafka, [self.view])
+        copier_gaps = read_copier_gaps(self._sources.settings.kafka, [self.view])
+        yield from (gap for gap in copier_gaps if gap.topic not in damage.repaired_copies)
 
     def _find_earlier_losses(self) -> Iterator[AcceptedLoss]:
         """Yield the losses of its tables that only the record of rebuilds still shows."""

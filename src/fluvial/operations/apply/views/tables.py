@@ -9,7 +9,7 @@ from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import AcceptedLoss, Rebuild, RebuildInput
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.compare import describe_changes, missed_records
+from fluvial.deployment.changes.compare import describe_changes
 from fluvial.deployment.changes.rebuilds import EARLIER_DIGESTS
 from fluvial.deployment.changes.views.edits.counts import EditCounts
 from fluvial.deployment.changes.views.edits.declarations import rename_columns, rename_words
@@ -92,12 +92,13 @@ class TablePlanner:
         self._inputs = self._choose_inputs(TableRecipe(step, is_rebuilt=bool(self.reasons)))
 
     def provide_for(self, views: Sequence[PlannedView]) -> None:
-        """Add a reason if log or archive has what the table lacks for some views that begin with it."""
-        if not views and not self._options.fills_tables:
-            return
-        if not self.reasons and (obstacle := self._inputs.find_obstacle()):
+        """Add a reason for a gap, or if log or archive has what the table lacks for some views that begin with it."""
+        is_read = bool(views) or self._options.fills_tables
+        if not self.reasons and (is_read or self._former.snapshots) and (obstacle := self._inputs.find_obstacle()):
             self.reasons.append(obstacle)
             self._inputs = self._choose_inputs(TableRecipe(self.step, is_rebuilt=True))
+        if not is_read:
+            return
         fields = {name for view in views for name in view.fields_of(self._table.name)}
         columns = None if self._options.fills_tables else fields
         if lacks := self._inputs.find_lacks().describe(columns):
@@ -130,8 +131,7 @@ class TablePlanner:
     @property
     def forgets_gaps(self) -> bool:
         """Whether the user declares its accepted gaps repaired. Nothing can check that, so the plan lists it as a loss."""
-        has_other_remedy = self._options.incomplete or self._options.fills_tables
-        return self._options.forgets_gaps and self._is_named and self._fate == "same" and not has_other_remedy
+        return self._options.forgets_named_gaps and self._is_named and self._fate == "same"
 
     def find_expired_events(self) -> ExpiredEvents:
         """Return what is left of its expired events. A new copy has them again."""
@@ -390,7 +390,6 @@ class TablePlanner:
             yield "the record of its last rebuild is lost"
         if any(table.seed and len(former.snapshots) < len(table.first_offsets) for table in last.tables):
             yield "some of its checkpoints are lost"
-        yield from missed_records(self.step.name, self._sources.deployed)
 
     def _is_recorded(self) -> bool:
         former = self._former
