@@ -53,7 +53,7 @@ class SnapshotViews:
         return {topic: len(self.snapshot.logs[topic].end_offsets) for topic in topics}
 
     def exclude_other_tables(self, tables: Mapping[str, Sequence[ListedTable]], deployment: DeploymentRecord) -> None:
-        """Keep the views whose tables have only got further records or been resized since. Their events keep their ids."""
+        """Give up the views of a table whose events may have got other ids since, which the expired ones cannot follow."""
 
         def find_obstacles(view: PlannedView) -> Iterator[str]:
             rebuild = deployment.rebuilds.get(view.name)
@@ -62,8 +62,9 @@ class SnapshotViews:
             for name in view.tables:
                 partitions = (*self._tables.get(name, ()), *tables.get(name, ()))
                 is_unchanged = len({(one.topic_id, one.component["generation"]) for one in partitions}) <= 1
+                has_horizon = any(one.component["history"].get("horizon_ms") for one in partitions)
                 last = deployment.rebuilds.get(TABLE_PREFIX + name)
-                if not is_unchanged and (last is None or last.has_rewritten_rows):
+                if has_horizon and not is_unchanged and (last is None or last.has_rewritten_rows):
                     yield f"table {name} was rebuilt after the snapshot"
 
         self.loader.exclude(find_obstacles)
