@@ -157,7 +157,7 @@ def test_an_interrupted_refill_is_repeated_and_keeps_keys_of_any_type(cluster_se
         expire_results(views)
         empty_tables(views, "typed")
         with monkeypatch.context() as killed:
-            killed.setattr("fluvial.operations.apply.run.confirm_refills", interrupt)
+            killed.setattr("fluvial.operations.apply.steps.starting.confirm_refills", interrupt)
             views.commands.run("apply", code=1)
         assert "restore typed" in views.commands.run("apply").out
         assert views.differences() == {}

@@ -17,7 +17,6 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError, UnfinishedError
 from fluvial.deployment.provision.lease import hold_command_lease
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.operations.apply.run import Application
 from fluvial.operations.doctor import list_problems
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
@@ -26,6 +25,7 @@ from fluvial.stream_apps.views.messages.marks import mark_record
 from support.commands import Commands, environment
 from support.other_systems import source_topic
 from support.settings import configured
+from support.steps import apply_plan
 from support.table_edits import EditedTable
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -134,7 +134,7 @@ def test_edits_can_be_undone_and_overtaken_and_interrupted(cluster_settings, tmp
         editor.replace(check, "")
         editor.publish(t=[{"id": 1, "cents": -5}])
         with pytest.raises(ChangeError, match="since the plan was made"):
-            Application(views.settings, catalog, plan).start()
+            apply_plan(views.settings, catalog, plan)
 
         editor.replace("cents INT", f"cents INT{check}")
         failing = environment(views.settings, **{failpoints.VARIABLE: "apply.after-alterations=raise"})
@@ -170,7 +170,7 @@ def test_no_null_outlasts_a_new_not_null_beside_a_worker_with_the_former_declara
             hold_command_lease(settings, "an apply with an earlier plan"),
             pytest.raises(UnfinishedError, match="rows that break cents NOT NULL since the plan was made"),
         ):
-            Application(settings, catalog, plan).start()
+            apply_plan(settings, catalog, plan)
         assert "1 of its 2 stored rows, for breaking cents NOT NULL" in run_edited("apply", code=1).out
 
         store(2, 7)

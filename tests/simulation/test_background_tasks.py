@@ -8,12 +8,12 @@ from pathlib import Path
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.operations.apply.run import Application
 from fluvial.testing.memory import Deployment
 from support.dataflows import START, random_records
 from support.simulated import blocking
 from support.simulated.sql_deployments import SqlDeployment
 from support.simulated.stored_tables import _draw_plan
+from support.steps import apply_plan, call_after_hand_over
 from support.task_watch import TaskWatch
 from support.view_runs import plan_catalog
 
@@ -50,11 +50,13 @@ class WatchedViews(SqlDeployment):
 
     def _apply_slowly(self):
         """Let all timers run while the former version of a view does."""
-        application = Application(self.settings, self.catalog, plan_changes(self.settings, self.catalog, PlanOptions()))
-        application.start()
-        self.former_views = read_deployment(self.settings).live_former_views
-        blocking.wait_for(self._wait_until_none(self._watch.begin_round()))
-        application.finish()
+
+        def wait():
+            self.former_views = read_deployment(self.settings).live_former_views
+            blocking.wait_for(self._wait_until_none(self._watch.begin_round()))
+
+        plan = plan_changes(self.settings, self.catalog, PlanOptions())
+        apply_plan(self.settings, self.catalog, call_after_hand_over(plan, wait))
 
     async def read_tables(self):
         """Do nothing: other tests compare the rows."""

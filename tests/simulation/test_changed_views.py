@@ -10,7 +10,6 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.operations.apply.planning.changes import Change, PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.operations.apply.run import Application
 from fluvial.operations.apply.views.expired_input import ExpiredInput
 from fluvial.operations.apply.views.view_history import ViewHistory
 from fluvial.operations.audit.views.reference import compare_rows, list_rows
@@ -24,6 +23,7 @@ from support.simulated.expiring_shop import CUSTOMERS, STEP_SECONDS, TABLES, Exp
 from support.simulated.sql_deployments import STORAGE_URL, ViolationError
 from support.simulated.view_operations import declare
 from support.sql import query
+from support.steps import apply_plan
 
 pytestmark = pytest.mark.extended
 
@@ -149,9 +149,7 @@ class EditedShop(ExpiringShop):
             if refused := [change for change in plan.changes if change.needs]:
                 raise ViolationError(f"the plan needs --incomplete: {refused}")
             self.plans.append({change.name: change for change in plan.changes})
-            application = Application(self.settings, self.catalog, plan)
-            application.start()
-            application.finish()
+            apply_plan(self.settings, self.catalog, plan)
 
         await self.run_with_lease("apply", apply)
 

@@ -137,7 +137,7 @@ class OverlappingCommands(Resizes):
         [log] = self.kafka.topics[deployment_topic(WORKERS_GROUP)]
         checkpoint_logs = self.kafka.topics[f"{WORKERS_GROUP}.checkpoints"]
         return (
-            [record.offset for record in log.records if record.key.startswith((b"deployment", b"resize-decision"))],
+            [record.offset for record in log.records if record.key.startswith((b"deployment", b"operation"))],
             dict(self.brokers.topic_ids),
             dict(self.cassandra.tables),
             [record.key for one in checkpoint_logs for record in one.records if b"@archive|" in record.key],

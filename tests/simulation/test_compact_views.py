@@ -7,7 +7,6 @@ import pytest
 
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.operations.apply.run import Application
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
@@ -21,6 +20,7 @@ from support.simulated.expiring_shop import (
     declare_views,
 )
 from support.simulated.view_operations import declare
+from support.steps import apply_plan
 
 SELECTS = {
     "shops": "SELECT region, count(DISTINCT shop) AS shops, sum(cents * length(region))::BIGINT AS points "
@@ -58,9 +58,7 @@ class CompactShop(ExpiringShop):
             self.trace.note("\n".join(map(str, plan.changes)))
             changes = [change for change in plan.changes if change.name in SELECTS]
             self.rebuilt_views.append({change.name: [*change.reasons, *change.losses] for change in changes})
-            application = Application(self.settings, self.catalog, plan, lambda _: None)
-            application.start()
-            application.finish()
+            apply_plan(self.settings, self.catalog, plan, lambda _: None)
 
         self._install(declare(sql))
         await self.run_with_lease("apply", apply)

@@ -14,7 +14,6 @@ from fluvial.deployment.stores.losses import StoreLostError
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.apply.planning.restoring import Restore
-from fluvial.operations.apply.run import Application
 from fluvial.operations.backups.backup import Backup, open_backup
 from fluvial.operations.backups.restore import open_own_storage
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
@@ -37,6 +36,7 @@ from support.simulated.expiring_shop import (
     declare_views,
 )
 from support.simulated.view_operations import declare
+from support.steps import apply_plan, call_after_hand_over
 
 pytestmark = pytest.mark.extended
 
@@ -200,8 +200,9 @@ class RestoredShop(ExpiringShop):
                 self.loop.call_soon(process.kill, context=NO_PROCESS)
                 self.loop.call_soon(self._may_serve.set, context=NO_PROCESS)
 
-        application = Application(self.settings, self.catalog, plan, report)
-        application.start()
+        apply_plan(self.settings, self.catalog, call_after_hand_over(plan, self._require_own_files), report)
+
+    def _require_own_files(self):
         self.loop.call_soon(self._may_serve.set, context=NO_PROCESS)
         store = open_checkpoints(self.settings)
         seeds = [
@@ -211,7 +212,6 @@ class RestoredShop(ExpiringShop):
         ]
         files = [file for seed in seeds for one in seed.state["components"].values() for file in list_stored_files(one)]
         assert all(store.storage.owns(file.name) for file in files)
-        application.finish()
 
 
 LOSSES = ("lose_everything", "lose_kafka", "set_kafka_back", "lose_checkpoints", "lose_storage", "make_mistake")

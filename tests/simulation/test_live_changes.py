@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.operations.apply.run import Application
 from fluvial.operations.audit.views.reference import compare_rows
 from support.simulated.shop import write_sql
 from support.simulated.view_operations import OperatedViews, UpgradedViews, declare
+from support.steps import apply_plan, until_hand_over
 
 pytestmark = pytest.mark.extended
 
@@ -27,7 +27,8 @@ class LiveChanges(OperatedViews):
         self.registry.register("orders-value", self.catalog.schema_of("orders"))  # producers use it at once
         self._begin_rebuild()
         await self.run_with_lease(
-            "apply", lambda: Application(self.settings, self.catalog, plan_changes(self.settings, self.catalog)).start()
+            "apply",
+            lambda: apply_plan(self.settings, self.catalog, until_hand_over(plan_changes(self.settings, self.catalog))),
         )
         await self._wait_for_checkpoints([name for name in file if file[name] == self._file[name]])
         await self._send_orders()

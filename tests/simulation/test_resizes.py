@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 
 from fluvial.cli import change
+from fluvial.deployment.journal import Journal
 from fluvial.errors import MoveError
 from fluvial.operations.apply.moving.mover import StateMover
-from fluvial.operations.apply.resize import run as resizing
 from fluvial.operations.apply.resize.former_tasks import FormerTasks
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.testing.kafka import PartitionLog
@@ -67,7 +67,7 @@ def test_a_failed_resize_leaves_nothing(failure, monkeypatch):
     def refuse(*_):
         raise MoveError("the state cannot move")
 
-    monkeypatch.setattr(resizing, "commit_division", refuse)
+    monkeypatch.setattr(Journal, "commit_division", refuse)
     if failure == "first pass":
         monkeypatch.setattr(StateMover, "prepare", refuse)
     deployment = CalmResizes(["try and give up"])

@@ -8,7 +8,6 @@ import pytest
 
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.operations.apply.run import Application
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
@@ -24,6 +23,7 @@ from support.simulated.expiring_shop import (
 )
 from support.simulated.sql_deployments import STORAGE_URL, ViolationError
 from support.simulated.view_operations import declare
+from support.steps import apply_plan
 
 pytestmark = pytest.mark.extended
 
@@ -135,9 +135,7 @@ class UnchangedShop(ExpiringShop):
             if losses := [one for one in plan.changes if one.needs or (one.losses and one.name in SELECTS)]:
                 raise ViolationError(f"the plan has losses: {losses}")
             self.continued_views.append(set(plan.continuations))
-            application = Application(self.settings, self.catalog, plan, self._kill_amid_rows)
-            application.start()
-            application.finish()
+            apply_plan(self.settings, self.catalog, plan, self._kill_amid_rows)
 
         await self.run_with_lease("apply", apply)
 

@@ -12,7 +12,6 @@ from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.apply.planning.protection import protect_change
 from fluvial.operations.apply.planning.restoring import Restore
-from fluvial.operations.apply.run import Application
 from fluvial.operations.backups.restore import open_own_storage
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.checkpoints.table_lists import read_list
@@ -21,6 +20,7 @@ from fluvial.testing.loop import NO_PROCESS, current_process
 from support.seeds import choose_for_ci
 from support.simulated.shop import write_sql
 from support.simulated.view_operations import OperatedViews, declare
+from support.steps import apply_plan
 
 pytestmark = pytest.mark.extended
 
@@ -141,9 +141,7 @@ def list_orders(settings):
 
 
 def carry_out(deployment, plan):
-    application = Application(deployment.settings, deployment.catalog, plan)
-    application.start()
-    application.finish()
+    apply_plan(deployment.settings, deployment.catalog, plan)
 
 
 @pytest.mark.trial

@@ -1,7 +1,8 @@
 """``fluvial plan`` and ``fluvial apply``: change the pipelines of a deployment."""
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,10 +12,11 @@ from fluvial.cli.console import confirm, print_error, progress
 from fluvial.cli.garbage import resume_collections
 from fluvial.cli.notices import warn_of_changed
 from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive, names
-from fluvial.cli.preloading import WorkerPreloader, preload_parser
+from fluvial.cli.preloading import preload_parser
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
+    from fluvial.base.diagnostics.progress import ReportProgress
     from fluvial.operations.apply.outcome import Applied
     from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
     from fluvial.settings import Settings
@@ -78,8 +80,11 @@ def plan(
     """
 
     from fluvial.base.transport.command_lease import find_running_command
+    from fluvial.deployment.journal import Journal
     from fluvial.operations.apply.planning.changes import PlanOptions
     from fluvial.operations.apply.planning.permissions import list_missing_permissions, warn_of_missing_permissions
+    from fluvial.operations.apply.planning.plan import plan_changes
+    from fluvial.operations.apply.run import add_unfinished
 
     options = PlanOptions(
         incomplete, names(",".join(rebuild or ())), drop_removed, keep_copies=keep_copies, forgets_gaps=True
@@ -89,7 +94,10 @@ def plan(
         typer.secho(
             f"{running_command} is changing the deployment, so this plan may be outdated.", fg="yellow", err=True
         )
-    settings, catalog, changes = _plan(archive, options)
+    settings, catalog, options = _load(archive, options)
+    unfinished = Journal(settings).operation
+    changes = plan_changes(settings, catalog, add_unfinished(settings, catalog, options, unfinished))
+    steps = changes.describe_steps() if changes.changes or changes.notes or unfinished else ()
     warn_of_changed(settings, catalog, changes)
     warn_of_missing_permissions(list_missing_permissions(settings, catalog, changes))
     if output == "json":
@@ -99,15 +107,21 @@ def plan(
             "notes": [*changes.notes, *_describe_left_out_tables(changes)],
             "incomplete_tables": changes.incomplete_tables,
             "running_command": running_command.as_json() if running_command else None,
+            "unfinished_command": unfinished.command if unfinished else None,
+            "steps": steps,
         }
         typer.echo(json.dumps(shown, indent=2))
         return
+    if unfinished:
+        typer.secho(f"{unfinished.describe()}.", fg="yellow")
     _print_plan(changes)
+    if steps:
+        typer.echo(f"Steps: {', '.join(steps)}.")
     if any(change.needs for change in changes.changes):
         typer.echo("Nothing was changed. `fluvial apply` refuses this plan: see NEEDS.")
-    elif changes.is_first_step:
+    elif changes.is_partial:
         typer.echo("Nothing was changed. `fluvial apply` does this, and then plans any further changes.")
-    elif changes.changes or changes.notes:
+    elif steps:
         typer.echo("Nothing was changed. `fluvial apply` with the same options does this.")
 
 
@@ -159,82 +173,21 @@ def confirm_losses(changes: "ChangePlan") -> None:
         confirm("Apply this, and accept the losses?")
 
 
-def apply_changes(
-    archive: str | None,
-    options: "PlanOptions",
-    ask: "Callable[[ChangePlan], None] | None",
-    review: "Callable[[ChangePlan], None] | None" = None,
-) -> "Catalog":
+def apply_changes(archive: str | None, options: "PlanOptions", ask: "Callable[[ChangePlan], None] | None") -> "Catalog":
     """Print the plan, carry it out unless ``ask`` ends the command, and return the applied declarations.
 
-    ``review`` also sees a plan that is refused. The caller holds the command lease.
+    The caller holds the command lease.
     """
-    from fluvial.deployment.changes import UnfinishedError
-    from fluvial.deployment.provision.divisions import settle_division
-    from fluvial.deployment.snapshots.records import read_declaration_files, record_declarations, record_pending_restore
-    from fluvial.deployment.snapshots.schema_ids import record_schemas
-    from fluvial.operations.apply.planning.permissions import require_service_permissions
-    from fluvial.operations.apply.planning.protection import protect_change, protect_resized_views
-    from fluvial.operations.apply.run import Application
+    from fluvial.operations.apply.run import Dialog, apply_declarations
 
-    preloader = WorkerPreloader()
-
-    def prepare(settings: "Settings", catalog: "Catalog") -> None:
-        preloader.import_faust(settings)
-        settle_division(settings, catalog)
-
-    settings, catalog, changes = _plan(archive, options, prepare)
-    _print_plan(changes)
-    warn_of_changed(settings, catalog, changes)
-    if review is not None:
-        review(changes)
-    changes.require_applicable()
-    require_service_permissions(settings, catalog, changes)
-    declarations = read_declaration_files(settings)
-    # Before the question, whose answer may depend on whether there is a way back.
-    if note := protect_change(settings, catalog, changes):
-        typer.echo(note)
-    if ask is not None:
-        ask(changes)
-    if options.waits and catalog.views and any(change.action in ("add", "rebuild") for change in changes.changes):
-        preloader.load_kernels(settings)
-    try:
-        with progress() as report:
-            application = Application(settings, catalog, changes, report)
-            application.start()
-            if catalog.tables and not changes.is_first_step:
-                record_declarations(settings, declarations)
-                record_schemas(settings, catalog, () if options.restored else changes.unchanged)
-                record_pending_restore(settings, "")
-            preloader.close()
-            applied = application.finish() if options.waits else None
-    except UnfinishedError as e:
-        print_error(e.message, e.hint)
-        raise typer.Exit(EXIT_UNFINISHED) from None
-    except KeyboardInterrupt:
-        command = "this command" if options.restored else "`fluvial apply`"
-        typer.echo(f"Interrupted. Run {command} again to continue.", err=True)
-        raise
-    has_resized = changes.is_first_step or (changes.tasks and options.waits)
-    if has_resized:
-        protect_resized_views(settings)
-    if changes.is_first_step:
-        typer.echo("The tables and views continue.\n")
-        apply_changes(archive, options, ask)
-    elif applied is not None:
-        _print_result(changes, applied)
-    elif changes.changes:
-        typer.echo("Workers with these declarations now compute the changes. Run `fluvial apply` again to finish them.")
+    settings, catalog, options = _load(archive, options)
+    dialog = Dialog(typer.echo, show_plan, ask or (lambda _: None), show_progress, show_result)
+    apply_declarations(settings, catalog, options, dialog)
     return catalog
 
 
-def _plan(
-    archive: str | None, options: "PlanOptions", prepare: "Callable[[Settings, Catalog], object] | None" = None
-) -> "tuple[Settings, Catalog, ChangePlan]":
+def _load(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catalog, PlanOptions]":
     from fluvial.base.transport.admin import KafkaAdmin
-    from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
-    from fluvial.operations.apply.planning.plan import plan_changes
-    from fluvial.operations.apply.planning.restoring import add_pending_restore
     from fluvial.stream_apps.plan.loading import load_catalog
 
     settings = settings_for({"worker.archive": archive})
@@ -243,12 +196,29 @@ def _plan(
         options = replace(options, workers_lack_archive=bool(workers) or not options.waits)
     catalog = load_catalog(settings)
     resume_collections()
-    if settings.storage.url and catalog.tables:
-        require_recorded_schemas(settings)
-        options = add_pending_restore(settings, catalog, options)
-    if prepare is not None and not options.restored:
-        prepare(settings, catalog)
-    return settings, catalog, plan_changes(settings, catalog, replace(options, fills_tables=bool(archive)))
+    return settings, catalog, replace(options, fills_tables=bool(archive))
+
+
+def show_plan(settings: "Settings", catalog: "Catalog", changes: "ChangePlan") -> None:
+    """Print a plan that is about to be applied."""
+    _print_plan(changes)
+    warn_of_changed(settings, catalog, changes)
+
+
+@contextmanager
+def show_progress() -> "Iterator[ReportProgress]":
+    """Show the progress of steps, and say how to go on if they do not end."""
+    from fluvial.deployment.changes import UnfinishedError
+
+    try:
+        with progress() as report:
+            yield report
+    except UnfinishedError as e:
+        print_error(e.message, e.hint)
+        raise typer.Exit(EXIT_UNFINISHED) from None
+    except KeyboardInterrupt:
+        typer.echo("Interrupted. Run this command again to continue.", err=True)
+        raise
 
 
 def _describe_left_out_tables(changes: "ChangePlan") -> list[str]:
@@ -285,7 +255,8 @@ def _print_plan(changes: "ChangePlan") -> None:
         typer.echo(f"Unchanged: {', '.join(changes.unchanged)}.")
 
 
-def _print_result(changes: "ChangePlan", applied: "Applied") -> None:
+def show_result(changes: "ChangePlan", options: "PlanOptions", applied: "Applied") -> None:
+    """Print what a plan has done."""
     for name, rows in applied.deleted_rows.items():
         alerts = applied.withdrawn_alerts.get(name, 0)
         counts = [f"{n:,} {what}" for n, what in ((rows, "old rows deleted"), (alerts, "alerts withdrawn")) if n]
@@ -294,5 +265,9 @@ def _print_result(changes: "ChangePlan", applied: "Applied") -> None:
         typer.echo(f"{name} {outcome}{': ' if counts else ''}{', '.join(counts)}.")
     for note in applied.notes:
         typer.echo(f"Note: {note}.")
-    if changes.changes or changes.notes:
+    if changes.is_partial:
+        typer.echo("The tables and views continue.\n")
+    elif changes.changes and not options.waits:
+        typer.echo("Workers with these declarations now compute the changes. Run `fluvial apply` again to finish them.")
+    elif changes.changes or changes.notes:
         typer.echo("Applied.")

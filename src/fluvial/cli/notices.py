@@ -32,7 +32,7 @@ def warn_of_created(catalog: "Catalog", report: "ProvisioningReport") -> None:
 
 def warn_of_changed(settings: "Settings", catalog: "Catalog", plan: "ChangePlan") -> None:
     """Print the warnings about what is new, edited or rebuilt. Blocking."""
-    if plan.is_first_step:  # the next plan has these
+    if plan.is_partial:  # the next plan has these
         return
     names = {change.name for change in plan.changes if change.action in ("add", "alter", "copy", "rebuild")}
     if len(catalog.select_notices(names)) < len(catalog.notices):

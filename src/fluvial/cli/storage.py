@@ -1,10 +1,9 @@
 """``fluvial storage``: find, verify, back up and restore the files of tables and views."""
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
@@ -186,16 +185,9 @@ def _format_time(time_ms: int | None) -> str:
     return "unknown" if time_ms is None else f"{datetime.fromtimestamp(time_ms // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _restore_registry(settings: "Settings", ask: Callable[[str], None] | None) -> None:
-    """Restore the registry first, because the search for other losses decodes records."""
-    from fluvial.operations.backups.lost_registry import LostRegistry
-
-    registry = LostRegistry(settings)
-    if registry.topics:
-        typer.echo("\n".join(registry.describe()))
-        if ask is not None:
-            ask("Restore the registry?")
-        registry.restore()
+def _leave(message: str) -> NoReturn:
+    typer.echo(message)
+    raise typer.Exit
 
 
 def restore(
@@ -216,57 +208,37 @@ def restore(
 
     If your files have changed since a snapshot, it offers to put the former ones back, and keeps yours beside them.
 
-    If it is interrupted, run it again.
+    If it is interrupted, run it again. Once it has begun its plan, `fluvial apply` finishes it too.
 
     Example: fluvial storage restore s3://backups/fluvial
 
     Example: fluvial storage restore --snapshot 20260301-093000-123456
     """
-    from fluvial.cli.change import apply_changes
+    from fluvial.cli.change import show_plan, show_progress, show_result
+    from fluvial.deployment.journal import RestoreRequest
     from fluvial.deployment.provision.lease import hold_command_lease
-    from fluvial.deployment.snapshots.folder import SnapshotFolder
-    from fluvial.deployment.snapshots.records import record_pending_restore
-    from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
-    from fluvial.operations.apply.planning.restoring import Restore
-    from fluvial.operations.backups.backup import open_backup
-    from fluvial.operations.backups.former_files import use_declarations_of
-    from fluvial.operations.backups.restore import open_own_storage
-    from fluvial.stream_apps.checkpoints.opening import lease_files
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.operations.apply.planning.changes import ChangePlan
+    from fluvial.operations.apply.restore import RestoreDialog, restore_deployment
 
-    def ask(plan: ChangePlan) -> None:
+    def ask(question: str) -> None:
+        if not yes:
+            _confirm(question)
+
+    def approve(plan: ChangePlan) -> None:
         if plan.changes:
-            _confirm("Restore, and accept the losses?" if plan.has_losses else "Restore?")
+            ask("Restore, and accept the losses?" if plan.has_losses else "Restore?")
 
-    def leave_to_apply(plan: ChangePlan) -> None:
-        """A script without a terminal may give its consent to the `fluvial apply` that follows."""
-        is_script = source and snapshot is None and not incomplete and not sys.stdin.isatty()
-        has_needs = any(change.needs for change in plan.changes)
-        lacks_consent = has_needs if yes else bool(plan.changes) and not restoring.tables
-        if is_script and lacks_consent and restoring.replaces_only_lost_tables:
-            record_pending_restore(settings, str(folder))
-            typer.echo(f"The restore is not finished.\nNext: fluvial apply{' --incomplete' if has_needs else ''}")
-            raise typer.Exit
-
+    dialog = RestoreDialog(
+        say=typer.echo,
+        show_plan=show_plan,
+        approve=approve,
+        show_progress=show_progress,
+        show_result=show_result,
+        confirm=ask,
+        leave=_leave,
+        is_script=not sys.stdin.isatty(),
+        has_consent=yes,
+    )
     settings = settings_for({})
-    folder = open_backup(settings.clients, source) if source else None
-    with hold_command_lease(settings, "fluvial storage restore"), lease_files(settings), ExitStack() as files:
-        _restore_registry(settings, None if yes else _confirm)
-        saved = None if snapshot is None else SnapshotFolder(folder or open_own_storage(settings)).read(snapshot)
-        if saved is None:
-            catalog = load_catalog(settings)
-        else:
-            catalog = files.enter_context(use_declarations_of(settings, saved, typer.echo, None if yes else _confirm))
-        restoring = Restore(settings, catalog, folder, saved)
-        for line in restoring.describe():
-            typer.echo(line)
-        if restoring.needs_setup and not yes:
-            _confirm("Set up what is missing?")
-        for repaired_folder in restoring.prepare():
-            typer.echo(f"The list of {repaired_folder} is written again.")
-        if options := restoring.extend_options(PlanOptions(incomplete=incomplete)):
-            apply_changes(None, options, None if yes else ask, leave_to_apply)
-        else:
-            typer.echo("All tables and views are intact. Start any workers that have stopped, or reported lost files.")
-            typer.echo("To undo an edit, add --snapshot with an id from `fluvial storage snapshots`.")
-        restoring.finish()
+    with hold_command_lease(settings, "fluvial storage restore"):
+        restore_deployment(settings, RestoreRequest(source or "", snapshot or "", incomplete), dialog)

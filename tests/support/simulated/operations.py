@@ -14,7 +14,6 @@ from fluvial import Count, Declaration, Last, Latest, Max, Pipeline, Session, Su
 from fluvial.base.formats.avro.schema import DatumWriter
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.operations.apply.run import Application
 from fluvial.operations.erase import Erasure
 from fluvial.pipelines.replay.plan import ReplayRequest
 from fluvial.pipelines.replay.run import ReplayRun
@@ -27,6 +26,7 @@ from support.simulated import blocking
 from support.simulated.deployments import SimulatedDeployment
 from support.simulated.long_plans import START_MS, draw_long_plan
 from support.sql import differences, query
+from support.steps import apply_plan
 
 READINGS = Topic("readings", event="fluvial.iot.SensorReading", key="sensor_id", identity="sequence")
 SENSORS = ("a", "b", "d", "e")
@@ -132,9 +132,7 @@ class OperatedDeployment(SimulatedDeployment):
         self.trace.note(f"declared: {self.variant}, rebuild of {options.rebuild}")
 
         def apply() -> None:
-            application = Application(self.settings, self.catalog, plan_changes(self.settings, self.catalog, options))
-            application.start()
-            application.finish()
+            apply_plan(self.settings, self.catalog, plan_changes(self.settings, self.catalog, options))
 
         return apply
 

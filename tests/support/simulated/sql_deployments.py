@@ -15,7 +15,6 @@ from faust.types import TP
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.operations.apply.run import Application
 from fluvial.settings import Clients
 from fluvial.sinks.tables import declared_target
 from fluvial.stream_apps.checkpoints import removal
@@ -42,6 +41,7 @@ from support.settings import configured
 from support.simulated import blocking
 from support.simulated.deployments import SimulatedDeployment
 from support.simulated.object_store import SimulatedStore
+from support.steps import apply_plan
 
 # How long anything may take once the faults have ended.
 PATIENCE_SECONDS = 180
@@ -110,9 +110,7 @@ class SqlDeployment(SimulatedDeployment):
                 if change.needs:
                     raise ViolationError(f"`apply` refuses {change.name}, which needs {change.needs}")
             self._begin_rebuild()
-            application = Application(self.settings, self.catalog, plan)
-            application.start()
-            application.finish()
+            apply_plan(self.settings, self.catalog, plan)
 
         await self.run_with_lease("apply", apply)
 

@@ -113,11 +113,11 @@ def test_plot_in_the_terminal_has_the_wanted_title(
 def test_every_repetition_of_rebuild_counts(command, monkeypatch):
     requested = []
 
-    def record(_archive, options, _prepare=None):
+    def record(_archive, options):
         requested.extend(options.rebuild)
         stop()
 
-    monkeypatch.setattr("fluvial.cli.change._plan", record)
+    monkeypatch.setattr("fluvial.cli.change._load", record)
     monkeypatch.setattr("fluvial.base.transport.command_lease.find_running_command", lambda _: None)
     monkeypatch.setattr("fluvial.deployment.provision.lease.hold_command_lease", lambda *_: contextlib.nullcontext())
     run(command, "--rebuild", "a,b", "--rebuild", "c")

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from fluvial.operations.apply.outcome import Applied
-from fluvial.operations.apply.planning.changes import Change, ChangePlan
+from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
 from fluvial.settings import DECLARATIONS_FILE, Settings
 from fluvial.stream_apps.plan.engine_graph import EngineGraph
 from support.commands import Commands, environment
@@ -44,12 +44,17 @@ def test_up_asks_when_it_must(tmp_path, change, answer, options, is_applied):
         mock.patch("fluvial.cli.cluster._print_addresses"),
         mock.patch("fluvial.cli.local_declarations.require"),
         mock.patch("fluvial.cli.local_declarations.hold_command_lease", return_value=nullcontext()),
-        mock.patch("fluvial.operations.apply.planning.permissions.require_service_permissions"),
-        mock.patch("fluvial.cli.change._plan", return_value=(Settings(), CATALOG, ChangePlan((change,)))),
-        mock.patch("fluvial.operations.apply.run.Application") as application,
+        mock.patch("fluvial.cli.change._load", return_value=(Settings(), CATALOG, PlanOptions())),
+        mock.patch.multiple(
+            "fluvial.operations.apply.run",
+            Journal=lambda _: mock.Mock(operation=None),
+            require_service_permissions=mock.DEFAULT,
+            plan_changes=lambda *_: ChangePlan((change,)),
+            Run=lambda *_: mock.Mock(applied=Applied()),
+        ),
+        mock.patch("fluvial.operations.apply.run.carry_out") as carry_out,
     ):
-        application.return_value.finish.return_value = Applied()
         output = Commands(environment(Settings()), tmp_path).run("up", "new.sql", *options, code=None)
-    assert application.called == is_applied, output
+    assert carry_out.called == is_applied, output
     is_declined = answer == "n" and not is_applied
     assert ("former.sql" if is_declined else "new.sql") in stored.read_text()

@@ -36,6 +36,7 @@ NAMES = frozenset(
         "archive.before-publish",  # a file is complete, but readers do not see it
         "archive.before-rename",  # a file is in HDFS, but has a hidden name
         "archive.after-publish",  # readers see it, the archiver has no result yet
+        "operation.after-step",  # a step of an edit, resize, restore or undo is done, and the journal says so
         "apply.amid-new-copy",  # the former copy of an external topic is deleted, the new one is incomplete
         "restore.amid-rows",  # views that continue a snapshot have only some of their rows
         "apply.amid-refill",  # a table that Cassandra has lost has some of its rows again

@@ -32,7 +32,8 @@ APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 PRESENT_STATE = "present"
 _KEY = "deployment"
 
-# Services leave a pipeline out while `fluvial apply` alters its table ("paused") and reads the archive. Then they read the log.
+# Services leave out what `fluvial apply` is altering ("paused"), and a pipeline until that has read its archive.
+# Then they read the log.
 Status = Literal["paused", "archive", "log", "done", "removed"]
 
 
@@ -192,6 +193,10 @@ class Rebuild:
         tables = (replace(new, seed=table.seed) if table.topic == new.topic else table for table in self.tables)
         return replace(self, tables=tuple(tables))
 
+    def with_status(self, status: Status) -> "Rebuild":
+        """Return itself with another status."""
+        return replace(self, status=status, snapshot="" if status == "done" else self.snapshot)
+
     def as_removed(self) -> "Rebuild":
         """Return what is left of it when nothing is computed any more."""
         return replace(self, status="removed", topic="", archive="", is_held=False, right=None, tables=())
@@ -264,6 +269,10 @@ class DeploymentRecord:
     def can_skip_to(self, topic: str, partition: int, offset: int) -> bool:
         """Return whether `fluvial apply` has dealt with the records of a sink before an offset."""
         return offset <= dict(enumerate(self.skippable_offsets.get(topic, ()))).get(partition, 0)
+
+    def with_rebuilds(self, rebuilds: Mapping[str, Rebuild]) -> "DeploymentRecord":
+        """Return itself with some rebuilds added or replaced."""
+        return replace(self, rebuilds={**self.rebuilds, **rebuilds})
 
     def generation(self, pipeline: str) -> int:
         """Return the generation of a pipeline's rows, late events and alerts, and of the copies that it reads."""

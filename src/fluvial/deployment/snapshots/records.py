@@ -1,4 +1,4 @@
-"""The applied declarations, the last backup and a pending restore, in the deployment topic.
+"""The applied declarations and the last backup, in the deployment topic.
 
 All functions block, and raise `TransportError`.
 """
@@ -21,7 +21,6 @@ log = logging.getLogger(__name__)
 MAX_DECLARATION_BYTES = 900_000
 _DECLARATIONS_KEY = "declarations"
 _BACKUP_KEY = "last-backup"
-_RESTORE_KEY = "pending-restore"
 _UNRECORDED = "snapshots will lack these declarations until the next `fluvial apply`"
 
 
@@ -80,15 +79,3 @@ def read_last_backup(settings: Settings) -> LastBackup | None:
 def record_backup(settings: Settings, backup: LastBackup) -> None:
     """Let `fluvial doctor` and the workers know of a backup."""
     open_worker_records(settings).write({_BACKUP_KEY: asdict(backup)})
-
-
-def read_pending_restore(settings: Settings) -> str:
-    """Return the backup whose restore the next `fluvial apply` finishes, or an empty text."""
-    record = open_worker_records(settings).read_newest(_RESTORE_KEY)
-    return str(record["backup"]) if record else ""
-
-
-def record_pending_restore(settings: Settings, backup: str) -> None:
-    """Replace the record of the backup whose restore is pending."""
-    if settings.storage.url and backup != read_pending_restore(settings):
-        open_worker_records(settings).write_fenced({_RESTORE_KEY: {"backup": backup}})

@@ -1,15 +1,11 @@
 """What the engine of pipelines adds to `fluvial plan` and `fluvial apply`."""
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from fluvial.base.diagnostics.progress import ReportProgress
 from fluvial.base.facets import Facet
-from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
-from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.reasons import Findings
 from fluvial.settings import Settings
@@ -17,20 +13,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.outlines import PipelineOutline
 
 if TYPE_CHECKING:
-    from fluvial.operations.running.waiting import Services
-
-
-@dataclass(frozen=True, slots=True)
-class ApplyHost:
-    """What `UnitRebuilds` use of a run. ``read_record`` returns the record of the deployment as the run has it now."""
-
-    settings: Settings
-    catalog: Catalog
-    services: "Services"
-    report: ReportProgress
-    applied: Applied
-    read_record: Callable[[], DeploymentRecord]
-    wait_for_sinks: Callable[[], None]
+    from fluvial.operations.apply.steps.context import Run
 
 
 class UnitRebuilds:
@@ -60,6 +43,6 @@ class ApplyFacet(Facet):
         """Read what is deployed, for a plan."""
         return Findings(settings, catalog, options, registry, rows)
 
-    def new_rebuilds(self, host: ApplyHost) -> UnitRebuilds:
+    def new_rebuilds(self, run: "Run") -> UnitRebuilds:
         """Return what carries out the rebuilds of pipelines."""
         return UnitRebuilds()

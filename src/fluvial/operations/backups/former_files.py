@@ -43,7 +43,7 @@ def use_declarations_of(
     Raises:
         StorageError: the files cannot be replaced. Those of the snapshot are in a new folder then.
     """
-    present, problem = _load_and_compare(settings, snapshot)
+    present, problem = load_and_compare(settings, snapshot)
     if present is not None and not problem:
         yield present
         return
@@ -72,7 +72,7 @@ def use_declarations_of(
                 _write(path, content)
             except OSError as error:
                 raise _refuse(snapshot, f"cannot write {error.filename or path}: {error.strerror}") from None
-        former, problem = _load_and_compare(settings, snapshot)
+        former, problem = load_and_compare(settings, snapshot)
         if former is None or problem:
             raise _refuse(snapshot, f"also with the former text of {', '.join(map(str, contents))}, {problem}")
         if added := [name for name in _list_names(present) if name not in _list_names(former)]:
@@ -105,7 +105,7 @@ def match_files(paths: Sequence[Path], former_names: Collection[str]) -> dict[Pa
     return counterparts
 
 
-def _load_and_compare(settings: Settings, snapshot: Snapshot) -> tuple[Catalog | None, str]:
+def load_and_compare(settings: Settings, snapshot: Snapshot) -> tuple[Catalog | None, str]:
     """Return the present declarations if they are valid, and why they do not include those of the snapshot."""
     try:
         catalog = load_catalog(settings)

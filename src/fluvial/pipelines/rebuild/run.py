@@ -19,7 +19,8 @@ from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes.deployed import Deployed, read_deployed
 from fluvial.deployment.changes.progress import RebuildProgress
 from fluvial.deployment.changes.stored_rows import ALL_TIMES, LATEST_MS, KeyspaceReader
-from fluvial.operations.apply.engine import ApplyHost, UnitRebuilds
+from fluvial.operations.apply.engine import UnitRebuilds
+from fluvial.operations.apply.steps.context import Run
 from fluvial.pipelines.plan.graph import select_planned
 from fluvial.pipelines.plan.planned import PlannedPipeline, as_planned
 from fluvial.pipelines.rebuild.newest_rows import read_newest_of_several
@@ -41,15 +42,15 @@ if TYPE_CHECKING:
 class PipelineRebuilds(UnitRebuilds):
     """See `UnitRebuilds`."""
 
-    def __init__(self, host: ApplyHost) -> None:
-        self._host = host
-        self._settings = host.settings
-        self._catalog = host.catalog
-        self._services = host.services
-        self._report = host.report
-        self._applied = host.applied
-        self._wait_for_sinks = host.wait_for_sinks
-        self._steps = plan_steps(select_planned(host.catalog, host.settings.worker.pipelines))
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._settings = run.settings
+        self._catalog = run.catalog
+        self._services = run.services
+        self._report = run.report
+        self._applied = run.applied
+        self._wait_for_sinks = run.wait_for_sinks
+        self._steps = plan_steps(select_planned(run.catalog, run.settings.worker.pipelines))
         self._replays: dict[str, list[EarlierReplay]] = {}
         # The units whose replays need the written rows.
         self._later: list[RebuildUnit] = []
@@ -77,7 +78,7 @@ class PipelineRebuilds(UnitRebuilds):
 
     @property
     def _deployment(self) -> DeploymentRecord:
-        return self._host.read_record()
+        return self._run.deployment
 
     def _list_running(self) -> list[RebuildUnit]:
         """Return the units that workers are rebuilding from the log."""

@@ -4,8 +4,10 @@ from collections.abc import Iterator, Mapping
 
 from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.command_lease import find_running_command
 from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.base.transport.groups import GroupProgress
+from fluvial.deployment.journal import Journal
 from fluvial.deployment.ledger.split_keys import find_split_topics
 from fluvial.deployment.monitoring.observations import Problem
 from fluvial.deployment.monitoring.problems import join_names
@@ -49,6 +51,8 @@ def check_changes(settings: Settings, catalog: Catalog, manifests: Mapping[State
     deployment = read_deployment(settings)
     if deployment.is_sealed:
         yield Problem("a resize is not finished", _FINISH_HINT, "views get no new rows until then", "views")
+    elif (operation := Journal(settings).operation) and not find_running_command(settings):
+        yield Problem(operation.describe(), f"run `{operation.next_command}`", "rows may be old or missing", "views")
     unfinished = {name for name, rebuild in deployment.rebuilds.items() if rebuild.is_unfinished}
     if names := [pipeline.name for pipeline in catalog.engine.pipelines if pipeline.name in unfinished]:
         yield Problem(f"the rebuild of {join_names(names)} is not finished", _FINISH_HINT, "rows may be old", "views")

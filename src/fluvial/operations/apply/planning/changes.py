@@ -9,6 +9,7 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views.table_changes import TableRecipe
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.deployment.snapshots.model import RestoredTable
+from fluvial.operations.apply.executor import PlanAgain, Step
 from fluvial.operations.apply.planning.copies import CopyChange
 from fluvial.operations.apply.views.view_history import ViewHistories
 from fluvial.stream_apps.views.saved.folder import SavedView
@@ -16,7 +17,9 @@ from fluvial.stream_apps.views.saved.folder import SavedView
 if TYPE_CHECKING:
     from fluvial.operations.apply.loading.loader import StateLoader
     from fluvial.operations.apply.loading.snapshots import SnapshotViews
+    from fluvial.operations.apply.steps.context import Run
     from fluvial.operations.apply.views.continuation import Continuation
+    from fluvial.operations.backups.restore import Survey
 
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
 # "copy": the declaration of an external topic has changed.
@@ -46,7 +49,8 @@ class PlanOptions:
         fills_tables: rebuild the stored tables that lack something of the archive, even if no view needs it.
         restored: the tables that `fluvial storage restore` rebuilds from other rows, by name.
         restored_rows: the views whose frozen rows return to those of a snapshot.
-        snapshot_views: the states that its rebuilt views can continue. One `Application` uses them up.
+        snapshot_views: the states that its rebuilt views can continue. One run uses them up.
+        survey: what it has found of the deployment and its backup.
     """
 
     incomplete: bool = False
@@ -60,6 +64,7 @@ class PlanOptions:
     restored: Mapping[str, RestoredTable] = field(default_factory=dict)
     restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
     snapshot_views: "SnapshotViews | None" = None
+    survey: "Survey | None" = None
 
     @property
     def forgets_named_gaps(self) -> bool:
@@ -90,6 +95,11 @@ class Change:
     recomputed_from: str | None = None
     losses: tuple[str, ...] = ()
     needs: tuple[str, ...] = ()
+
+    @property
+    def is_edit(self) -> bool:
+        """Whether it gives the services something new to compute, or takes something away."""
+        return self.action not in ("finish", "configure", "restore", "resize", "resolve", "skip")
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,8 +140,7 @@ class ChangePlan:
         continued_topics: those of the running views with whose states new readers begin.
         histories: those of all views, by name. New readers begin with the frozen rows in their tables.
         saved_views: those whose events expire, so that their rows belong in the storage.
-        tasks: how many a resize makes, after the other changes; 0: none.
-        is_first_step: it only lets views continue that stand still. Another plan must follow.
+        steps: what `fluvial apply` does, in this order.
         refills: for those of them whose tables have lost rows.
         restored_rows: see `PlanOptions`.
         continuations: the views that continue a stored state instead of computing it, by name.
@@ -154,8 +163,7 @@ class ChangePlan:
     saved_views: tuple[str, ...] = ()
     refills: tuple[Refill, ...] = ()
     restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
-    tasks: int = 0
-    is_first_step: bool = False
+    steps: "tuple[Step[Run], ...]" = ()
     histories: ViewHistories = field(default_factory=dict)
     continuations: "Mapping[str, Continuation]" = field(default_factory=dict)
     replayed_views: "StateLoader | None" = None
@@ -169,6 +177,15 @@ class ChangePlan:
     def has_losses(self) -> bool:
         """Whether something cannot be restored afterwards."""
         return any(change.losses for change in self.changes)
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether another plan must follow."""
+        return PlanAgain() in self.steps
+
+    def describe_steps(self) -> tuple[str, ...]:
+        """Return a few words for each step."""
+        return tuple(step.describe() for step in self.steps)
 
     def require_applicable(self) -> None:
         """Check that no change needs anything.

@@ -48,8 +48,8 @@ def warn_of_missing_permissions(missing: Sequence[MissingPermission]) -> None:
 
 def list_missing_permissions(settings: Settings, catalog: Catalog, plan: ChangePlan) -> list[MissingPermission]:
     """Return what workers and sinks would lack after a plan."""
-    changed_names = {change.name for change in plan.changes if change.action != "remove"}
-    if not changed_names or plan.is_first_step:  # a resize checks its own topics
+    changed_names = {change.name for change in plan.changes if change.action not in ("remove", "resize")}
+    if not changed_names:  # a resize checks its own topics
         return []
     catalog = catalog.with_division(plan.deployment.division)
     catalog = catalog.with_versions({name: rebuild.digest for name, rebuild in plan.deployment.rebuilds.items()})

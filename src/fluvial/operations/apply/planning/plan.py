@@ -30,6 +30,7 @@ from fluvial.operations.apply.planning.prepared_steps import plan_prepared_steps
 from fluvial.operations.apply.planning.reasons import Findings
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts
 from fluvial.operations.apply.resize.planning import ResizePlanner
+from fluvial.operations.apply.steps.sequence import list_steps
 from fluvial.operations.apply.views.plan import Damage, find_altered_tables, forget_repaired_losses, plan_retentions
 from fluvial.operations.apply.views.running_views import RunningViews
 from fluvial.operations.apply.views.unchanged_views import PresentStates, add_sharing_views
@@ -55,7 +56,7 @@ def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | No
     """
     options = options or PlanOptions()
     require_writable_generation(settings.cassandra, settings.worker.generation, "worker.generation")
-    if not catalog.select_tables(settings.worker.pipelines):
+    if not catalog.select_tables(settings.worker.pipelines) and not read_deployment(settings).is_sealed:
         return _plan_rebuilds(settings, catalog, options)
     resize = ResizePlanner(settings, catalog, options)
     return resize.plan_first_step() or resize.extend(_plan_rebuilds(settings, catalog, options))
@@ -75,7 +76,8 @@ def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -
     new_rows = [change for change in plan.changes if change.name in catalog.results]
     if highest := max(new_rows, key=lambda change: change.generation, default=None):
         require_writable_generation(settings.cassandra, highest.generation, highest.name)
-    return replace(plan, changes=(*plan.changes, *resolutions))
+    plan = replace(plan, changes=(*plan.changes, *resolutions))
+    return replace(plan, steps=list_steps(settings, catalog, plan, options))
 
 
 def _plan_with_readers(make_plan: Callable[[Collection[str]], ChangePlan], readers: set[str]) -> ChangePlan:

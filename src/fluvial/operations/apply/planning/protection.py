@@ -25,12 +25,7 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
         OutdatedStorageError, UnknownFormatError: the change itself would be unsafe.
     """
     pipelines = {pipeline.name for pipeline in catalog.engine.pipelines}
-    changes = [
-        one
-        for one in plan.changes
-        if one.action not in ("finish", "configure", "restore", "resize", "resolve", "skip")
-        if one.name not in pipelines
-    ]
+    changes = [change for change in plan.changes if change.is_edit and change.name not in pipelines]
     has_tables = catalog.tables or any(change.name.startswith(TABLE_PREFIX) for change in changes)
     if not changes or not has_tables:
         return ""

@@ -3,6 +3,7 @@
 Each run begins with what it finds, so one that was interrupted is finished by the next.
 """
 
+import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
@@ -13,13 +14,14 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, existing_topics
 from fluvial.base.transport.erased import read_deletions
 from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.journal import Journal, RestoreRequest
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import adopt_division, begin_routing
 from fluvial.deployment.provision.table_subjects import read_table_schemas
 from fluvial.deployment.provision.tables import TableDefinitions
 from fluvial.deployment.snapshots.erasures import spread_erasure_number
+from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table
-from fluvial.deployment.snapshots.records import read_pending_restore, record_pending_restore
 from fluvial.deployment.stores.losses import describe_losses, find_losses
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table
 from fluvial.errors import StorageError
@@ -27,7 +29,8 @@ from fluvial.operations.apply.loading.snapshots import SnapshotViews, count_depl
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.kept_partitions import count_origin_partitions, with_kept_partitions
 from fluvial.operations.backups.backup import open_backup
-from fluvial.operations.backups.restore import Survey
+from fluvial.operations.backups.former_files import load_and_compare
+from fluvial.operations.backups.restore import Survey, open_own_storage
 from fluvial.operations.backups.undo import Undo
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -38,17 +41,32 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.saved.folder import SavedView
 
+log = logging.getLogger(__name__)
 
-def add_pending_restore(settings: Settings, catalog: Catalog, options: PlanOptions) -> PlanOptions:
-    """Return the options with the work that a restore has left to `fluvial apply`. Blocking."""
-    if not (backup := read_pending_restore(settings)):
-        return options
+
+def open_sources(settings: Settings, request: RestoreRequest) -> tuple[FileStorage | None, Snapshot | None]:
+    """Return the backup and the snapshot that a request names. Blocking."""
+    backup = open_backup(settings.clients, request.backup) if request.backup else None
+    snapshot = SnapshotFolder(backup or open_own_storage(settings)).read(request.snapshot) if request.snapshot else None
+    return backup, snapshot
+
+
+def continue_restore(
+    settings: Settings, catalog: Catalog, options: PlanOptions, request: RestoreRequest
+) -> PlanOptions:
+    """Return the options with the work of an unfinished restore. It has prepared the stores. Blocking."""
     try:
-        restore = Restore(settings, catalog, open_backup(settings.clients, backup), None)
+        backup, snapshot = open_sources(settings, request)
+        if snapshot is not None and (problem := load_and_compare(settings, snapshot)[1]):
+            log.warning("this plan does not continue `%s`: %s", request.command, problem)
+            return options
+        restore = Restore(settings, catalog, backup, snapshot)
     except StorageError as error:
-        error.hint = f"the restore from {backup} is unfinished; run `fluvial storage restore` again"
+        error.hint = (
+            f"`{request.command}` is not finished; repeat it, or run `fluvial storage restore` with other arguments"
+        )
         raise
-    extended = restore.extend_options(options) if restore.replaces_only_lost_tables else None
+    extended = restore.extend_options(replace(options, incomplete=options.incomplete or request.incomplete))
     return replace(extended, rebuild=(*options.rebuild, *extended.rebuild)) if extended else options
 
 
@@ -135,12 +153,11 @@ class Restore:
         repaired_folders = self._survey.repair_storage()
         if self._snapshot is None or self.needs_setup:
             self._restored_views = self._survey.restore_saved_rows(self.tables)
-        record_pending_restore(settings, "")
         spread_erasure_number(settings, self._survey.erasure_number)
         return repaired_folders
 
     def finish(self) -> None:
-        """Let the scheduled backups go on. Call it when the plan is carried out."""
+        """Let the scheduled backups go on. Call it if no plan follows."""
         self._survey.record_lineage()
 
     def extend_options(self, options: PlanOptions) -> PlanOptions | None:
@@ -150,6 +167,7 @@ class Restore:
         restored_steps |= {view.name for view in self._catalog.views if view.tables.keys() & self.tables.keys()}
         rebuilt_steps = tuple(name for name in self._damaged_steps if name not in restored_steps)
         is_unfinished = any(rebuild.is_unfinished for rebuild in survey.deployment.rebuilds.values())
+        is_unfinished = is_unfinished or Journal(self._settings).operation is not None
         has_lost_state = self._empty_servers or self._losses or self._restored_views or survey.has_lost_checkpoints
         if self._snapshot or self.tables or rebuilt_steps or is_unfinished or has_lost_state or self._missing_results:
             if self._snapshot_views is not None:
@@ -160,6 +178,7 @@ class Restore:
                 restored=self.tables,
                 restored_rows=self._restored_rows,
                 snapshot_views=self._snapshot_views,
+                survey=survey,
                 forgets_gaps=False,
             )
         return None

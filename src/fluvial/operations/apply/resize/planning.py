@@ -3,13 +3,17 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.division import choose_default_tasks
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.deployment.changes.compare import lost_checkpoints
 from fluvial.deployment.changes.deployed import Deployed, read_deployed
+from fluvial.deployment.journal import Journal
+from fluvial.operations.apply.executor import PlanAgain
 from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
-from fluvial.operations.apply.resize.decision import read_committed_division
 from fluvial.operations.apply.resize.growth import count_former_partitions, find_growth_time
+from fluvial.operations.apply.resize.steps import CatchUp, LiftSeals, MoveState, SwitchTasks, TakeSnapshot
+from fluvial.operations.apply.steps.finishing import CleanUp
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
@@ -39,18 +43,20 @@ class ResizePlanner:
         seal = max([deployment.seal, *(one.values.get(SEAL, 0) for one in deployed.manifests.values())])
         if seal > deployment.lifted_seal:
             effect = "let the workers continue with the former tasks"
-            if division := read_committed_division(self._settings, seal):
-                effect = f"let the workers continue with the moved state, in {_count(division.tasks)}"
+            if division := Journal(self._settings).find_division(seal):
+                effect = f"let the workers continue with the moved state, in {count_of(division.tasks, 'task')}"
             change = Change(SUBJECT, "resize", 0, ("a resize was interrupted, or is still running",), (effect,))
-            return ChangePlan((change,), replace(deployment, seal=seal), is_first_step=True)
-        losses = list(filter(None, (lost_checkpoints(topic, deployed) for topic in self._topics)))
-        has_only_grown = losses and not any(has_lost_records for _, has_lost_records in losses)
+            steps = (SwitchTasks() if division else LiftSeals(), CleanUp(), TakeSnapshot(), PlanAgain())
+            return ChangePlan((change,), replace(deployment, seal=seal), steps=steps)
+        losses = {topic: loss for topic in self._topics if (loss := lost_checkpoints(topic, deployed))}
+        has_only_grown = losses and not any(has_lost_records for _, has_lost_records in losses.values())
         if not has_only_grown or not self._can_move_after_growth():
             return None
         former_tasks = max(count_former_partitions(deployed, topic) for topic in self._topics)
         tasks = self._settings.worker.parallelism or choose_default_tasks(max(self._list_counts()), former_tasks)
-        change = _describe_resize(tuple(reason for reason, _ in losses), tasks)
-        return ChangePlan((change,), deployment, tasks=tasks, is_first_step=True)
+        change = _describe_resize(tuple(reason for reason, _ in losses.values()), tasks)
+        moving = (MoveState(tasks), SwitchTasks(), CatchUp(frozenset(losses)))
+        return ChangePlan((change,), deployment, steps=(*moving, CleanUp(), TakeSnapshot(), PlanAgain()))
 
     def extend(self, plan: ChangePlan) -> ChangePlan:
         """Return a plan that ends with the resize that ``worker.parallelism`` asks for."""
@@ -59,13 +65,16 @@ class ResizePlanner:
         counts = {division.tasks} if division.is_routed else self._list_counts()
         if tasks is None or counts <= {tasks} or self._options.restored:
             return plan
-        deployed_tasks = _count(max(counts)) if len(counts) == 1 else f"{min(counts)} to {_count(max(counts))}"
+        deployed_tasks = (
+            count_of(max(counts), "task") if len(counts) == 1 else f"{min(counts)} to {count_of(max(counts), 'task')}"
+        )
         change = _describe_resize((f"worker.parallelism is {tasks}, but they have {deployed_tasks}",), tasks)
         after_plan = replace(self._deployed, deployment=plan.deployment)
         if names := list_absent_steps(self._settings, self._catalog, after_plan):
             need = f"the declaration of {', '.join(names)}, whose state must move too; or --drop-removed"
             change = replace(change, needs=(need,))
-        return replace(plan, changes=(*plan.changes, change), tasks=tasks)
+        steps = (MoveState(tasks), SwitchTasks(), CleanUp(), TakeSnapshot()) if self._options.waits else ()
+        return replace(plan, changes=(*plan.changes, change), steps=(*plan.steps, *steps))
 
     def _list_counts(self) -> set[int]:
         return {len(log.end_offsets) for log in self._deployed.logs.values()}
@@ -116,11 +125,7 @@ def list_absent_steps(settings: Settings, catalog: Catalog, deployed: Deployed) 
 
 def _describe_resize(reasons: tuple[str, ...], tasks: int) -> Change:
     effects = (
-        f"copy their state into {_count(tasks)}, which takes as much storage again until the former files are removed",
+        f"copy their state into {count_of(tasks, 'task')}, which takes as much storage again until the former files are removed",
         "pause the views for the last changes. Their rows stay, and producers go on",
     )
     return Change(SUBJECT, "resize", 0, reasons, effects)
-
-
-def _count(tasks: int) -> str:
-    return "1 task" if tasks == 1 else f"{tasks} tasks"

@@ -8,7 +8,7 @@ from typing import Any
 
 from fluvial.base.formats.division import Division
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild, RebuildInput
-from fluvial.base.transport.publisher import Publisher
+from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.deployment.changes import ChangeError
 from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, decode_last_output
 from fluvial.settings import Settings
@@ -36,27 +36,21 @@ async def write_states(store: CheckpointStore, publisher: Publisher, states: Sta
         raise contested_error(place)
 
 
-async def install_seeds(
-    settings: Settings, deployment: DeploymentRecord, division: Division, publisher: Publisher
-) -> DeploymentRecord:
+async def install_seeds(settings: Settings, deployment: DeploymentRecord, division: Division) -> DeploymentRecord:
     """Publish the last output, and make the seeds checkpoints. Return the record with which workers continue them."""
     store = open_checkpoints_for_writing(settings)
     [last_output] = _load_all(store, [locate_seed(settings, LAST_OUTPUT, 0, deployment.seal)])
     tasks = [(topic, task) for topic in last_output[TOPICS] for task in range(division.tasks)]
     seeds = _load_all(store, [locate_seed(settings, *task, deployment.seal) for task in tasks])
-    await wait_for_deliveries(await publish_output(list(decode_last_output(last_output)), publisher))
     checkpoints = {StateId(*task, settings.worker.generation): seed for task, seed in zip(tasks, seeds, strict=True)}
-    await write_states(store, publisher, checkpoints)
+    async with open_publisher(settings.kafka) as publisher:
+        await wait_for_deliveries(await publish_output(list(decode_last_output(last_output)), publisher))
+        await write_states(store, publisher, checkpoints)
     rebuilds = _describe_rebuilds(deployment, checkpoints)
     for name in rebuilds:
         if name.startswith(TABLE_PREFIX):
             store.drop_listed_table(name.removeprefix(TABLE_PREFIX), first_partition=division.tasks)
-    return replace(
-        deployment,
-        rebuilds={**deployment.rebuilds, **rebuilds},
-        division=division,
-        lifted_seal=deployment.seal,
-    )
+    return replace(deployment.with_rebuilds(rebuilds), division=division)
 
 
 def _load_all(store: CheckpointStore, places: list[StateId]) -> list[dict[str, Any]]:

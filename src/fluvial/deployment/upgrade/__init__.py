@@ -1,0 +1,1 @@
+"""Converts what earlier releases have left in the deployment topic while it is read."""

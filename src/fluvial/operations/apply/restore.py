@@ -1,0 +1,107 @@
+"""Does the work of `fluvial storage restore`. The registry and the stores come first, because the plan reads them."""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import NoReturn
+
+from fluvial.deployment.journal import Journal, Operation, RestoreRequest
+from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
+from fluvial.operations.apply.executor import Step, execute
+from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
+from fluvial.operations.apply.planning.restoring import Restore, open_sources
+from fluvial.operations.apply.run import Dialog, converge
+from fluvial.operations.backups.former_files import use_declarations_of
+from fluvial.operations.backups.lost_registry import LostRegistry
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.opening import lease_files
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_catalog
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreDialog(Dialog):
+    """The `Dialog` of a restore.
+
+    Attributes:
+        confirm: asks a question, and raises an exception unless the user agrees.
+        leave: ends the command successfully, with a message.
+        is_script: nobody can be asked.
+        has_consent: the user has agreed in advance.
+    """
+
+    confirm: Callable[[str], None]
+    leave: Callable[[str], NoReturn]
+    is_script: bool
+    has_consent: bool
+
+
+@dataclass(frozen=True)
+class RestoreRegistry(Step[Dialog]):
+    """Gives the schemas their former ids."""
+
+    registry: LostRegistry
+
+    def run(self, dialog: Dialog) -> None:
+        self.registry.restore()
+
+
+@dataclass(frozen=True)
+class PrepareStores(Step[Dialog]):
+    """Creates what is missing on the servers and in the storage."""
+
+    restore: Restore
+
+    def run(self, dialog: Dialog) -> None:
+        for folder in self.restore.prepare():
+            dialog.say(f"The list of {folder} is written again.")
+
+
+def restore_deployment(settings: Settings, request: RestoreRequest, dialog: RestoreDialog) -> None:
+    """Recover from a loss, or return to a snapshot, for the holder of the lease. Blocking; raises like `converge`."""
+    with lease_files(settings), ExitStack() as files:
+        registry = LostRegistry(settings)
+        if registry.topics:
+            dialog.say("\n".join(registry.describe()))
+            dialog.confirm("Restore the registry?")
+            execute([RestoreRegistry(registry)], dialog)
+        backup, snapshot = open_sources(settings, request)
+        if snapshot is None:
+            catalog = load_catalog(settings)
+        else:
+            catalog = files.enter_context(use_declarations_of(settings, snapshot, dialog.say, dialog.confirm))
+        restore = Restore(settings, catalog, backup, snapshot)
+        for line in restore.describe():
+            dialog.say(line)
+        if restore.needs_setup:
+            dialog.confirm("Set up what is missing?")
+        execute([PrepareStores(restore)], dialog)
+        if options := restore.extend_options(PlanOptions(incomplete=request.incomplete)):
+            require_recorded_schemas(settings)
+            operation = Operation(request.command, replace(request, backup=str(backup or "")))
+            show_plan = partial(_show_or_leave, restore, operation, dialog)
+            converge(settings, catalog, options, operation, replace(dialog, show_plan=show_plan))
+        else:
+            restore.finish()
+            dialog.say("All tables and views are intact. Start any workers that have stopped, or reported lost files.")
+            dialog.say("To undo an edit, add --snapshot with an id from `fluvial storage snapshots`.")
+
+
+def _show_or_leave(
+    restore: Restore,
+    operation: Operation,
+    dialog: RestoreDialog,
+    settings: Settings,
+    catalog: Catalog,
+    plan: ChangePlan,
+) -> None:
+    """Show a plan. After a loss, a script may give its consent to the `fluvial apply` that follows."""
+    dialog.show_plan(settings, catalog, plan)
+    request = operation.restore
+    is_plain_restore = request and request.backup and not request.snapshot and not request.incomplete
+    has_needs = any(change.needs for change in plan.changes)
+    lacks_consent = has_needs if dialog.has_consent else bool(plan.changes) and not restore.tables
+    if dialog.is_script and is_plain_restore and lacks_consent and restore.replaces_only_lost_tables:
+        Journal(settings).begin(operation)
+        dialog.leave(f"The restore is not finished.\nNext: fluvial apply{' --incomplete' if has_needs else ''}")

@@ -1,0 +1,1 @@
+"""The steps of a change. `sequence` puts them in order."""

@@ -1,0 +1,150 @@
+"""What the steps of one plan share: the servers, the services, and the deployment record as they have changed it."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Literal
+
+from fluvial.base.cassandra import cassandra_errors, connected
+from fluvial.base.diagnostics.progress import ReportProgress, no_report
+from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.deployment import DeploymentRecord, Status, store_deployment
+from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.changes.stored_rows import KeyspaceReader
+from fluvial.deployment.journal import Journal
+from fluvial.operations.apply.engine import ApplyFacet, UnitRebuilds
+from fluvial.operations.apply.outcome import Applied
+from fluvial.operations.apply.planning.changes import ChangePlan
+from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
+from fluvial.operations.apply.views.live_changes import can_reload, list_live_former_views
+from fluvial.operations.running.preloading import WorkerPreloader
+from fluvial.operations.running.waiting import Services
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.outlines import PipelineOutline, UnitOutline
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TableStep
+
+
+@dataclass(frozen=True, slots=True)
+class Rebuilt:
+    """Some of what is being rebuilt. The ``pipelines`` are among the ``units``."""
+
+    units: list[UnitOutline]
+    pipelines: list[PipelineOutline]
+    tables: list[TableStep]
+    views: list[PlannedView]
+
+    @property
+    def names(self) -> list[str]:
+        """Their keys in the deployment record."""
+        return [one.name for kind in (self.units, self.tables, self.views) for one in kind]
+
+
+def select_rebuilt(settings: Settings, catalog: Catalog, deployment: DeploymentRecord, *statuses: Status) -> Rebuilt:
+    """Return what the settings select, and has one of some statuses."""
+    selection = settings.worker.pipelines
+    names = {name for name, rebuild in deployment.rebuilds.items() if rebuild.status in statuses}
+    units = [unit for name, unit in catalog.select_units(selection).items() if name in names]
+    pipelines = {pipeline.name: pipeline for pipeline in catalog.engine.pipelines}
+    return Rebuilt(
+        units,
+        [pipelines[unit.name] for unit in units if unit.name in pipelines],
+        [table for table in map(TableStep, catalog.select_tables(selection)) if table.name in names],
+        [view for view in catalog.select_views(selection) if view.name in names],
+    )
+
+
+def adopt_plans(catalog: Catalog, deployment: DeploymentRecord) -> Catalog:
+    """Return a catalog with the division of a record, and with the plans with which its rebuilds have begun."""
+    digests = {name: rebuild.digest for name, rebuild in deployment.rebuilds.items()}
+    return catalog.with_division(deployment.division).with_versions(digests)
+
+
+class Run:
+    """The context of the steps of a plan. Methods block.
+
+    Attributes:
+        deployment: the planned record. Steps change it, and `record` stores it.
+        can_reload: whether services can follow the next revisions without a restart.
+        restarting_members: the services that have been told to restart.
+        views_without_old_rows: those whose tables were empty when their continued rows were published.
+        preloader: it must have ended before this process does the work of the workers.
+        resources: what must last until the end of the plan.
+    """
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress = no_report
+    ) -> None:
+        self.catalog = adopt_plans(catalog, plan.deployment)
+        self.settings = with_kept_partitions(settings, self.catalog)
+        self.report = report
+        self.can_reload = can_reload(plan, self.catalog)
+        live_former_views = list_live_former_views(plan, self.catalog) if self.can_reload else ()
+        self.deployment = replace(plan.deployment, live_former_views=live_former_views)
+        self.plan = replace(plan, deployment=self.deployment)
+        self.journal = Journal(settings)
+        self.admin = admin_client(settings.kafka, {"log_level": 4})
+        self.services = Services(settings, catalog.with_division(plan.deployment.division), report)
+        self.preloader = WorkerPreloader()
+        self.applied = Applied()
+        self.restarting_members: Mapping[str, str] = {}
+        self.views_without_old_rows: set[str] = set()
+        self.resources = ExitStack()
+
+    @cached_property
+    def unit_rebuilds(self) -> UnitRebuilds:
+        """What only pipelines need."""
+        return self.catalog.load_facet(ApplyFacet).new_rebuilds(self)
+
+    def set_status(self, names: Iterable[str], status: Status) -> None:
+        """Change the instructions for some rebuilds."""
+        rebuilds = self.deployment.rebuilds
+        changed = {name: rebuilds[name].with_status(status) for name in names}
+        self.deployment = self.deployment.with_rebuilds(changed)
+
+    def record(self, revisions: int = 0) -> None:
+        """Store the deployment record."""
+        reloads = self.deployment.reloads + revisions if self.can_reload else 0
+        self.deployment = replace(self.deployment, revision=self.deployment.revision + revisions, reloads=reloads)
+        store_deployment(self.settings, self.deployment)
+
+    def announce(self) -> None:
+        """Store the record as a new revision, which services follow."""
+        self.record(revisions=1)
+
+    def announce_and_wait(self) -> None:
+        """Like `announce`, and return when the running services follow it, or have stopped to restart."""
+        members = self.services.members()
+        self.announce()
+        if self.can_reload:
+            self.services.wait_until_reloaded(members, self.deployment.revision)
+        else:
+            self.services.wait_until_gone(members)
+
+    def wait_for_sinks(self) -> None:
+        """Return when Cassandra has the present rows and alerts of the rebuilds that are not held."""
+        deployment = self.deployment
+        rebuilt = select_rebuilt(self.settings, self.catalog, deployment, "log")
+        results: list[PipelineOutline | PlannedView] = [*rebuilt.pipelines, *rebuilt.views]
+        topics = [result.result_topic for result in results if not deployment.is_held(result.name)]
+        units = [unit for unit in rebuilt.units if not deployment.is_held(unit.name)]
+        has_rules = any(deployment.rebuilds[unit.name].rules for unit in units)
+        if has_rules or any(view.declared.alert for view in rebuilt.views):
+            topics.append(self.settings.kafka.topic(ALERTS_TOPIC))
+        self.services.wait_for_sinks(topics)
+
+    @contextmanager
+    def open_rows(self, purpose: Literal["read", "write"]) -> Iterator[KeyspaceReader]:
+        """Yield a reader of Cassandra, with the consistency level of a purpose."""
+        with cassandra_errors(), connected(self.settings.cassandra, purpose) as session:
+            yield KeyspaceReader(session, self.settings.cassandra.keyspace)
+
+    def open_encoder(self, view: PlannedView) -> Encoder:
+        """Return the encoder of a view's result topic."""
+        schema = self.catalog.schema_of(view.result_topic)
+        with open_registry(self.settings.registry) as registry:
+            return Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))

@@ -1,0 +1,174 @@
+"""The steps that wait for the new rows, and remove the old ones. If no services are running, this process does their work."""
+
+import asyncio
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from fluvial.base.diagnostics import failpoints
+from fluvial.base.diagnostics.progress import ProgressUpdate
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.deployment.changes.deployed import delete_checkpoints, delete_unused_seeds
+from fluvial.deployment.changes.progress import RebuildProgress
+from fluvial.operations.apply.executor import Step
+from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts, has_alerts_topic
+from fluvial.operations.apply.resize.cleanup import delete_other_divisions
+from fluvial.operations.apply.steps.context import Rebuilt, Run
+from fluvial.operations.apply.views.alerts import hand_over_alerts, mark_replacement, read_active_alerts
+from fluvial.operations.apply.views.old_rows import delete_old_view_rows
+from fluvial.operations.apply.views.optional_rows import discard_optional_rows, repair_optional_rows
+from fluvial.operations.apply.views.own_shuffles import delete_own_shuffles
+from fluvial.operations.apply.views.saved_rows import save_tables
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing, remove_unused_files
+from fluvial.stream_apps.plan.outlines import PipelineOutline
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+
+
+@dataclass(frozen=True)
+class WaitForWorkers(Step[Run]):
+    """Returns when the rebuilds have caught up; see `Services.wait_for_workers`."""
+
+    rebuilt: Rebuilt
+    written_views: Sequence[str]
+
+    def run(self, run: Run) -> None:
+        rebuilt = self.rebuilt
+        run.preloader.close()
+        progress = RebuildProgress(run.settings, run.deployment, [*rebuilt.units, *rebuilt.tables, *rebuilt.views])
+        run.services.wait_for_workers(progress, written_views=self.written_views)
+        run.unit_rebuilds.repeat_first_replays()
+
+
+class EndFormerViews(Step[Run]):
+    """Stops the former versions of the views that have caught up."""
+
+    def run(self, run: Run) -> None:
+        if run.can_reload:
+            run.deployment = replace(run.deployment, live_former_views=())
+            run.announce_and_wait()
+        if run.catalog.shuffle_topic not in run.catalog.plans():
+            delete_checkpoints(run.settings, [run.catalog.shuffle_topic])
+
+
+@dataclass(frozen=True)
+class ReleaseRows(Step[Run]):
+    """Lets the sinks write the held rows. The corrected ones go first, so that their earlier versions never show."""
+
+    names: Sequence[str]
+    pipelines: Sequence[PipelineOutline]
+
+    def run(self, run: Run) -> None:
+        released = {name: replace(run.deployment.rebuilds[name], is_held=False) for name in self.names}
+        run.deployment = run.deployment.with_rebuilds(released)
+        if self.pipelines:
+            run.unit_rebuilds.write_corrected_rows(self.pipelines)
+        else:
+            run.can_reload = True  # whatever needed a restart has had it when the rebuild began
+        failpoints.hit("apply.after-corrected-rows")
+        run.announce()
+
+
+@dataclass(frozen=True)
+class ReplaceOldRows(Step[Run]):
+    """Deletes the rows that were not written again, of some views and of the rebuilt pipelines. Active alerts go on."""
+
+    views: Sequence[PlannedView]
+
+    def run(self, run: Run) -> None:
+        kafka = run.settings.kafka
+        alert_views = [view for view in self.views if view.declared.alert]
+        plans = {view.name: run.catalog.plans(view.name)[view.shuffle_topic] for view in alert_views}
+        for name, plan in plans.items():
+            asyncio.run(mark_replacement(kafka, plan, name, run.deployment.generation(name)))
+        run.wait_for_sinks()
+        run.unit_rebuilds.finish()
+        for view in (view for view in self.views if view.name not in run.views_without_old_rows):
+            report = partial(_report_deleted, run, view.name)
+            with run.open_rows("read") as rows:
+                deletion = delete_old_view_rows(kafka, view, run.deployment, rows, run.open_encoder(view), report)
+                run.applied.deleted_rows[view.name] = asyncio.run(deletion)
+        for name, plan in plans.items():
+            with run.open_rows("read") as rows:
+                alerts = read_active_alerts(rows, name)
+            asyncio.run(hand_over_alerts(kafka, plan, name, run.deployment.generation(name), alerts))
+        if alert_views:
+            run.services.wait_for_workers(RebuildProgress(run.settings, run.deployment, alert_views))
+        run.wait_for_sinks()
+
+
+def _report_deleted(run: Run, view: str, deleted: int) -> None:
+    run.report(ProgressUpdate("old rows", f"{view}: deleting {deleted:,}"))
+
+
+@dataclass(frozen=True)
+class SaveRows(Step[Run]):
+    """Brings the saved rows of views whose events expire up to date."""
+
+    views: Sequence[PlannedView]
+    rebuilt_names: Sequence[str]
+
+    def run(self, run: Run) -> None:
+        save_tables(run.settings, self.views, self.rebuilt_names, run.report)
+
+
+@dataclass(frozen=True)
+class RecordCompletion(Step[Run]):
+    """Ends the rebuilds."""
+
+    rebuilt: Rebuilt
+
+    def run(self, run: Run) -> None:
+        discard_optional_rows(run.settings, [view.name for view in self.rebuilt.views])
+        run.set_status(self.rebuilt.names, "done")
+        run.record()
+
+
+@dataclass(frozen=True)
+class CheckSavedRows(Step[Run]):
+    """Repairs the saved rows of views that only have them to be read quickly."""
+
+    views: Sequence[PlannedView]
+
+    def run(self, run: Run) -> None:
+        repair_optional_rows(run.settings, self.views, run.report)
+
+
+@dataclass(frozen=True)
+class ResolveRemovedAlerts(Step[Run]):
+    """Resolves the alerts of removed rules. It looks again, because rules may have fired between the plan and their end."""
+
+    actions: Collection[str]
+    has_notes: bool
+
+    def run(self, run: Run) -> None:
+        if "resolve" not in self.actions and not has_alerts_topic(run.settings):
+            return
+        if self.has_notes or "remove" in self.actions:
+            run.services.wait_until_gone(run.restarting_members)
+        if "resolve" in self.actions and self.has_notes and run.catalog.engine.pipelines:
+            # Workers drop the state of a rule. If it were declared again before that, it would not fire again.
+            run.services.correct_alerts()
+        with run.open_rows("write") as rows:
+            RemovedAlerts(run.settings, run.catalog, run.deployment, rows).resolve()
+
+
+class CleanUp(Step[Run]):
+    """Deletes unused seeds, topics and lists. Each run does so, in case another was interrupted."""
+
+    def run(self, run: Run) -> None:
+        settings = run.settings
+        if run.catalog.tables:
+            delete_other_divisions(settings, run.catalog)
+        delete_unused_seeds(settings, read_deployment(settings))
+        delete_own_shuffles(settings, run.catalog, run.deployment)
+        for name in filter(run.deployment.is_removed, run.deployment.rebuilds):
+            if name.startswith(TABLE_PREFIX):
+                open_checkpoints_for_writing(settings).drop_listed_table(name.removeprefix(TABLE_PREFIX))
+
+
+class DeleteUnusedFiles(Step[Run]):
+    """Deletes the files of what is dropped, without waiting for the workers to do so."""
+
+    def run(self, run: Run) -> None:
+        asyncio.run(remove_unused_files(run.settings))

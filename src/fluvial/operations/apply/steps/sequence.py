@@ -1,0 +1,147 @@
+"""Derives the steps of a plan. Those of a resize follow them; see `resize.planning`."""
+
+from collections.abc import Iterator, Sequence
+
+from fluvial.base.transport.deployment import Status
+from fluvial.deployment.snapshots.records import read_declaration_files
+from fluvial.operations.apply.executor import Step
+from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
+from fluvial.operations.apply.steps import altering, finishing, starting
+from fluvial.operations.apply.steps.context import Rebuilt, Run, adopt_plans, select_rebuilt
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.outlines import PipelineOutline
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+
+Steps = Iterator[Step[Run]]
+
+
+def list_steps(settings: Settings, catalog: Catalog, plan: ChangePlan, options: PlanOptions) -> tuple[Step[Run], ...]:
+    """Return the steps in their order. It reads the files of the declarations, and contacts no server."""
+    sequence = _Sequence(settings, adopt_plans(catalog, plan.deployment), plan, options)
+    return (*sequence.start(), *(sequence.finish() if options.waits else ()))
+
+
+class _Sequence:
+    def __init__(self, settings: Settings, catalog: Catalog, plan: ChangePlan, options: PlanOptions) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._plan = plan
+        self._options = options
+        self._deployment = plan.deployment
+        removed_names = [change.name for change in plan.changes if change.action == "remove"]
+        self._removes_tables = any(name.startswith(TABLE_PREFIX) for name in removed_names)
+        self._new_copies = [(one.topic, one.new_copy) for one in plan.copies if one.new_copy is not None]
+
+    def start(self) -> Steps:
+        """Yield the steps after which the services can do the rest of the work."""
+        plan = self._plan
+        paused = self._select("paused")
+        waiting = self._select("paused", "archive")
+        yield from self._store_rows()
+        removes_anything = plan.dropped_tables or plan.lost_topics or self._removes_tables
+        if pauses := bool(paused.names or removes_anything or plan.tables_to_validate):
+            yield from self._alter(paused)
+        else:
+            yield altering.CreateWhatIsMissing((), (), plan.undone_tables, ())
+        inputs = (part for name in waiting.names for part in self._deployment.rebuilds[name].by_topic())
+        if archived_topics := sorted({part.topic for part in inputs if part.archive}):
+            yield starting.ReadArchives(archived_topics)
+        if plan.continuations:
+            yield starting.PublishContinuedRows()
+        has_news = plan.notes or any(change.is_edit or change.action == "skip" for change in plan.changes)
+        if pauses or waiting.names or has_news or self._deployment.is_altering:
+            yield starting.InstructServices(waiting.names)
+        if inexact_refills := [refill for refill in plan.refills if not refill.is_exact]:
+            yield starting.ConfirmRefills(inexact_refills)
+        if self._settings.storage.url and (plan.recipes or plan.refills):
+            yield starting.NoteLastErasure()
+        if self._options.survey is not None:
+            yield starting.ContinueBackups(self._options.survey)
+        unchanged_views = () if self._options.restored else plan.unchanged
+        yield starting.RecordDeclarations(read_declaration_files(self._settings), unchanged_views)
+
+    def finish(self) -> Steps:
+        """Yield the steps that ``--no-wait`` leaves to the next run."""
+        plan = self._plan
+        rebuilt = self._select("paused", "archive", "log")
+        if rebuilt.names:
+            yield from self._replace_rows(rebuilt)
+        if saved_views := [view for view in self._catalog.views if view.name in plan.saved_views]:
+            yield finishing.SaveRows(saved_views, rebuilt.names)
+        if rebuilt.names:
+            yield finishing.RecordCompletion(rebuilt)
+        views = self._catalog.select_views(self._settings.worker.pipelines)
+        if other_views := [view for view in views if view.name not in plan.saved_views]:
+            yield finishing.CheckSavedRows(other_views)
+        if plan.changes or plan.notes:
+            yield finishing.ResolveRemovedAlerts({change.action for change in plan.changes}, bool(plan.notes))
+        yield finishing.CleanUp()
+        if self._removes_tables or (plan.dropped_topics and self._settings.storage.url):
+            yield finishing.DeleteUnusedFiles()
+
+    def _select(self, *statuses: Status) -> Rebuilt:
+        return select_rebuilt(self._settings, self._catalog, self._deployment, *statuses)
+
+    def _store_rows(self) -> Steps:
+        plan = self._plan
+        if plan.refills:
+            yield starting.RefillTables(plan.refills)
+        if restored_tables := [recipe.step.table for recipe in plan.recipes if recipe.restored]:
+            yield starting.ResetRetentions({table.name: table.retention_ms for table in restored_tables})
+        if plan.recipes:
+            yield starting.StoreSeeds()
+        if kept_copies := [change for change in plan.copies if change.new_copy is None]:
+            from fluvial.operations.apply.steps.copies import KeepCopy  # loads all formats
+
+            yield from map(KeepCopy, kept_copies)
+
+    def _alter(self, paused: Rebuilt) -> Steps:
+        plan = self._plan
+        results: list[PipelineOutline | PlannedView] = [*paused.pipelines, *paused.views]
+        names = [result.name for result in results]
+        rewritten_topics = [unit.name for unit in paused.units if unit.name not in self._catalog.results]
+        rewritten_topics += [topic for pipeline in paused.pipelines for topic in pipeline.copy_topics]
+        rewritten_topics += [
+            view.shuffle_topic for view in paused.views if view.original.shuffle_topic in view.topics.values()
+        ]
+        suspensions, deletions, fillings = self._list_copy_steps()
+        yield starting.PauseServices()
+        yield from suspensions
+        yield from map(altering.ValidateRows, plan.tables_to_validate)
+        yield altering.DiscardFormerState(rewritten_topics, plan.lost_topics, plan.dropped_topics, plan.dropped_tables)
+        yield from deletions
+        # This precedes the alterations, because CQL files may alter the tables too.
+        replaced_topics = [*rewritten_topics, *(result.result_topic for result in results)]
+        yield altering.CreateWhatIsMissing(replaced_topics, names, plan.undone_tables, plan.unchanged)
+        for view in (view for view in paused.views if view.name in plan.restored_rows):
+            yield altering.PublishFrozenRows(view, plan.restored_rows[view.name])
+        held_names = self._list_held(paused.views)
+        if (altered_names := [name for name in names if name not in held_names]) or plan.dropped_tables:
+            yield altering.AlterTables(altered_names, plan.dropped_tables)
+        yield from fillings
+        yield altering.RecordAlterations([unit.name for unit in paused.units])
+
+    def _list_copy_steps(self) -> list[list[Step[Run]]]:
+        if not self._new_copies:
+            return [[], [], []]
+        from fluvial.operations.apply.steps.copies import DeleteCopy, FillCopy, SuspendCopiers  # loads all formats
+
+        return [[kind(*copy) for copy in self._new_copies] for kind in (SuspendCopiers, DeleteCopy, FillCopy)]
+
+    def _replace_rows(self, rebuilt: Rebuilt) -> Steps:
+        # Pipelines read their own rows, so they need their sink at the same time. After a loss, all tables need marks.
+        needs_all_tables = self._catalog.engine.pipelines or rebuilt.tables or self._plan.refills
+        yield finishing.WaitForWorkers(rebuilt, [] if needs_all_tables else [view.name for view in rebuilt.views])
+        if held_views := self._list_held(rebuilt.views):
+            yield finishing.EndFormerViews()
+            yield altering.AlterTables(held_views)
+        if held_names := list(filter(self._deployment.is_held, rebuilt.names)):
+            pipelines = [pipeline for pipeline in self._catalog.engine.pipelines if pipeline.name in held_names]
+            yield finishing.ReleaseRows(held_names, pipelines)
+        yield finishing.ReplaceOldRows(rebuilt.views)
+
+    def _list_held(self, views: Sequence[PlannedView]) -> list[str]:
+        """Return the views whose tables keep their former rows and columns until the new rows are complete."""
+        return [view.name for view in views if self._deployment.is_held(view.name)]
