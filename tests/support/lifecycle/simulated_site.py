@@ -1,6 +1,7 @@
 """The site of the lifecycle test in the simulation. Services run all the time, and commands get their arguments as typed."""
 
 import asyncio
+import socket
 import traceback
 from collections import ChainMap, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -109,6 +110,7 @@ class SimulatedSite(CommandLineDeployment):
         with (
             mock.patch.multiple(simulation, WORKERS=service_count, SINKS=service_count),
             mock.patch.object(asyncio, "Runner", BlockingRunner),
+            mock.patch.object(socket, "create_connection", side_effect=LifecycleError("a real server was contacted")),
             mock.patch.object(cache_tasks, "gc"),  # it would collect the garbage of all simulated processes
         ):
             super().run()
