@@ -20,7 +20,14 @@ FIXED_SEEDS = (1,)
 SEED_COST = 1_000
 # In the notation of `support.lifecycle.steps`. Each begins after an expiry and a backup.
 GIVEN_STEPS = [
+    "routed redrive:early",
     *mark_as_trials(
+        "edit_table:check undo redrive",
+        "redrive!1 undo undo redrive",
+        "routed edit_table:check undo redrive:early rebuild:orders",
+        "files erase delete_events resize_up lose:storage",
+        "files routed identity delete_events rebuild:orders rename:table lose:storage",
+        "files routed delete_events undo erase resize_down lose:storage",
         "delete_events undo add_partitions resize_down",
         "lose:storage lose:kafka+registry+cassandra+storage",
     ),

@@ -14,6 +14,7 @@ from fluvial.deployment.snapshots.keeper import open_keeper
 from fluvial.errors import FluvialError
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.stream_apps.views.routing.positions import set_router_start
+from fluvial.stream_apps.views.storage import segments
 from support.deletions import select_events
 from support.expiring import START_MS
 from support.seeds import choose_for_ci, mark_as_trials
@@ -228,6 +229,67 @@ class ConcurrentDeletion(RoutedRecovery):
 @pytest.mark.parametrize("step", ["delete_during_snapshot", "delete_during_rebuild"])
 def test_concurrent_deletion_has_its_whole_effect(step, seed):
     require_equal_views(ConcurrentDeletion(seed, [(step,)]))
+
+
+class LaterDeletion(Recovery):
+    """The marks of a DELETE are gone when the table needs them. One of its orders has been sent again."""
+
+    async def operate(self):
+        self._patch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)  # or the checkpoints would have all rows
+        await super().operate()
+
+    async def _delete_and_send_again(self):
+        await self._send_orders(3, customers=["emil"])
+        await self._run(
+            lambda: EventDeletion(self.settings, self.catalog, "orders").run(
+                lambda tables, _: select_events(tables, "customer = 'emil'")
+            )
+        )
+        repeated_order = self._orders[-1]
+        self._orders = [*(order for order in self._orders if order["customer"] != "emil"), repeated_order]
+        await self._send([self._encode("orders", repeated_order)])
+
+    async def restore_after_resize(self):
+        async with self._traffic:
+            await self._wait_until_none(lambda: [] if self.faults_ended else ["faults may repeat the command"])
+            await self._send_orders(2, customers=["emil"])
+            await self._require_stored_views()
+            await self._run(partial(storage.backup, BACKUP))
+            await self._delete_and_send_again()
+            self.settings = configured(self.settings, worker={"parallelism": 2})
+            await self._run(partial(change.apply, yes=True))
+            await self._send_orders(3)
+            await self._require_stored_views()
+            await self._stop_services()
+            self._empty(["storage"])
+        output = await self._restore(BACKUP)
+        await self._start_services()
+        assert "Table orders gets" in output
+        assert "LOSES" not in output
+
+
+class RoutedLaterDeletion(LaterDeletion):
+    parallelism = 3
+
+    async def lose_task_topic(self):
+        async with self._traffic:
+            await self._stop_services()
+            await self._delete_and_send_again()
+            self.brokers.delete(self.division.name_task_topic("orders"))
+            output = await self._run(partial(change.apply, yes=True))
+            await self._start_services()
+        assert "LOSES" not in output
+
+
+@pytest.mark.parametrize(
+    ("kind", "step"),
+    [
+        (RoutedLaterDeletion, "lose_task_topic"),
+        *mark_as_trials((LaterDeletion, "restore_after_resize"), (RoutedLaterDeletion, "restore_after_resize")),
+    ],
+)
+def test_deletion_is_repeated_at_its_place(kind, step, seed):
+    require_equal_views(kind(seed, [(step,)], fault_seconds=1))
 
 
 class UnerasedRecovery(Recovery):

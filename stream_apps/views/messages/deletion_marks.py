@@ -2,6 +2,8 @@
 
 Events are named by their offsets, which no edit changes. Renumbered events have none, and their numbers differ from one rebuild
 to the next. They are named by hashes of their values instead, in every partition, because their records may be in any.
+
+A lasting mark names events by their values too. It is in the own topic of the table, for a rebuild that lacks the other marks.
 """
 
 import json
@@ -30,6 +32,8 @@ log = logging.getLogger(__name__)
 # The first has a `DeletionMark` as a JSON object, but for its events. The second has these, as little-endian int64.
 DELETION_HEADER = "fluvial-delete"
 EVENTS_HEADER = "fluvial-delete-events"
+# In the place of the first, in a lasting mark.
+LASTING_HEADER = "fluvial-delete-lasting"
 DELETION_FORMAT = b"3"
 
 
@@ -54,10 +58,10 @@ class DeletionMark:
     first_position: int
     last_position: int
 
-    def as_record(self, plan: TopicPlan, partition: int) -> ProducerRecord:
+    def as_record(self, plan: TopicPlan, partition: int, header: str = DELETION_HEADER) -> ProducerRecord:
         """Return the record for its partition."""
         fields = {name: value for name, value in vars(self).items() if name != "events"}
-        mark = mark_record(plan, partition, DELETION_HEADER, json.dumps(fields).encode())
+        mark = mark_record(plan, partition, header, json.dumps(fields).encode())
         headers = ((EVENTS_HEADER, self.events.astype("<i8").tobytes()), (FORMAT_HEADER, DELETION_FORMAT))
         return ProducerRecord(mark.key, None, (*mark.headers, *headers), partition)
 
@@ -96,9 +100,9 @@ def describe_time(table: SqlTable) -> dict[str, str]:
     return {table.time: describe_types(table)[table.time]} if table.time else {}
 
 
-def read_deletion_marks(records: RecordColumns) -> dict[int, DeletionMark]:
+def read_deletion_marks(records: RecordColumns, header: str = DELETION_HEADER) -> dict[int, DeletionMark]:
     """Return the deletion marks among some records, by their offsets."""
-    headers = header_values(records, DELETION_HEADER)
+    headers = header_values(records, header)
     if headers is None:
         return {}
     marks = {}

@@ -185,8 +185,11 @@ def undo(life: Lifecycle, operator: Operator, variant: str) -> None:
         life.backup = None
 
 
-def redrive(life: Lifecycle, operator: Operator, _: str) -> None:
+def redrive(life: Lifecycle, operator: Operator, variant: str) -> None:
+    """After an early redrive, the log has two refused records of each order when the check goes."""
     if life.model.declarations.cents_limit is not None:
+        if variant == "early":
+            Operator(life.site, life.producer.send_traffic).run("dead-letters redrive orders --unchecked")
         _apply(
             life, Operator(life.site, life.producer.send_traffic), replace(life.model.declarations, cents_limit=None)
         )
@@ -312,7 +315,7 @@ VARIANTS: dict[Operation, tuple[str, ...]] = {
     erase: ("",),
     backup: ("",),
     undo: ("last", "first"),
-    redrive: ("",),
+    redrive: ("late", "early"),
     outage: ("crash", "stop"),
     lose: ("storage", *(lost for lost in LOSSES if lost != "storage")),
 }

@@ -35,6 +35,7 @@ from fluvial.stream_apps.checkpoints.table_lists import ListedTable, read_list
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog, plan_declarations, reload_sql_files
 from fluvial.stream_apps.views.scheduling import cache_tasks, expiry_pacing
+from fluvial.stream_apps.views.storage import segments
 from fluvial.testing import simulation
 from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.kafka import NetworkConditions, PartitionLog
@@ -116,6 +117,8 @@ class SimulatedSite(CommandLineDeployment):
             super().run()
 
     async def operate(self) -> None:
+        if "files" in self._sequence_run.sequence.traits:
+            self._patch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
         await self.run_with_lease("init", self._finish_init)
         try:
             await blocking.run_blocking(partial(self._sequence_run.take_steps, self))

@@ -17,6 +17,7 @@ from support.lifecycle.sites import Kill
 TRAITS = {
     "routed": "the deployment begins with task topics",
     "identity": "the table of events has one",
+    "files": "even few rows are in files. Otherwise, the checkpoints have them, and they outlast the storage",
     "faults": "there are several workers and sinks, and the simulation's random faults",
 }
 _STEP = re.compile(

@@ -83,13 +83,33 @@ class MarkedViews:
 
 
 @dataclass(frozen=True, slots=True)
+class DeletionPlace:
+    """Where a ``DELETE`` is in the own topic of its table.
+
+    Attributes:
+        mark_offsets: the first offset and the end of its lasting marks, in partition 0.
+        seen_offsets: it has chosen among the records before these.
+        done_offsets: the records from these on have reached the tasks after its marks.
+    """
+
+    topic_id: str
+    mark_offsets: Sequence[int]
+    seen_offsets: Sequence[int]
+    done_offsets: Sequence[int]
+
+
+@dataclass(frozen=True, slots=True)
 class AnnouncedDeletion:
-    """A ``DELETE`` of so many events. Its marks have the id ``statement``, and were written after ``time_ms``."""
+    """A ``DELETE`` of so many events. Its marks have the id ``statement``, and were written after ``time_ms``.
+
+    Without a ``place``, it has no lasting marks.
+    """
 
     statement: str
     table: str
     events: int
     time_ms: int
+    place: DeletionPlace | None = None
 
 
 def erased_rows(rows: EventColumns, windows: Sequence[ErasedWindows]) -> Mask:
@@ -300,7 +320,10 @@ def announce_deletions(kafka: KafkaSettings, topic: str, deletion: AnnouncedDele
     Raises:
         TransportError: Kafka does not accept it.
     """
-    entry = {FORMAT_FIELD: _DELETIONS_FORMAT, "topic": topic, "has_deletions": True, "deletion": asdict(deletion)}
+    fields = asdict(deletion)
+    # Some readers refuse further fields in "deletion".
+    entry = {FORMAT_FIELD: _DELETIONS_FORMAT, "topic": topic, "has_deletions": True, "place": fields.pop("place")}
+    entry["deletion"] = fields
     _write_entries(kafka, {f"{topic}|deletions|{deletion.statement}": entry})
 
 
@@ -311,7 +334,11 @@ def read_deletions(kafka: KafkaSettings) -> list[AnnouncedDeletion]:
         TransportError: Kafka does not answer.
     """
     entries = dict(erased_list(kafka).read_all()).values()
-    return [AnnouncedDeletion(**entry["deletion"]) for entry in entries if "deletion" in entry]
+    return [
+        AnnouncedDeletion(**entry["deletion"], place=DeletionPlace(**entry["place"]) if entry.get("place") else None)
+        for entry in entries
+        if "deletion" in entry
+    ]
 
 
 def _entry(topic: str, partition: int, generation: int, offsets: I64) -> dict[str, Any]:

@@ -21,7 +21,10 @@ from typing import Self
 
 from confluent_kafka import KafkaError, KafkaException
 
+from fluvial.base.transport.admin import kafka_errors
+from fluvial.base.transport.connection import librdkafka_producer_config
 from fluvial.base.transport.deliveries import DeliveryChunk
+from fluvial.base.transport.drivers import open_producer
 from fluvial.base.transport.outgoing import OutgoingRecords, ProducerRecord
 from fluvial.base.transport.producer import CLOSED, POLL_SECONDS, ProducerOptions, ProducerStoppedError, ProducerThread
 from fluvial.base.transport.publisher import LINGER_MS, TIMEOUT_SECONDS, Publisher
@@ -40,6 +43,14 @@ _FENCED_CODES = frozenset({KafkaError._FENCED, KafkaError.INVALID_PRODUCER_EPOCH
 _REJECTED_CODES = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_TIMESTAMP, KafkaError.INVALID_RECORD})
 # These only follow another error of the transaction, which has the reason.
 _CONSEQUENCES = frozenset({KafkaError._STATE, KafkaError._FATAL, KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT})
+
+
+def fence_publishers(kafka: KafkaSettings, transactional_id: str) -> None:
+    """Do what entering a `TransactionalPublisher` does to earlier ones. Blocking; raises `TransportError`."""
+    options = {"transactional.id": transactional_id, "log_level": 2}
+    with kafka_errors(f"end the transactions of {transactional_id}"):
+        producer = open_producer(kafka, librdkafka_producer_config(kafka) | options)
+        producer.init_transactions(kafka.request_timeout_seconds)
 
 
 class TransactionalProducerThread(ProducerThread):

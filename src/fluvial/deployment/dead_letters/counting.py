@@ -22,8 +22,11 @@ MAX_LETTERS = 500_000
 _NUMBERS = ("partition", "offset", "timestamp")
 _TEXTS = ("topic", "error_type", "error_message")
 # The columns of a summary. ``_RESOLUTION`` is the hash of a `resolution_key`, and ``_IDENTITY`` that of what repetitions have in
-# common.
+# common. A resolution has ``_IS_OPEN`` in its place.
 _OFFSET, _RESOLUTION, _IDENTITY = range(3)
+_IS_OPEN = _IDENTITY
+# How `resolution_value` begins for a letter that is open again. Parsing each value would take too long.
+_OPEN_PREFIX = b'{"state": "open"'
 _NO_RECORDS = np.zeros((0, 3), np.int64)
 
 
@@ -61,7 +64,9 @@ class OpenLetterCounter:
             offsets = summary[:, _OFFSET]
             is_present = (offsets >= firsts.get(place, 0)) & ~np.isin(offsets, erased.get(place, ()))
             self._summaries[place] = summary[is_present]
-        resolutions = self._collect(self._resolutions_topic)[:, _RESOLUTION]
+        newest_first = self._collect(self._resolutions_topic)[::-1]
+        hashes, rows = np.unique(newest_first[:, _RESOLUTION], return_index=True)
+        resolutions = hashes[newest_first[rows, _IS_OPEN] == 0]
         counts = {}
         for queue in filled_queues:
             letters = self._collect(queue)
@@ -93,7 +98,8 @@ class OpenLetterCounter:
 
 def _summarize_resolutions(records: RecordColumns) -> I64:
     hashes = np.fromiter(map(hash, records.key.tolist()), np.int64, len(records))
-    return np.column_stack([records.offset, hashes, hashes])[records.value.length > 0]
+    is_open = np.array([(value or b"").startswith(_OPEN_PREFIX) for value in records.value.tolist()], np.int64)
+    return np.column_stack([records.offset, hashes, is_open])[records.value.length > 0]
 
 
 def _create_letter_summarizer(schemas: SchemaSource) -> Callable[[RecordColumns], I64]:

@@ -147,6 +147,8 @@ def dead_letter_details(
     for letter, times in found.values():
         schema, decoded = _decode_json(letter) or decode_payload(letter.payload, dict(letter.headers), registry)
         resolution = resolutions.get(letter.record)
+        if resolution is not None and resolution.state == "open":
+            resolution = None
         now, passes = _verdict(letter, check)
         out.append(
             DeadLetterDetails(letter, state_of(letter, resolutions), resolution, times, schema, decoded, now, passes)

@@ -1,12 +1,12 @@
 """Dead letters: their records, states, filters and summaries, and reading them from Kafka.
 
-A `Resolution` records that one was redriven or discarded.
+A `Resolution` records that one was redriven or discarded, or that a rebuilt table has taken its record in.
 """
 
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from fluvial.base.formats.avro.schema import DatumReader, load_schema
@@ -27,6 +27,8 @@ from fluvial.stream_apps.plan.graph import DEAD_LETTER
 
 SUFFIX = ".dead-letter"
 BATCH_BYTES = 4 << 20
+# They fit into the queue of a producer.
+RESOLUTIONS_PER_WRITE = 50_000
 REPORT_ERRORS = (EXPRESSION_ERROR, ROW_TOO_LARGE)
 TOO_LARGE_TO_KEEP = "the payload was too large for the dead-letter topic"
 # Headers of every record that was sent again. They remain on it if it fails again.
@@ -126,12 +128,22 @@ class StoredDeadLetter:
 
 @dataclass(frozen=True, slots=True)
 class Resolution:
-    """How a dead letter was handled: when (epoch ms), why (discarded), and how often so far (redriven)."""
+    """How a dead letter was handled: when (epoch ms), why (discarded), and how often so far (redriven).
 
-    state: Literal["redriven", "discarded"]
+    ``changed_in`` has the generations of its table that have taken the record in and lost it again, by turns. It counts as
+    discarded while the table has it, and is open otherwise.
+    """
+
+    state: Literal["redriven", "discarded", "open"]
     at: int
     reason: str = ""
     times: int = 0
+    changed_in: tuple[int, ...] = ()
+
+    @property
+    def is_from_rebuilds(self) -> bool:
+        """Whether no operator has handled the letter."""
+        return self.state == "open" or bool(self.changed_in)
 
 
 Resolutions = Mapping[RecordId, Resolution]
@@ -140,7 +152,7 @@ Resolutions = Mapping[RecordId, Resolution]
 def state_of(letter: StoredDeadLetter, resolutions: Resolutions) -> State:
     """Return the state of a dead letter."""
     resolution = resolutions.get(letter.record)
-    if resolution is not None:
+    if resolution is not None and resolution.state != "open":
         return resolution.state
     return "failed again" if letter.attempts else "open"
 
@@ -323,6 +335,9 @@ class DeadLetterLog:
         self._kafka = kafka
         self._admin = KafkaAdmin.connect(kafka)
         self._reader = DatumReader(load_schema(DEAD_LETTER), registry.by_id)
+        self._handled = ControlTopic[Any](
+            kafka, kafka.topic(HANDLED_DEAD_LETTERS_TOPIC), resolution_value, parse_resolution
+        )
         self.unreadable = 0
         self.first_unreadable = ""
 
@@ -397,15 +412,23 @@ class DeadLetterLog:
             TransportError: Kafka does not answer.
         """
         names = set(topics)
-        handled = ControlTopic[Any](
-            self._kafka, self._kafka.topic(HANDLED_DEAD_LETTERS_TOPIC), resolution_value, parse_resolution
-        )
-        resolutions = ((record_of_key(key.encode()), resolution) for key, resolution in handled.read_all())
+        resolutions = ((record_of_key(key.encode()), resolution) for key, resolution in self._handled.read_all())
         return {
             record: resolution
             for record, resolution in resolutions
             if record and resolution and remove_division_number(record.topic) in names
         }
+
+    def store_resolutions(self, resolutions: Resolutions) -> None:
+        """Store some, while no redrive can run.
+
+        Raises:
+            TransportError: Kafka does not accept them.
+        """
+        records = sorted(resolutions)
+        for first in range(0, len(records), RESOLUTIONS_PER_WRITE):
+            part = records[first : first + RESOLUTIONS_PER_WRITE]
+            self._handled.write({resolution_key(record).decode(): resolutions[record] for record in part})
 
     def _parse_letter(self, record: PlainRecord, location: str) -> StoredDeadLetter | None:
         if record.value is None:
@@ -432,16 +455,16 @@ def parse_resolution(value: bytes | None) -> Resolution | None:
     """Parse the value of a resolution's record; return None if it is invalid."""
     try:
         m = DEAD_LETTER_RESOLUTION.parse(value or b"", HANDLED_DEAD_LETTERS_TOPIC)
-        return Resolution(m["state"], int(m["at"]), str(m.get("reason", "")), int(m.get("times", 0)))
+        resolution = Resolution(m["state"], int(m["at"]), str(m.get("reason", "")), int(m.get("times", 0)))
+        return replace(resolution, changed_in=tuple(m.get("changed_in", ())))
     except (ValueError, KeyError, TypeError):
         return None
 
 
 def resolution_value(resolution: Resolution) -> bytes:
     """Encode a resolution as the value of its record."""
-    return json.dumps(
-        {"state": resolution.state, "at": resolution.at, "reason": resolution.reason, "times": resolution.times}
-    ).encode()
+    fields = {"state": resolution.state, "at": resolution.at, "reason": resolution.reason, "times": resolution.times}
+    return json.dumps(fields | ({"changed_in": resolution.changed_in} if resolution.changed_in else {})).encode()
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.messages import Offsets
 from fluvial.base.transport.publisher import ProducerRecord
-from fluvial.base.transport.transactions import TransactionalPublisher
+from fluvial.base.transport.transactions import TransactionalPublisher, fence_publishers
 from fluvial.deployment.dead_letters.external import ExternalLetters
 from fluvial.deployment.dead_letters.letters import (
     PROVENANCE,
@@ -35,6 +35,7 @@ from fluvial.deployment.dead_letters.letters import (
     resolution_value,
     state_of,
 )
+from fluvial.deployment.dead_letters.rereading import read_rereadings
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.errors import PublishError
 from fluvial.settings import KafkaSettings
@@ -147,6 +148,11 @@ def sendable(
             yield good
 
 
+def end_running_redrive(kafka: KafkaSettings) -> None:
+    """Return when the present redrive or discard, if any, can commit nothing more. Blocking; raises `TransportError`."""
+    fence_publishers(kafka, kafka.id(TRANSACTIONAL_ID))
+
+
 class DeadLetterHandler:
     """Sends and marks dead letters, with one transaction per call. Blocking; use it as a context manager."""
 
@@ -158,7 +164,9 @@ class DeadLetterHandler:
         now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     ) -> None:
         """``external`` is needed to redrive the records of external topics."""
+        self._kafka = kafka
         self._external = external
+        self._reread_topics: set[str] = set()
         self._resolutions_topic = kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
         self._now_ms = now_ms
         self._facts = TopicConfigs(kafka)
@@ -177,6 +185,8 @@ class DeadLetterHandler:
             raise DeadLetterError(f"topic {self._resolutions_topic} does not exist", hint="run `fluvial init`")
         try:
             self._run("begin", self._publisher.__aenter__())
+            # A rebuild that begins after this fences the publisher.
+            self._reread_topics = {rereading.topic for rereading in read_rereadings(self._kafka)}
         except BaseException:
             self._runner.close()
             raise
@@ -190,8 +200,13 @@ class DeadLetterHandler:
         """Send letters of one topic and mark them; return the records that Kafka rejected, with the reasons.
 
         Raises:
-            DeadLetterError: Kafka does not answer, or another redrive has started; this call sent nothing.
+            DeadLetterError: Kafka does not answer, or another redrive or a rebuild has started; this call sent nothing.
         """
+        if (topic := letters[0].record.topic) in self._reread_topics:
+            raise DeadLetterError(
+                f"the table of {topic} is being rebuilt, and may take these records in by itself",
+                hint="repeat this command when `fluvial apply` has finished. If that was interrupted, run it again first",
+            )
         is_external = self._external is not None and letters[0].record.topic in self._external
         build_records = self._convert if is_external else self._restore
         refused = self._commit(record for letter in letters for record in build_records(letter))
@@ -276,8 +291,8 @@ class DeadLetterHandler:
         except PublishError as e:
             if self._publisher.is_fenced:
                 raise DeadLetterError(
-                    "another redrive or discard has replaced this one, or Kafka was unreachable for more than "
-                    f"{TRANSACTION_SECONDS:.0f} s",
+                    "another redrive or discard has replaced this one, a rebuild has ended it, or Kafka was "
+                    f"unreachable for more than {TRANSACTION_SECONDS:.0f} s",
                     hint="sent records are marked; run it again after the other command, or when Kafka answers",
                 ) from None
             raise DeadLetterError(

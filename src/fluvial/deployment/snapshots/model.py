@@ -145,6 +145,7 @@ class RestoredTable:
         rebuild: for an undo, the table's last rebuild as of the snapshot. Later edits and expiry marks then have no effect.
         is_log_truncated: Kafka was set back since, even if the log has grown past these rows again.
         undone_deletions: for an undo, those since the snapshot. ``rebuild`` has their statements.
+        is_before_erasure: they may have an id that was erased since.
     """
 
     origin: str
@@ -153,6 +154,7 @@ class RestoredTable:
     rebuild: Rebuild | None = None
     is_log_truncated: bool = False
     undone_deletions: Sequence[AnnouncedDeletion] = ()
+    is_before_erasure: bool = False
 
 
 def list_stored_files(component: Mapping[str, Any]) -> list[StoredFile]:

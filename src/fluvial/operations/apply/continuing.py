@@ -7,6 +7,7 @@ the next one begins again with a further generation.
 import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 
 import numpy as np
 
@@ -22,6 +23,7 @@ from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.changes.views.table_rows import continue_partition
+from fluvial.operations.apply.loading.erasures import RepeatedErasures
 from fluvial.operations.apply.loading.loader import select_plans
 from fluvial.operations.apply.moving.later_tables import follow_tables
 from fluvial.operations.apply.moving.restarting import copy_views, restart_stage
@@ -66,12 +68,19 @@ class ContinuedViews:
 
     # --- seeds
 
+    @cached_property
+    def _erasures(self) -> RepeatedErasures:
+        source = self._source
+        now_ms = self._settings.clients.now_ms()
+        return RepeatedErasures(source.later_erasures, self._views, self._settler, source.rows, now_ms)
+
     def add_table(self, inputs: TableInputs, partitions: Sequence[TablePartition]) -> None:
         """Take the seeds of a table. If events have expired since the snapshot, only the log has all that came before."""
         table = inputs.recipe.step.table
         topic = table.task_topic
         if topic not in self._plans:
             return
+        erasures = self._erasures
         log = read_logs(self._settings, [topic])[topic]
         self._source.schemas.registry = inputs.registry
         readers = [one for one in self._plan.continuations.values() if table.name in one.view.tables]
@@ -79,13 +88,14 @@ class ContinuedViews:
             number = target.table.partition
             self._targets[topic, number] = target
             stage = self._settler.stages[topic, number]
-            if target.table.history.horizon_ms == stage.operators_of(TableOperator)[0].table.history.horizon_ms:
-                continue
-            if not self._source.is_divided and can_read_on(inputs, self._source.tables[table.name][number], log):
-                asyncio.run(self._read_log(stage, target.next_offset))
-            elif not all(table.name in reader.gaps for reader in readers):
-                problem = f"events of table {table.name} have expired since the plan was made"
-                raise ChangeError(problem, hint="repeat this command")
+            if target.table.history.horizon_ms != stage.operators_of(TableOperator)[0].table.history.horizon_ms:
+                if not self._source.is_divided and can_read_on(inputs, self._source.tables[table.name][number], log):
+                    asyncio.run(self._read_log(stage, target.next_offset))
+                    continue
+                if not all(table.name in reader.gaps for reader in readers):
+                    problem = f"events of table {table.name} have expired since the plan was made"
+                    raise ChangeError(problem, hint="repeat this command")
+            erasures.append_marks(stage)
 
     async def _read_log(self, stage: PartitionStage, end: int) -> None:
         topic = stage.plan.topic
@@ -103,7 +113,10 @@ class ContinuedViews:
     def make_seeds(self, registry: Registry) -> Iterator[tuple[Log, list[PartitionStage]]]:
         """Yield each topic with its partitions, once all tables are added."""
         self._report(ProgressUpdate(self._source.title, "bringing its views up to date"))
+        if self._source.later_erasures:  # they may have the id, and workers have published them before the erasure
+            self._source.rows.letters.clear()
         follow_tables(self._settler, {place: target.table for place, target in self._targets.items()})
+        self._erasures.drop_frozen_rows()
         deployment = self._plan.deployment
         logs = read_logs(self._settings, list(self._plans))
         factory = StageFactory(

@@ -26,6 +26,7 @@ from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views import rewriting
+from fluvial.deployment.changes.views.dead_letters import WatchedRecords
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerPartition, FormerTable
 from fluvial.deployment.changes.views.routed_inputs import choose_inputs_class
 from fluvial.deployment.changes.views.routed_rows import RoutedRows, choose_rows_class
@@ -38,6 +39,7 @@ from fluvial.operations.apply.continuing import ContinuedViews
 from fluvial.operations.apply.moving.placing import KeyPlacement
 from fluvial.operations.apply.moving.tables import TableMove
 from fluvial.operations.apply.planning.changes import ChangePlan
+from fluvial.operations.apply.views.dead_letters import LetterSettlement, settle_late_letters
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
 from fluvial.operations.apply.views.frozen_seeds import FrozenSeeds
@@ -76,6 +78,8 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
         FluvialError: Kafka, the store or the archive fails.
     """
     recorded = read_deployment(settings)
+    if any(recipe.is_rebuilt for recipe in plan.recipes):
+        settle_late_letters(settings, catalog)  # those of an interrupted command
     # No other run has used this number, so no worker has read a seed that is written here.
     number = max(
         [settings.clients.now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.tables)]
@@ -130,6 +134,10 @@ class _PlanSeeding:
         for recipe in plan.recipes:
             step = recipe.step
             topic = step.table.task_topic
+            generation = plan.deployment.generation(step.name)
+            letters = (
+                LetterSettlement(self.settings, self.registry, step.table, generation) if recipe.is_rebuilt else None
+            )
             if running is not None and topic in running.topics:  # the frozen states must be of the same moment
                 checkpoints = running.checkpoints
             else:
@@ -145,13 +153,16 @@ class _PlanSeeding:
                 self.settings, self.registry, catalog.schema_of(topic), former, last_rebuild, recipe
             )
             seeding = TableSeeding(catalog, plan.deployment, inputs, running, scanned, self.report)
+            seeding.watched = letters.watched if letters else None
             for name, seeded in seeding.store(number).items():
                 tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].tables)
                 rebuilds[name] = replace(rebuilds[name], tables=tables)
+            if letters is not None:
+                letters.store(former, seeding.expired.horizon_ms)
             if recipe.is_rebuilt:
                 rebuilds[step.name] = replace(rebuilds[step.name], edits=seeding.list_lasting_edits())
             if seeding.has_skipped_expiry:  # no later rebuild may read these marks
-                rebuilds[step.name] = replace(rebuilds[step.name], keeps_below=plan.deployment.generation(step.name))
+                rebuilds[step.name] = replace(rebuilds[step.name], keeps_below=generation)
             expired[step.table.name] = seeding.expired
             if continued is not None:
                 continued.add_table(inputs, seeding.partitions)
@@ -246,6 +257,7 @@ class TableSeeding:
         #: As of the seeds, after `store`.
         self.expired = ExpiredEvents(inputs)
         self.partitions: Sequence[TablePartition] = ()
+        self.watched: WatchedRecords | None = None
         self._recipe = inputs.recipe
         self._former = inputs.former
         self._step = inputs.recipe.step
@@ -323,17 +335,21 @@ class TableSeeding:
         read_offsets = {former.number: read_offset}
         if self._plan.is_routed:
             read_offsets = dict(enumerate(former.history.origin_offsets))
-        return LogListener(self._frozen.observe(former), partial(self._publish_letters, read_offsets))
+        return LogListener(self._frozen.observe(former), partial(self._publish_letters, read_offsets), self.watched)
 
     def _read_again(self, partition: TablePartition, end: int, observe: ObserveUpdate) -> None:
         self._rows.read_log(partition, end, LogListener(observe))
 
     async def _publish_letters(self, read_offsets: Mapping[int, int], letters: Sequence[DeadLetter]) -> None:
-        """Publish the dead letters of the records that no worker has read."""
-        new_letters = [
-            letter for letter in letters if letter.fields["offset"] >= read_offsets.get(letter.fields["partition"], 0)
-        ]
-        if not new_letters:
+        """Publish the dead letters of the records that no worker has read, and that are not erased."""
+        erased = self._rows.erased_offsets[self._step.name]
+
+        def is_new(letter: DeadLetter) -> bool:
+            partition, offset = letter.fields["partition"], letter.fields["offset"]
+            is_erased = offset in erased.get((self._step.table.topic, partition), ())
+            return offset >= read_offsets.get(partition, 0) and not is_erased
+
+        if not (new_letters := list(filter(is_new, letters))):
             return
         plan = replace(self._plan, steps=(self._step,))
         encoders = topic_encoders({self._topic: plan}, set(), self._catalog, self._inputs.registry)

@@ -58,6 +58,7 @@ from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.saved.folder import SavedRows, SavedView, ViewFolder, retry_if_replaced
 from fluvial.stream_apps.views.saved.saving import compact_rows
+from fluvial.stream_apps.views.tables.history import TableHistory
 
 log = logging.getLogger(__name__)
 
@@ -137,6 +138,11 @@ class Survey:
         """The number of the last erasure that any system knows."""
         numbers = [self._kafka_erasure, read_cassandra_erasure(self._settings), *self._folder_erasures.values()]
         return max(numbers + [snapshot.summary.erasure_number for _, snapshot in self.snapshots])
+
+    @property
+    def has_last_erasure_in_kafka(self) -> bool:
+        """Whether Kafka has been neither lost nor set back since."""
+        return self._kafka_erasure == self.erasure_number
 
     @cached_property
     def _kafka_erasure(self) -> int:
@@ -309,7 +315,7 @@ class Survey:
         topic = self._settings.kafka.topic(f"fluvial.{rows.layout.name}")
         topic_log = read_logs(self._settings, [topic]).get(topic, Log())
         has_gap = any(offset < first for offset, first in zip(rows.next_offsets, topic_log.first_offsets, strict=False))
-        return rows.topic_id == topic_log.topic_id and not has_gap and self._kafka_erasure == self.erasure_number
+        return rows.topic_id == topic_log.topic_id and not has_gap and self.has_last_erasure_in_kafka
 
     async def _register_storage(self) -> None:
         async with open_publisher(self._settings.kafka) as publisher:
@@ -417,6 +423,7 @@ class Survey:
             partitions=[one.table for one in chosen],
             schema=others[0].schema if len(others) == len(chosen) else None,
             is_log_truncated=any(self._is_ahead_of_checkpoint(one) for one in others),
+            is_before_erasure=any(one.erasure_number < self.erasure_number for one in chosen),
         )
 
     def _find_present_erasure(self, table: ListedTable) -> int:
@@ -441,13 +448,23 @@ class Survey:
         has_older_rows = min(first_times, default=self.erasure_number) < self.erasure_number
         if candidate.erasure_number >= self.erasure_number or not has_older_rows:
             return False
-        generation, next_offset = table.progress
-        topic_log = self._find_log(table)
-        if table.topic_id != topic_log.topic_id or next_offset < topic_log.first_offsets[table.partition]:
+        if not self._has_later_records(table):
             return True
+        generation, _ = table.progress
         rebuild = self.deployment.rebuilds.get(TABLE_PREFIX + table.name)
         has_lost_log_since = rebuild is not None and rebuild.keeps_below > generation
-        return has_lost_log_since or self._kafka_erasure < self.erasure_number
+        return has_lost_log_since or not self.has_last_erasure_in_kafka
+
+    def _has_later_records(self, table: ListedTable) -> bool:
+        """Return whether its task topic or its own topic continues a partition. Both have the marks of erasures."""
+        origin_log = self.logs.get(self._catalog.tables[table.name].topic, Log())
+        _, next_offset = table.progress
+        for topic_log in (self._find_log(table), origin_log):
+            if table.topic_id == topic_log.topic_id and next_offset >= topic_log.first_offsets[table.partition]:
+                return True
+        history = TableHistory.from_json(table.component["history"])
+        is_same_origin = bool(history.origin_offsets) and history.origin_id == origin_log.topic_id
+        return is_same_origin and not origin_log.has_deleted(history.origin_offsets)
 
     def _choose_partitions(self, candidates: Sequence[_Candidate]) -> list[_Candidate]:
         """Return the best intact state of each partition; nothing if one that may have rows has none."""

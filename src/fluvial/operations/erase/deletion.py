@@ -1,33 +1,36 @@
 """``DELETE`` on a table of events: read the table, let a query select events, and write the marks that remove them.
 
 Each mark is complete in itself. So an interruption leaves a part of the events deleted, and the statement can be repeated.
+Lasting marks come first, so that no restore brings back an event that was gone.
 """
 
 import asyncio
 import secrets
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pyarrow as pa
 
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, partition_counts
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.base.transport.erased import AnnouncedDeletion, announce_deletions
-from fluvial.base.transport.publisher import open_publisher
+from fluvial.base.transport.erased import AnnouncedDeletion, DeletionPlace, announce_deletions
+from fluvial.base.transport.publisher import ProducerRecord, open_publisher
 from fluvial.deployment.provision.lease import hold_command_lease
 from fluvial.errors import DeletionError, FluvialError, PublishError, TransportError
 from fluvial.operations.erase.views.deleted_events import DeletedEvents
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
+from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
-from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
-from fluvial.stream_apps.views.messages.deletion_marks import DELETION_FORMAT, DeletionMark
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader, TablePartition
+from fluvial.stream_apps.views.messages.deletion_marks import DELETION_FORMAT, LASTING_HEADER, DeletionMark
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.origin_offsets import find_greatest_offsets
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.shared_state import SOURCE_HISTORY
 
@@ -84,11 +87,17 @@ class EventDeletion:
             warnings = tuple(self._list_warnings(tables))
             if not len(selected):
                 return DeletionResult(0, warnings)
-            marks = DeletedEvents(partitions, selected, self._statement).list_marks()
+            events = DeletedEvents(partitions, selected, self._statement)
+            plan = self._catalog.plans()[self._table.task_topic]
+            marks = [mark.as_record(plan, partition) for partition, mark in events.list_marks()]
+            lasting_marks = [mark.as_record(plan, 0, LASTING_HEADER) for mark in events.list_lasting_marks()]
             self._require_readers_of_deletions()
-            self._announce(len(selected))
+            deletion = self._announce(len(selected), lasting_marks, partitions)
             try:
-                asyncio.run(self._publish(marks))
+                asyncio.run(self._publish(self._table.task_topic, marks))
+                if deletion.place is not None:
+                    place = replace(deletion.place, done_offsets=self._read_origin().end_offsets)
+                    announce_deletions(self._settings.kafka, self._table.topic, replace(deletion, place=place))
                 rows = self._count_removed(reader)
             except FluvialError as error:
                 raise PublishError(error.message, hint=_REPEAT_HINT) from None
@@ -113,21 +122,36 @@ class EventDeletion:
                     hint="upgrade all workers, and repeat the statement; nothing was deleted",
                 )
 
-    def _announce(self, events: int) -> None:
-        """Let an undo find the statement. From now on, no worker starts that knows no deletions."""
+    def _announce(
+        self, events: int, lasting_marks: Sequence[ProducerRecord], partitions: Sequence[TablePartition]
+    ) -> AnnouncedDeletion:
+        """Let an undo and a restore find the statement. From now on, no worker starts that knows no deletions."""
         deletion = AnnouncedDeletion(self._statement, self._table.name, events, self._settings.clients.now_ms())
         try:
             announce_deletions(self._settings.kafka, self._table.topic, deletion)
         except TransportError as error:
             error.hint = "nothing was deleted; like `fluvial erase`, DELETE of events needs an administrator of Kafka"
             raise
+        if not lasting_marks:
+            return deletion
+        first_offset = self._read_origin().end_offsets[0]
+        asyncio.run(self._publish(self._table.topic, lasting_marks))
+        log = self._read_origin()
+        seen_offsets = tuple(partition.next_offset for partition in partitions)
+        if self._table.division.is_routed:
+            seen_offsets = find_greatest_offsets(partition.table.history.origin_offsets for partition in partitions)
+        place = DeletionPlace(log.topic_id, (first_offset, log.end_offsets[0]), seen_offsets, log.end_offsets)
+        deletion = replace(deletion, place=place)
+        announce_deletions(self._settings.kafka, self._table.topic, deletion)
+        return deletion
 
-    async def _publish(self, marks: Sequence[tuple[int, DeletionMark]]) -> None:
-        topic = self._table.task_topic
-        plan = self._catalog.plans()[topic]
+    def _read_origin(self) -> Log:
+        return read_logs(self._settings, [self._table.topic])[self._table.topic]
+
+    async def _publish(self, topic: str, marks: Sequence[ProducerRecord]) -> None:
         async with open_publisher(self._settings.kafka) as publisher:
-            for partition, mark in marks:
-                await (await publisher.publish_records(topic, [mark.as_record(plan, partition)]))
+            for mark in marks:
+                await (await publisher.publish_records(topic, [mark]))
 
     def _count_removed(self, reader: StoredTableReader) -> int:
         """Apply the marks as workers do, because an expiry may have come before them."""

@@ -1,7 +1,8 @@
 """What makes up a table after a change in a routed division. For plan and apply alike.
 
 Each task has its stored rows, then its *tail* (the rest of its partition of the task topic), and then its records in the table's
-own topic, the *origin*. A tail only adds marks, and records that the origin has lost. So a task can do without it.
+own topic, the *origin*. A tail only adds marks, and records that the origin has lost. So a task can do without it; see
+`corrections`.
 """
 
 import asyncio
@@ -13,14 +14,15 @@ import numpy as np
 
 from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.base.formats.packs import open_packs
-from fluvial.base.transport.erased import read_deletions
+from fluvial.base.transport.erased import AnnouncedDeletion, read_deletions
 from fluvial.base.transport.messages import columns_of
+from fluvial.deployment.changes.views.corrections import Correction, read_deletion, read_erasures
 from fluvial.deployment.changes.views.former_tables import FormerPartition
 from fluvial.deployment.changes.views.table_inputs import PartitionInput, TableInputs, read_with_archive
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_marks
-from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
+from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, read_deletion_marks
+from fluvial.stream_apps.views.messages.marks import read_erasure_marks
 from fluvial.stream_apps.views.routing.merging import Merged, RecordMerge
 from fluvial.stream_apps.views.routing.reading import read_merged
 from fluvial.stream_apps.views.tables.completeness import TableLacks
@@ -47,11 +49,6 @@ class RoutedInputs(TableInputs):
     @cached_property
     def available_offsets(self) -> list[int]:
         return list(self.former.log.first_offsets)
-
-    @cached_property
-    def available_origin_offsets(self) -> list[int]:
-        """The first offset of each partition that the origin or its archive has."""
-        return self._find_available_offsets(self.former.origin_log)
 
     def has_tail(self, former: FormerPartition) -> bool:
         """Return whether the task topic continues a task."""
@@ -89,12 +86,15 @@ class RoutedInputs(TableInputs):
             return super().find_obstacle()
         return f"{self.recipe.step.table.task_topic} lacks records that it has not stored"
 
-    def may_miss_deletions(self) -> bool:
-        former = self.former
-        has_all_marks = all(map(self.has_tail, former.partitions)) and not former.is_replaced
-        if has_all_marks or former.is_undone:
-            return False
-        return any(deletion.table == self.recipe.step.table.name for deletion in read_deletions(self.settings.kafka))
+    def list_missed_deletions(self) -> list[AnnouncedDeletion]:
+        table = self.recipe.step.table
+        return [
+            deletion
+            for deletion, correction in self._later_deletions
+            if correction is None
+            or not all(isinstance(one, DeletionMark) and one.fits(table) for one in correction.marks)
+            if not self.former.is_undone and deletion.statement not in self.last_rebuild.undone_deletions
+        ]
 
     def find_lacks(self, view: PlannedView | None = None) -> TableLacks:
         return self._find_lacks([*self._list_histories(view), TableHistory(missing_records=self.skipped_records)])
@@ -110,25 +110,33 @@ class RoutedInputs(TableInputs):
         return list(find_greatest_offsets([stored_offsets, self.available_origin_offsets]))
 
     @cached_property
-    def origin_erasures(self) -> list[tuple[ErasureMark, list[int]]]:
-        """The erasures to repeat, in their order, each with the offsets of its marks in the origin.
+    def corrections(self) -> list[Correction]:
+        """The deletions and erasures to repeat from the origin, in their order. It includes undone deletions."""
+        corrections = [correction for _, correction in self._later_deletions if correction is not None]
+        restored = self.recipe.restored
+        if (first_offsets := self.list_origin_starts()) is not None:
+            # Other rows have had all erasures, and the records that Kafka had then are on the list of erased ones.
+            reads_archive = count_between(first_offsets, self.former.origin_log.first_offsets)
+            if reads_archive or (restored is not None and restored.is_before_erasure):
+                topic = self.recipe.step.table.topic
+                corrections += asyncio.run(read_erasures(self.settings, topic, self.former.origin_log, first_offsets))
+        return sorted(corrections, key=lambda correction: sum(correction.offsets))
 
-        Only an archive needs that. The records that Kafka had at an erasure are on the list of erased ones.
-        """
-        first_offsets = self.list_origin_starts()
-        if first_offsets is None or not count_between(first_offsets, self.former.origin_log.first_offsets):
+    @cached_property
+    def _later_deletions(self) -> list[tuple[AnnouncedDeletion, Correction | None]]:
+        """Those that neither the rows nor their tails are sure to have, each with what repeats it."""
+        former = self.former
+        if all(map(self.has_tail, former.partitions)) and not former.is_replaced:
             return []
-        return sorted(asyncio.run(self._find_erasures(first_offsets)).items(), key=lambda erasure: sum(erasure[1]))
+        deletions = [one for one in read_deletions(self.settings.kafka) if one.table == self.recipe.step.table.name]
+        return [(one, asyncio.run(read_deletion(self, one))) for one in deletions if not self._is_stored(one)]
 
-    async def _find_erasures(self, first_offsets: Sequence[int]) -> dict[ErasureMark, list[int]]:
-        log = self.former.origin_log
-        offsets_by_mark: dict[ErasureMark, list[int]] = {}
-        for number, bounds in enumerate(zip(first_offsets, log.end_offsets, strict=False)):
-            async for records in read_with_archive(self.settings, self.recipe.step.table.topic, log, number, bounds):
-                mark_rows = np.flatnonzero((records.value.length < 0) & (records.offset >= first_offsets[number]))
-                for offset, mark in read_erasure_marks(records, mark_rows).items():
-                    offsets_by_mark.setdefault(mark, list(first_offsets))[number] = offset
-        return offsets_by_mark
+    def _is_stored(self, deletion: AnnouncedDeletion) -> bool:
+        place = deletion.place
+        return place is not None and all(
+            one.history.origin_id == place.topic_id and count_between(place.done_offsets, one.history.origin_offsets)
+            for one in self.partitions
+        )
 
     async def read_origin(self, first_offsets: Sequence[int], end_offsets: Sequence[int]) -> AsyncIterator[Merged]:
         """Yield records of the origin and its archive, in the order of a router."""

@@ -6,7 +6,7 @@ begin there, and the tasks ignore what former ones still write. That covers edit
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import cached_property
 
@@ -28,7 +28,7 @@ from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
-from fluvial.stream_apps.views.runtime.table_updates import erase_rows, open_table
+from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.history import combine_histories
 from fluvial.stream_apps.views.tables.origin_offsets import count_between, find_greatest_offsets, find_least_offsets
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -61,7 +61,9 @@ class RoutedRows(TableRows):
                 asyncio.run(self._process(stage, end, LogListener(), former.undone_statements))
         partitions = self._leave_task_log(tables)
         stages = [self._open_stage(partition, partition.table.declared) for partition in partitions]
-        self._read_origin(stages, former.origin_log.end_offsets, [LogListener()] * len(stages))
+        self._read_origin(
+            stages, former.origin_log.end_offsets, [LogListener()] * len(stages), former.undone_statements
+        )
         return [partition.table for partition in partitions]
 
     def fill_all(self, listen: Callable[[FormerPartition], LogListener]) -> list[TablePartition]:
@@ -173,17 +175,25 @@ class RoutedRows(TableRows):
         return self._former.was_unrouted and bool(self._step.table.primary_key)
 
     def _read_origin(
-        self, stages: Sequence[PartitionStage], end_offsets: Sequence[int], listeners: Sequence[LogListener]
+        self,
+        stages: Sequence[PartitionStage],
+        end_offsets: Sequence[int],
+        listeners: Sequence[LogListener],
+        applied_deletions: Collection[str] = (),
     ) -> None:
-        """Like `_route`, but it also repeats the erasures."""
-        for mark, mark_offsets in self._inputs.origin_erasures:
-            if count_between(end_offsets, mark_offsets):
-                break
-            asyncio.run(self._route(stages, mark_offsets, listeners))
-            for table in (stage.operators_of(TableOperator)[0].table for stage in stages):
-                has_later_records = count_between(mark_offsets, table.history.origin_offsets)
-                if not has_later_records:
-                    erase_rows(table, replace(mark, column=table.declared.new_names.get(mark.column, mark.column)))
+        """Like `_route`, but it also repeats the deletions and erasures."""
+        undone_deletions = set(self._inputs.last_rebuild.undone_deletions).difference(applied_deletions)
+        for correction in self._inputs.corrections:
+            if correction.statement in undone_deletions or count_between(end_offsets, correction.offsets):
+                continue
+            asyncio.run(self._route(stages, correction.offsets, listeners))
+            for mark in correction.marks:
+                records = [
+                    mark.as_record(stage.plan, stage.partition)
+                    for stage in stages
+                    if not count_between(correction.done_offsets, _find_table(stage).history.origin_offsets)
+                ]
+                asyncio.run(_deliver(records, stages, listeners, self._inputs.settings.clients.now_ms()))
         asyncio.run(self._route(stages, end_offsets, listeners))
 
     async def _route(
@@ -193,7 +203,7 @@ class RoutedRows(TableRows):
         inputs = self._inputs
         if not inputs.has_former_origin or not stages:
             return
-        tables = [stage.operators_of(TableOperator)[0].table for stage in stages]
+        tables = list(map(_find_table, stages))
         log_ends = self._former.origin_log.end_offsets
         ends = find_least_offsets([end_offsets, log_ends])[: len(log_ends)]
         stored_offsets = find_least_offsets(table.history.origin_offsets for table in tables)
@@ -219,16 +229,18 @@ class RoutedRows(TableRows):
             self._report(ProgressUpdate(self._step.name, f"records of {keyed.topic}", done, total))
 
 
+def _find_table(stage: PartitionStage) -> StoredTable:
+    return stage.operators_of(TableOperator)[0].table
+
+
 async def _deliver(
-    packs: Sequence[ProducerRecord], stages: Sequence[PartitionStage], listeners: Sequence[LogListener], now_ms: int
+    records: Sequence[ProducerRecord], stages: Sequence[PartitionStage], listeners: Sequence[LogListener], now_ms: int
 ) -> None:
-    values_by_task = defaultdict(list)
-    for pack in packs:
-        values_by_task[pack.partition].append(pack.value)
+    by_task = defaultdict(list)
+    for record in records:
+        by_task[record.partition].append(record)
     for stage, listener in zip(stages, listeners, strict=True):
-        values = enumerate(values_by_task[stage.partition], stage.next_offset)
-        records = [PlainRecord(offset, now_ms, None, value) for offset, value in values]
-        batch = columns_of(stage.plan.topic, stage.partition, records, stage.next_offset + len(records))
-        output = await asyncio.to_thread(stage.process, batch, batch.next_offset)
-        if output.dead and listener.publish_letters:
-            await listener.publish_letters(output.dead)
+        numbered = enumerate(by_task[stage.partition], stage.next_offset)
+        plain = [PlainRecord(offset, now_ms, one.key, one.value, one.headers) for offset, one in numbered]
+        batch = columns_of(stage.plan.topic, stage.partition, plain, stage.next_offset + len(plain))
+        await listener.process(stage, batch, batch.next_offset)

@@ -9,6 +9,7 @@ from typing import Any
 
 from fluvial.base.formats.columnar.records import RecordColumns, before_offset
 from fluvial.base.transport.deployment import Rebuild
+from fluvial.base.transport.erased import AnnouncedDeletion
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.views.former_tables import FormerPartition, FormerTable
 from fluvial.deployment.changes.views.table_changes import TableRecipe
@@ -63,6 +64,11 @@ class TableInputs:
     def available_offsets(self) -> list[int]:
         """The first offset of each partition that the log or the archive has."""
         return self._find_available_offsets(self.former.log)
+
+    @cached_property
+    def available_origin_offsets(self) -> list[int]:
+        """The same for the table's own topic."""
+        return self._find_available_offsets(self.former.origin_log)
 
     def _find_available_offsets(self, log: Log) -> list[int]:
         archive = self.settings.worker.archive
@@ -119,9 +125,9 @@ class TableInputs:
         topic = self.recipe.step.table.topic
         return f"Kafka has deleted records of {topic} that it has not stored" if self.skipped_records else ""
 
-    def may_miss_deletions(self) -> bool:
-        """Return whether the mark of a deletion may be gone, although the records around it are not."""
-        return False
+    def list_missed_deletions(self) -> list[AnnouncedDeletion]:
+        """Return those that the rows may lack, and that cannot be repeated with the records around them."""
+        return []
 
     def list_origin_starts(self) -> list[int] | None:
         """Return from which offsets the table's own topic is read, if it continues the stored rows."""

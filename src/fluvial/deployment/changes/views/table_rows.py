@@ -20,6 +20,7 @@ from fluvial.base.transport.erased import ErasedOffsets, read_skipped_by_views, 
 from fluvial.base.transport.passed_ranges import PassedRanges
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views import rewriting
+from fluvial.deployment.changes.views.dead_letters import WatchedRecords, find_redriven_offsets
 from fluvial.deployment.changes.views.deletions import require_fitting_deletions
 from fluvial.deployment.changes.views.edits.conversion import RowConversion
 from fluvial.deployment.changes.views.edits.counts import EditCounts, count_conversion, count_differences
@@ -49,6 +50,16 @@ class LogListener:
 
     observe: ObserveUpdate | None = None
     publish_letters: Callable[[Sequence[DeadLetter]], Awaitable[None]] | None = None
+    watched: WatchedRecords | None = None
+
+    async def process(self, stage: PartitionStage, records: RecordColumns, log_end: int) -> None:
+        """Pass a batch through a stage that has only the table."""
+        [operator] = stage.operators_of(TableOperator)
+        operator.observe = self.observe
+        process = partial(self.watched.process, stage) if self.watched else stage.process
+        output = await asyncio.to_thread(process, records, log_end)
+        if output.dead and self.publish_letters:
+            await self.publish_letters(output.dead)
 
 
 class TableRows:
@@ -130,17 +141,19 @@ class TableRows:
         invalid_ids: list[I64] = []
         partition = self._keep_rows(source, invalid_ids)
         if self._recipe.is_rebuilt and self._inputs.has_former_log:
-            partition = self.read_log(partition, self._choose_end(source), listener)
+            partition = self.read_log(partition, self._choose_end(source, listener), listener)
         erase_events(partition.table, invalid_ids)
         return partition
 
-    def _choose_end(self, source: PartitionInput) -> int:
+    def _choose_end(self, source: PartitionInput, listener: LogListener) -> int:
         former = source.former
         log = self._former.log
         end = log.end_offsets[former.number]
         # Workers only know the present declaration and the present partitions.
         is_read_otherwise = self._is_edited or self._former.is_undone or self._inputs.last_rebuild.undone_deletions
-        if not is_read_otherwise and not self._recipe.redistributes and self._recipe.log == "same":
+        # They also know nothing of earlier dead letters.
+        has_letters = listener.watched is not None and listener.watched.records
+        if not (is_read_otherwise or has_letters or self._recipe.redistributes) and self._recipe.log == "same":
             read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
             end = min(max(read_offset, log.first_offsets[former.number]), end)
         return end
@@ -231,9 +244,13 @@ class TableRows:
     @cached_property
     def erased_offsets(self) -> Mapping[str, ErasedOffsets]:
         """The records that the table skips, as `StageFactory` takes them."""
-        return read_skipped_by_views(
-            self._inputs.settings.kafka, [self._plan.origin_topic], {self._step.name: self._generation}
-        )
+        name = self._step.name
+        kafka = self._inputs.settings.kafka
+        skipped = dict(read_skipped_by_views(kafka, [self._plan.origin_topic], {name: self._generation})[name])
+        if self._recipe.is_rebuilt and self._inputs.has_former_origin:
+            for place, offsets in find_redriven_offsets(self._inputs).items():
+                skipped[place] = np.union1d(skipped.get(place, offsets), offsets)
+        return {name: skipped}
 
     def _open_before_edit(self, partition: TablePartition, replay: EditReplay, number: int) -> PartitionStage:
         """Return a stage for the records just before one of `edits`, or for those after the last."""
@@ -277,15 +294,12 @@ class TableRows:
     ) -> None:
         undone_deletions = set(self._inputs.last_rebuild.undone_deletions).difference(applied_deletions)
         [operator] = stage.operators_of(TableOperator)
-        operator.observe = listener.observe
         first = stage.next_offset
         async for fetched in self._inputs.read(stage.partition, first, end):
             records = _drop_records(fetched, list_undone_marks(fetched, undone_deletions))
             if not self._recipe.accepts_losses:
                 require_fitting_deletions(operator.table.declared, records, first)
-            output = await asyncio.to_thread(stage.process, self._skip_expiry(records), end)
-            if output.dead and listener.publish_letters:
-                await listener.publish_letters(output.dead)
+            await listener.process(stage, self._skip_expiry(records), end)
             activity = f"records of partition {stage.partition}"
             self._report(ProgressUpdate(self._step.name, activity, records.next_offset - first, end - first))
 

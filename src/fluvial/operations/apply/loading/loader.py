@@ -33,6 +33,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from fluvial.stream_apps.views.deployment.table_starter import TableStarter
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.worker.encoding import TopicEncoders
@@ -81,6 +82,7 @@ class StateLoader:
         former_tables: the declarations of that state, for the tables that have been edited since, by name.
         tables: after `load`, the partitions of their tables at the ends of the in-flight records, by name.
         is_divided: whether `divide` has moved the stages, so that they are no longer those of the ``tables``.
+        later_erasures: the marks that its views have yet to get, by table.
     """
 
     settler: Settler
@@ -97,6 +99,7 @@ class StateLoader:
         self.former_tables: dict[str, SqlTable] = {}
         self.tables = defaultdict[str, list[ListedTable]](list)
         self.is_divided = False
+        self.later_erasures: dict[str, list[ErasureMark]] = {}
         self.rows = rows
 
     def exclude(self, find_obstacles: Callable[[PlannedView], Iterable[str]]) -> None:

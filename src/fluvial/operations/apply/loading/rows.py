@@ -5,7 +5,7 @@ its checkpoints. These overlap, but a replay repeats the versions of the workers
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.formats.columnar.records import Mask
 from fluvial.base.query.views.versions import scan_versions
 from fluvial.base.transport.dead_letters import DeadLetter
 from fluvial.settings import Settings
@@ -95,6 +96,21 @@ class ContinuedRows:
         """Return the rows of a settled view for its seed, unless a snapshot has them."""
         if view.name not in self._entries:
             return {}
+        self._merge_changes(view)
+        numbered = enumerate(self._entries[view.name])
+        return with_prefix(_SEEDED_ROWS, {str(number): segment.state() for number, segment in numbered})
+
+    def drop(self, view: PlannedView, find_dropped: Callable[[pa.Table], Mask]) -> None:
+        """Remove some of the present rows of a view, unless its nodes list them."""
+        if view.name in self._entries:
+            self._merge_changes(view)
+        elif view.name not in self._saved_views:
+            return
+        kept_parts = (entries.filter(~find_dropped(entries)) for entries in self._read_newest(view))
+        self._entries[view.name] = [Segment(self._workspace, serialize_rows(part)) for part in kept_parts if len(part)]
+        self._changes[view.name].clear()
+
+    def _merge_changes(self, view: PlannedView) -> None:
         with open_merge(self._settings) as merge:
             for entries in chain(self._read_entries(view), self._read_changes(view)):
                 merge.add(entries)
@@ -102,8 +118,6 @@ class ContinuedRows:
             self._changes[view.name].clear()
             for entries in cut_portions(merge.read_rows()):
                 self._add(view.name, entries)
-        numbered = enumerate(self._entries[view.name])
-        return with_prefix(_SEEDED_ROWS, {str(number): segment.state() for number, segment in numbered})
 
     def restore(self, view_name: str, arrays: Arrays) -> None:
         """Take over the rows in a seed of a view, if it has any."""

@@ -8,6 +8,7 @@ from fluvial.deployment.changes.views.edits.declarations import find_edit
 from fluvial.deployment.provision.topics import topic_specs
 from fluvial.deployment.snapshots.model import Snapshot, group_by_table, list_stored_files
 from fluvial.errors import FluvialError, StorageUnavailableError
+from fluvial.operations.apply.loading.erasures import read_later_marks
 from fluvial.operations.apply.loading.loader import StateLoader
 from fluvial.operations.apply.loading.rows import ContinuedRows
 from fluvial.operations.apply.loading.states import StoredStates, name_steps
@@ -81,6 +82,22 @@ class SnapshotViews:
                 yield "a file of the snapshot is missing or damaged"
 
         self.loader.exclude(find_obstacles)
+
+    def require_erasures(self) -> None:
+        """Keep the views for which Kafka has the marks of all later erasures. Call it if there are any."""
+        loader = self.loader
+        number = self.snapshot.summary.erasure_number
+        for name in sorted({name for view in loader.views.values() for name in view.tables}):
+            topic = self._catalog.tables[name].topic
+            if (marks := read_later_marks(self._settings, topic, self._tables.get(name, ()), number)) is not None:
+                loader.later_erasures[name] = marks
+        loader.exclude(
+            lambda view: (
+                f"the snapshot is older than an erasure, which Kafka cannot repeat for table {name}"
+                for name in view.tables
+                if name not in loader.later_erasures
+            )
+        )
 
     def load(self) -> None:
         """Load the views into the deployed tasks. If that fails, none of them continues."""

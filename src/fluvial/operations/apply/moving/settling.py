@@ -40,6 +40,7 @@ class Settler:
     Attributes:
         stages: they have no pipelines. Their decoders must know the schemas with which ``writers`` encodes shuffled records.
         publish: gets the rows, alerts and dead letters of each batch.
+        newest_record_ms: the latest broker time of any record so far.
     """
 
     def __init__(self, stages: Stages, writers: TopicEncoders, publish: Publish) -> None:
@@ -48,12 +49,12 @@ class Settler:
         self._writers = writers
         # They follow the in-flight records, as if their senders had crashed. Receivers drop those that they know.
         self._shuffled = defaultdict[tuple[str, int], list[ProducerRecord]](list)
-        self._newest_record_ms = 0
+        self.newest_record_ms = 0
 
     def replay(self, records: RecordColumns) -> None:
         """Process the next records of a real log. They may begin before the offset of their stage."""
         stage = self.stages[records.topic, records.partition]
-        self._newest_record_ms = int(records.timestamp.max(initial=self._newest_record_ms))
+        self.newest_record_ms = int(records.timestamp.max(initial=self.newest_record_ms))
         if stage.is_catching_up:
             self._pass_on(stage, stage.catch_up(records))
         if records.next_offset > stage.live_offset:
@@ -135,7 +136,7 @@ class Settler:
             for place, stage in stages.items():
                 if records := self._shuffled.pop(place, None) or _list_due_marks(stage):
                     # A shuffled record has the time of its cause, and is invalid if its broker time is much earlier.
-                    self.append(*place, records, time_ms if stage.plan.tables else max(time_ms, self._newest_record_ms))
+                    self.append(*place, records, time_ms if stage.plan.tables else max(time_ms, self.newest_record_ms))
                     has_worked = True
         for stage in stages.values():
             stage.join_views()

@@ -188,16 +188,18 @@ class Restore:
         """The newest of the snapshots from which the most views can continue."""
         survey = self._survey
         snapshots = [self._snapshot] if self._snapshot else [snapshot for _, snapshot in survey.snapshots]
-        erasure_number = max([survey.erasure_number, *(one.summary.erasure_number for one in snapshots)])
         tables = group_by_table(survey.present.values()) | {name: one.partitions for name, one in self.tables.items()}
         best: SnapshotViews | None = None
         for snapshot in sorted(snapshots, key=lambda one: one.summary.id, reverse=True):
-            if snapshot.summary.erasure_number < erasure_number:
+            is_before_erasure = snapshot.summary.erasure_number < survey.erasure_number
+            if is_before_erasure and not survey.has_last_erasure_in_kafka:
                 continue
             candidate = SnapshotViews(self._settings, self._catalog, snapshot)
             candidate.exclude_other_tables(tables, survey.deployment)
             if best is None or len(candidate.loader.views) > len(best.loader.views):  # the next check reads all files
                 candidate.exclude_damaged(survey.has_files)
+                if is_before_erasure:
+                    candidate.require_erasures()
                 best = max(best or candidate, candidate, key=lambda one: len(one.loader.views))
         return best
 

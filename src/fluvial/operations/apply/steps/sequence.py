@@ -45,6 +45,8 @@ class _Sequence:
             yield from self._alter(paused)
         else:
             yield altering.CreateWhatIsMissing((), (), plan.undone_tables, ())
+        if self._catalog.tables or self._removes_tables:  # an interrupted command may have begun that
+            yield starting.SettleDeadLetters()
         inputs = (part for name in waiting.names for part in self._deployment.rebuilds[name].by_topic())
         if archived_topics := sorted({part.topic for part in inputs if part.archive}):
             yield starting.ReadArchives(archived_topics)

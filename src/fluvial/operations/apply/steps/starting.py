@@ -16,6 +16,7 @@ from fluvial.operations.apply.loading.present import add_present_views
 from fluvial.operations.apply.planning.changes import Refill
 from fluvial.operations.apply.steps.context import Run
 from fluvial.operations.apply.table_seeding import store_seeds
+from fluvial.operations.apply.views.dead_letters import settle_late_letters
 from fluvial.operations.apply.views.refill import confirm_refills, refill_tables
 from fluvial.operations.backups.restore import Survey
 from fluvial.operations.backups.undo import is_shorter
@@ -84,6 +85,13 @@ class PauseServices(Step[Run]):
         create_missing_topics(run.admin, [spec for spec in specs if spec.name == topic])
         run.deployment = replace(run.deployment, is_altering=True)
         run.announce_and_wait()
+
+
+class SettleDeadLetters(Step[Run]):
+    """Closes the last dead letters whose records a rebuilt table takes in, and allows redrives again."""
+
+    def run(self, run: Run) -> None:
+        settle_late_letters(run.settings, run.catalog)
 
 
 @dataclass(frozen=True)

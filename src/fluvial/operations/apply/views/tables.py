@@ -196,7 +196,7 @@ class TablePlanner:
         is_recorded = self._is_recorded()
         if not (views or is_recorded) or not (self._keeps_rows or self._is_routed):
             return None
-        has_edited_records = bool(self._edit_reasons or self._last.edits) and self._has_input
+        has_edited_records = bool(self._edit_reasons or self._last.edits or self._is_named) and self._has_input
         has_first_state = self.has_rows or self._restored or self._table.task_topic in continued_topics
         has_first_state = has_first_state or (self._is_routed and (is_recorded or self._last.differs_from_log))
         if not (has_first_state or self.redistributes or has_edited_records or any(self._former.log.first_offsets)):
@@ -514,8 +514,9 @@ class TablePlanner:
         if count := self._inputs.skipped_records:
             when = "since the restored rows" if self._restored else "before they were stored"
             yield f"up to {count:,} records that Kafka has deleted {when}", ALL_RECORDS
-        if self._inputs.may_miss_deletions():
-            yield "the effect of any DELETE that is newer than its stored rows; repeat these afterwards", ""
+        for deletion in self._inputs.list_missed_deletions():
+            statement = f"the DELETE of {count_of(deletion.events, 'event')} at {iso_from_ms(deletion.time_ms)}"
+            yield f"the effect of {statement}, if that is newer than its rows; repeat it afterwards", ""
         if self._former.is_undone:
             schema = self._sources.catalog.schema_of(self._topic)
             if columns := list_endangered_columns(self._sources.registry, f"{self._topic}-value", schema):

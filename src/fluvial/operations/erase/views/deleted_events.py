@@ -19,6 +19,8 @@ from fluvial.stream_apps.views.tables.events import offset_of_event, partition_o
 EVENTS_PER_MARK = 100_000
 # A worker has the removed rows of one mark in memory.
 ROW_BYTES_PER_MARK = 16 << 20
+# Greater than the number of any event.
+_NO_END = 1 << 62
 
 
 class DeletedEvents:
@@ -50,9 +52,21 @@ class DeletedEvents:
                 offsets = offset_of_event(numbers_of(events, ID))
                 marks.append((number, self._build_mark(events, offsets, ())))
         for events in self._divide(take_rows(self._selected, ~has_offset)):
-            mark = self._name_by_values(events)
+            if (mark := self._name_by_values(events, self._list_column_choices())) is None:
+                raise DeletionError(
+                    f"the condition selects only some of several equal events of {self._table.name}, so nothing was deleted",
+                    hint="delete all of them, and insert those again that should stay",
+                )
             marks += [(number, mark) for number in range(len(self._partitions))]
         return [(number, replace(mark, end_offset=self._end_numbers[number])) for number, mark in marks]
+
+    def list_lasting_marks(self) -> list[DeletionMark]:
+        """Return marks that name all events by their values; none if these do not tell them from the others."""
+        choices = self._list_column_choices()
+        if not self._table.time and not self._table.identity:  # a key alone would also name the events that arrive now
+            choices = choices[1:]
+        marks = [self._name_by_values(events, choices) for events in self._divide(self._selected)]
+        return [replace(mark, end_offset=_NO_END) for mark in marks if mark] if all(marks) else []
 
     def _divide(self, events: pa.Table) -> Iterator[pa.Table]:
         stores = [partition.table.store for partition in self._partitions]
@@ -74,9 +88,9 @@ class DeletedEvents:
             last_position=int(positions[-1]),
         )
 
-    def _name_by_values(self, events: pa.Table) -> DeletionMark:
+    def _name_by_values(self, events: pa.Table, column_choices: Sequence[list[str]]) -> DeletionMark | None:
         own_ids = np.sort(numbers_of(events, ID))
-        for columns in filter(None, self._list_column_choices()):
+        for columns in filter(None, column_choices):
             hashes = [
                 fingerprint_rows(take_rows(rows, is_among_sorted(numbers_of(rows, ID), own_ids)), columns)
                 for rows in self._read_around(events, columns)
@@ -87,19 +101,18 @@ class DeletedEvents:
             )
             if all(is_among_sorted(ids, self._ids).all() for ids in named_ids):
                 return mark
-        raise DeletionError(
-            f"the condition selects only some of several equal events of {self._table.name}, so nothing was deleted",
-            hint="delete all of them, and insert those again that should stay",
-        )
+        return None
 
-    def _list_column_choices(self) -> Iterator[list[str]]:
+    def _list_column_choices(self) -> list[list[str]]:
         """The fewer columns a mark depends on, the fewer edits concern it."""
         table = self._table
         names = [column.name for column in table.columns]
         periods = [period for partition in self._partitions for period in partition.table.history.periods]
-        yield [name for name in names if name in (table.key, table.time, *table.identity_columns)]
-        yield [name for name in names if all(name in period.columns for period in periods)]
-        yield names
+        return [
+            [name for name in names if name in (table.key, table.time, *table.identity_columns)],
+            [name for name in names if all(name in period.columns for period in periods)],
+            names,
+        ]
 
     def _read_around(self, events: pa.Table, columns: Sequence[str]) -> Iterator[pa.Table]:
         """Yield the files of all partitions that cover the time of some events."""

@@ -253,11 +253,11 @@ class ViewErasure:
         mark = ErasureMark.of(self._subject.field, self._subject.ids, self._expiring_tables)
         arrivals = []
         for topic, table in sorted({table.topic: table for table in self._marked}.items()):
-            if table.division.is_routed:
-                asyncio.run(self._mark_origin(table, mark))
             if self._stored.find_obstacle(table) != UNTIL_APPLIED:
                 route_acknowledged_records(self._settings, self._catalog, table.name)
             arrivals += asyncio.run(self._mark_tasks(table, mark, matchers[topic]))
+            if table.division.is_routed:
+                asyncio.run(self._mark_origin(table, mark))
         return arrivals
 
     def read_generations(self) -> MarkedViews | None:
@@ -388,7 +388,7 @@ class ViewErasure:
         }
 
     async def _mark_origin(self, table: SqlTable, mark: ErasureMark) -> None:
-        """Routers drop these marks. A rebuild needs them if it reads an archive that this erasure does not know."""
+        """Write the marks for `changes.views.corrections`. They come last, so a task that is past them has had its own."""
         plan = self._catalog.plans()[table.task_topic]
         records = [mark.as_record(plan, partition) for partition in self._bounds[table.topic]]
         async with open_publisher(self._settings.kafka) as publisher:

@@ -107,6 +107,7 @@ class Deployment:
         former = SimpleNamespace(
             edit=edit,
             is_undone=False,
+            restored=None,
             undone_statements=[],
             partitions=[FormerPartition(0, component)],
             partition_count=1,

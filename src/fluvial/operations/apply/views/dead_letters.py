@@ -1,0 +1,159 @@
+"""Settles the dead letters whose records a rebuilt table takes in, so that no redrive counts these twice.
+
+A `Rereading` keeps redrives away meanwhile. The seeds show which records of the known letters they accept. The former workers
+write further letters until they pause, and the new ones read those records again, so `settle_late_letters` follows the pause.
+Each settlement names its generation. It is taken back if that is never recorded, or if the table returns to earlier rows.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.transport.dead_letters import named_pipelines
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.messages import Offsets
+from fluvial.base.transport.registry import Registry, open_registry
+from fluvial.deployment.changes.views.dead_letters import WatchedRecords
+from fluvial.deployment.changes.views.former_tables import FormerTable
+from fluvial.deployment.dead_letters.inspection import records_of
+from fluvial.deployment.dead_letters.letters import SUFFIX, DeadLetterLog, RecordId, Resolution, StoredDeadLetter
+from fluvial.deployment.dead_letters.redrive import end_running_redrive
+from fluvial.deployment.dead_letters.rereading import Rereading, end_rereading, read_rereadings, store_rereading
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+from fluvial.stream_apps.worker.validation import validate_records
+
+SETTLED_REASON = "its table has taken the record in"
+
+
+class TableLetters:
+    """The dead letters of the records that one table has refused. Blocking; methods raise `FluvialError`."""
+
+    def __init__(self, settings: Settings, registry: Registry, table: SqlTable) -> None:
+        self._settings = settings
+        self._table = table
+        self._log = DeadLetterLog(settings.kafka, registry)
+        self._queues = {topic: count for topic, count in self._log.topics().items() if topic == table.topic}
+
+    def read(self, upto: Offsets | None = None, seen: Offsets | None = None) -> Iterator[StoredDeadLetter]:
+        """See `DeadLetterLog.letters`."""
+        step_name = TABLE_PREFIX + self._table.name
+        for letter in self._log.letters(self._queues, upto, seen):
+            if letter.stage in ("decode", "validate") or step_name in named_pipelines(letter.error_message):
+                yield letter
+
+    def settle(
+        self,
+        outcomes: Mapping[RecordId, bool],
+        former_generation: int,
+        generation: int,
+        formerly_taken: Collection[RecordId] = (),
+    ) -> None:
+        """Record whether a generation has some records. Of the others, it has those that a former generation had.
+
+        ``formerly_taken`` are records that no earlier generation has refused.
+        """
+        resolutions = self._log.resolutions([self._table.topic])
+        now_ms = self._settings.clients.now_ms()
+        changed = {}
+        for record in {*outcomes, *resolutions}:
+            resolution = resolutions.get(record)
+            if resolution is not None and not resolution.is_from_rebuilds:
+                continue
+            former_changes = resolution.changed_in if resolution else ()
+            if resolution is None and record in formerly_taken:
+                former_changes = (0,)
+            changes = tuple(one for one in former_changes if one < generation)
+            is_taken = outcomes.get(record, _is_taken(former_changes, former_generation))
+            if is_taken != _is_taken(changes, generation):
+                changes += (generation,)
+            if changes != former_changes:
+                settled = Resolution("discarded", now_ms, SETTLED_REASON, changed_in=changes)
+                changed[record] = settled if is_taken else replace(settled, state="open", reason="")
+        self._log.store_resolutions(changed)
+
+
+def _is_taken(changed_in: Sequence[int], generation: int) -> bool:
+    return sum(one <= generation for one in changed_in) % 2 == 1
+
+
+class LetterSettlement:
+    """The part of the seeds. Create it before the table's checkpoints and log are looked at. Blocking.
+
+    Attributes:
+        watched: the records that have a letter.
+    """
+
+    def __init__(self, settings: Settings, registry: Registry, table: SqlTable, generation: int) -> None:
+        self._kafka = settings.kafka
+        self._letters = TableLetters(settings, registry, table)
+        seen: Offsets = {}
+        records = {letter.record for letter in self._letters.read(seen=seen)}
+        self.watched = WatchedRecords(records)
+        partitions = range(1 + max((partition for _, partition in seen), default=-1))
+        letter_offsets = tuple(seen.get((table.topic + SUFFIX, partition), 0) for partition in partitions)
+        self._rereading = Rereading(settings.worker.group, table.topic, generation, letter_offsets)
+        store_rereading(self._kafka, self._rereading)
+        if records:
+            end_running_redrive(self._kafka)
+
+    def store(self, former: FormerTable, horizon_ms: int) -> None:
+        """Settle the letters, before the seeds are recorded."""
+        former_generation = min((component["generation"] for component in former.own_components), default=0)
+        watched = self.watched
+        outcomes = dict.fromkeys(watched.invalid, False) | dict.fromkeys(watched.accepted, True)
+        # The undone declaration has accepted these, and the user may return to its rows.
+        formerly_taken = watched.invalid.difference(watched.records) if former.is_undone else ()
+        self._letters.settle(outcomes, former_generation, self._rereading.generation, formerly_taken)
+        if horizon_ms:
+            store_rereading(self._kafka, replace(self._rereading, horizon_ms=horizon_ms))
+
+
+def settle_late_letters(settings: Settings, catalog: Catalog) -> None:
+    """End each `Rereading` of the worker group, also that of an interrupted command. Blocking."""
+    rereadings = [one for one in read_rereadings(settings.kafka) if one.group == settings.worker.group]
+    tables = {table.topic: table for table in catalog.tables.values()}
+    for rereading in rereadings:
+        if table := tables.get(rereading.topic):
+            generation = read_deployment(settings).generation(TABLE_PREFIX + table.name)
+            with open_registry(settings.registry) as registry:
+                letters = TableLetters(settings, registry, table)
+                late_letters = _list_late_letters(letters, rereading) if generation >= rereading.generation else []
+                records = _select_valid(settings, catalog, registry, table, late_letters, rereading.horizon_ms)
+                letters.settle(dict.fromkeys(records, True), generation, generation)
+        end_rereading(settings.kafka, rereading)
+
+
+def _list_late_letters(letters: TableLetters, rereading: Rereading) -> list[StoredDeadLetter]:
+    upto = {(rereading.topic + SUFFIX, partition): end for partition, end in enumerate(rereading.letter_offsets)}
+    known_records = {letter.record for letter in letters.read(upto)}
+    return [letter for letter in letters.read() if letter.record not in known_records]
+
+
+def _select_valid(
+    settings: Settings,
+    catalog: Catalog,
+    registry: Registry,
+    table: SqlTable,
+    letters: Sequence[StoredDeadLetter],
+    horizon_ms: int,
+) -> set[RecordId]:
+    """Return the records that the table is sure to accept, even if its horizon moves before it reads them."""
+    if not letters:
+        return set()
+    plan = catalog.plans(table.name)[table.task_topic]
+    records = records_of(letters, [letter.record.timestamp for letter in letters])
+    events = Decoder(catalog.schema_of(table.topic), registry).decode(records)
+    max_ahead_ms = int(settings.worker.max_ahead_seconds * 1000)
+    _, errors = validate_records(records, events, plan, max_ahead_ms=max_ahead_ms, upstream_partitions=0)
+    refused_rows = {error.row for error in errors}
+    if table.retention_ms:
+        horizon_ms = max(horizon_ms, settings.clients.now_ms() - table.retention_ms)
+    times = events.longs(plan.event_time).values
+    return {
+        letter.record
+        for row, letter in enumerate(letters)
+        if row not in refused_rows and (not horizon_ms or times[row] >= horizon_ms)
+    }
