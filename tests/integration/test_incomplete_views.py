@@ -131,8 +131,8 @@ def test_a_gap_is_declared_repaired_by_a_confirmed_rebuild_of_its_table(views):
     expire(views, views.settings.kafka.topic("sales"))
     assert "NEEDS" in run("apply", "--rebuild", "sales", "--yes", code=1).out  # nobody has accepted the gap
     views.catch_up("--from-available", "all")
-    assert "--rebuild TABLE" in run("audit", code=2).out
-    assert "--rebuild TABLE" in run("apply", "--rebuild", "counts", "--yes", code=1).err
+    assert "--rebuild table:NAME" in run("audit", code=2).out
+    assert "--rebuild table:NAME" in run("apply", "--rebuild", "counts", "--yes", code=1).out
     assert "Table sales lacks" in run("plan", "--rebuild", "sales", "--incomplete").out
 
     views.publish("sales", SALES)

@@ -6,12 +6,14 @@ import pytest
 
 from fluvial.base.transport.gaps import GAP_HINT, MissingOffsetsError
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views
+from fluvial.deployment.snapshots.keeper import open_keeper
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved import task
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
+from fluvial.testing.loop import ProcessKilled, current_process
 from support.simulated.expiring_shop import (
     CUSTOMERS,
     RETENTION_SECONDS,
@@ -28,6 +30,11 @@ SELECTS = {
     "minutes": "SELECT shop, date_trunc('minute', placed) AS minute, sum(cents)::BIGINT AS cents FROM orders GROUP BY ALL",
     "even": "SELECT customer, count(*) AS n FROM orders GROUP BY ALL HAVING n % 2 = 0",
 }
+# Only a snapshot has their state at one moment.
+STATEFUL_SELECTS = {
+    "balances": "SELECT id, placed, sum(cents) OVER (PARTITION BY shop ORDER BY placed, id)::BIGINT AS balance FROM orders",
+}
+ALL_VIEWS = [*SELECTS, *STATEFUL_SELECTS]
 OPTIONS = {"even": "WITH (alert = true)"}
 
 
@@ -35,10 +42,13 @@ class OvertakenShop(ExpiringShop):
     """Its first orders expire. Then the sinks crash, later the workers, and Kafka deletes the records of some topics."""
 
     def __init__(self, names, outage):
-        super().__init__(1, TABLES + declare_views({name: SELECTS[name] for name in names}, OPTIONS), SELECTS)
+        selects = {name: (SELECTS | STATEFUL_SELECTS)[name] for name in names}
+        super().__init__(1, TABLES + declare_views(selects, OPTIONS), selects)
         self._outage = outage
         self._may_start = {"worker": asyncio.Event(), "sink": asyncio.Event()}
         self._start_services()
+        self._has_lost_topic = False
+        self._fatal_failpoint = ""
         self.hints = []
 
     async def operate(self):
@@ -47,6 +57,10 @@ class OvertakenShop(ExpiringShop):
         await self._wait_until_none(lambda: {"regions"} - list_views_with_horizon(read_manifests(self.settings)))
         await self._wait_for_checkpoints(())
         await asyncio.sleep(2 * task.SAVE_SECONDS)
+        await self.run_command("snapshot", lambda: open_keeper(self.settings).take("daily"))
+        await self._send_traffic()
+        await self._wait_until_none(self._find_differences)
+        await self._wait_for_checkpoints(())
         await self._outage(self)
         await self._send_traffic()
         await self._wait_until_none(self._find_differences)
@@ -56,6 +70,14 @@ class OvertakenShop(ExpiringShop):
     async def lose_derived_records(self):
         await self._crash()
         await self._delete_records(kept_topics=["orders"])
+
+        await self._run_apply(PlanOptions())
+
+    async def lose_shuffle_topic(self):
+        await self._crash()
+        self._has_lost_topic = True
+        self.brokers.delete(self.deployment.catalog.shuffle_topic)
+        self._start_services()
 
         await self._run_apply(PlanOptions())
 
@@ -80,7 +102,9 @@ class OvertakenShop(ExpiringShop):
         plan = await self._plan(PlanOptions())
         views = {view.name for view in self.catalog.views}
         assert {change.name for change in plan.changes if change.needs} == {"table:orders", *views}
+        self._fatal_failpoint = "restore.amid-rows"
         await self._run_apply(PlanOptions(incomplete=True))
+        assert not self._fatal_failpoint
         assert await self._list_incomplete() == views
 
         await self._send([self._encode("orders", order) for order in self._orders[first_lost:]])
@@ -126,11 +150,17 @@ class OvertakenShop(ExpiringShop):
         await self._may_start[service.kind].wait()
         await super()._serve(service, build_apps)
 
+    def _reach_failpoint(self, name):
+        if name == self._fatal_failpoint:
+            self._fatal_failpoint = ""
+            current_process().kill()
+            raise ProcessKilled(name)
+
     def is_justified(self, error):
         if isinstance(error, MissingOffsetsError):
             self.hints.append(error.hint)
             return True
-        return super().is_justified(error)
+        return (self._has_lost_topic and "created again" in error.message) or super().is_justified(error)
 
     async def _plan(self, options):
         plans = []
@@ -148,10 +178,11 @@ class OvertakenShop(ExpiringShop):
 @pytest.mark.parametrize(
     ("outage", "names", "tasks"),
     [
-        pytest.param(OvertakenShop.lose_events, ["regions", "even"], 3, id="events of tasks"),
-        pytest.param(OvertakenShop.lose_events, SELECTS, None, id="events", marks=pytest.mark.trial),
-        pytest.param(OvertakenShop.lose_derived_records, SELECTS, 3, id="tasks", marks=pytest.mark.trial),
-        pytest.param(OvertakenShop.lose_derived_records, SELECTS, None, id="shuffle", marks=pytest.mark.trial),
+        pytest.param(OvertakenShop.lose_events, ["regions", "even", "balances"], 3, id="events of tasks"),
+        pytest.param(OvertakenShop.lose_events, ALL_VIEWS, None, id="events", marks=pytest.mark.trial),
+        pytest.param(OvertakenShop.lose_derived_records, ALL_VIEWS, 3, id="tasks", marks=pytest.mark.trial),
+        pytest.param(OvertakenShop.lose_derived_records, ALL_VIEWS, None, id="shuffle", marks=pytest.mark.trial),
+        pytest.param(OvertakenShop.lose_shuffle_topic, ALL_VIEWS, None, id="lost shuffle", marks=pytest.mark.trial),
         pytest.param(OvertakenShop.lose_results, ["regions", "minutes"], None, id="results"),
     ],
 )

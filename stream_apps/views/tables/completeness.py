@@ -12,7 +12,7 @@ from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
 
 REPAIR_HINT = (
-    "Once the records of an accepted gap are published again, `fluvial apply --rebuild TABLE` declares it repaired"
+    "Once the records of an accepted gap are published again, `fluvial apply --rebuild table:NAME` declares it repaired"
 )
 
 

@@ -76,6 +76,16 @@ class SnapshotFolder:
         is_expired |= {one.id: one.compute_expiry_ms(snapshot_days) <= now_ms for one in self.list_summaries()}
         return set(filter(is_expired.get, is_expired))
 
+    def list_last_before_outage(self, now_ms: int) -> set[str]:
+        """Return the id of the newest one that views can continue, if its successor is overdue. After a gap, they need it."""
+        whole = [summary for summary in self.list_summaries() if not summary.tail_gap]
+        if not whole:
+            return set()
+        newest = whole[-1]
+        # Without a retention, views can be computed again.
+        retention_ms = min((table.retention_ms for table in newest.tables.values() if table.retention_ms), default=0)
+        return {newest.id} if DAY_MS <= now_ms - newest.taken_ms < retention_ms else set()
+
     def list_before_erasure(self, erasure_number: int) -> set[str]:
         """Return the ids of the snapshots that may have what an erasure has removed."""
         if not erasure_number:

@@ -97,7 +97,9 @@ class SnapshotKeeper:
         """Remove the outdated snapshots, and repair the links of the others."""
         days = self._settings.storage.snapshot_days
         self.folder.delete(self.folder.list_before_erasure(read_erasure_number(self._settings, self._store)))
-        self.folder.delete(self.folder.list_expired(self._settings.clients.now_ms(), days))
+        now_ms = self._settings.clients.now_ms()
+        needed_ids = self.folder.list_last_before_outage(now_ms) if days else set()
+        self.folder.delete(self.folder.list_expired(now_ms, days) - needed_ids)
         self._settle_links()
 
     def take_if_due(self) -> int:

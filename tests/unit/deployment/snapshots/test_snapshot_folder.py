@@ -68,6 +68,20 @@ def test_snapshot_outlives_neither_the_setting_nor_a_retention(folder, snapshot_
     assert folder.list_expired(expiry_ms, snapshot_days) == {ID}
 
 
+def test_last_snapshot_before_an_outage_is_needed_until_a_whole_one_follows(folder):
+    def take_after(days, tail_gap):
+        taken_ms = TAKEN_MS + int(days * DAY_MS)
+        summary = replace(SUMMARY, id=format_id(taken_ms / 1_000), taken_ms=taken_ms, tail_gap=tail_gap)
+        folder.begin(Snapshot(summary, DeploymentRecord(), {}, {}, LOGS, []), "first")
+        folder.finish(summary)
+
+    take_after(0, "")
+    take_after(2, "shuffle did not have the records after its checkpoints")
+    assert [folder.list_last_before_outage(TAKEN_MS + days * DAY_MS) for days in (0, 2, 3)] == [set(), {ID}, set()]
+    take_after(2.1, "")
+    assert folder.list_last_before_outage(TAKEN_MS + int(2.2 * DAY_MS)) == set()
+
+
 def test_unfinished_snapshot_keeps_its_files_for_a_day_or_until_an_erasure(folder, tmp_path):
     (tmp_path / f"first/snapshots/{ID}.summary.gz").unlink()
     with pytest.raises(StorageError, match="has no snapshot"):

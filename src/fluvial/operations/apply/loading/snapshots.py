@@ -1,18 +1,19 @@
-"""Chooses the views whose state a restore or an undo takes from a snapshot."""
+"""Chooses the views whose state a restore, an undo or the `fluvial apply` after a gap takes from a snapshot."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.base.transport.deployment import PRESENT_STATE, DeploymentRecord, read_deployment
 from fluvial.deployment.changes.views.edits.declarations import find_edit
 from fluvial.deployment.provision.topics import topic_specs
-from fluvial.deployment.snapshots.model import Snapshot, group_by_table, list_stored_files
+from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table, list_stored_files
 from fluvial.errors import FluvialError, StorageUnavailableError
 from fluvial.operations.apply.loading.erasures import read_later_marks
 from fluvial.operations.apply.loading.loader import StateLoader
 from fluvial.operations.apply.loading.rows import ContinuedRows
 from fluvial.operations.apply.loading.states import StoredStates, name_steps
 from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
+from fluvial.operations.backups.restore import Survey
 from fluvial.operations.backups.undo import list_other_declarations
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
@@ -146,6 +147,45 @@ class SnapshotViews:
             yield "the snapshot lacks its newest rows"
         elif (saved.rows.layout, saved.rows.generation) != (view.layout, snapshot.deployment.generation(view.name)):
             yield "the snapshot has its rows with other columns or options"
+
+
+def choose_snapshot(
+    settings: Settings,
+    catalog: Catalog,
+    survey: Survey,
+    snapshots: Sequence[Snapshot],
+    restored: Mapping[str, RestoredTable],
+) -> SnapshotViews | None:
+    """Return the newest of some snapshots from which the most views can continue. Blocking."""
+    tables = group_by_table(survey.present.values()) | {name: one.partitions for name, one in restored.items()}
+    best: SnapshotViews | None = None
+    for snapshot in sorted(snapshots, key=lambda one: one.summary.id, reverse=True):
+        is_before_erasure = snapshot.summary.erasure_number < survey.erasure_number
+        if is_before_erasure and not survey.has_last_erasure_in_kafka:
+            continue
+        candidate = SnapshotViews(settings, catalog, snapshot)
+        candidate.exclude_other_tables(tables, survey.deployment)
+        if best is None or len(candidate.loader.views) > len(best.loader.views):  # the next check reads all files
+            candidate.exclude_damaged(survey.has_files)
+            if is_before_erasure:
+                candidate.require_erasures()
+            best = max(best or candidate, candidate, key=lambda one: len(one.loader.views))
+    return best
+
+
+def load_own_snapshot(settings: Settings, catalog: Catalog, names: Collection[str]) -> SnapshotViews | None:
+    """Return some views, as the best snapshot in ``storage.url`` has them. Blocking."""
+    survey = Survey(settings, catalog, None)
+    snapshots = [snapshot for _, snapshot in survey.snapshots]
+    rebuilds = survey.deployment.rebuilds.values()
+    # An interrupted undo must end with the snapshot that the user has chosen.
+    if begun_ids := {one.snapshot for one in rebuilds if one.status in ("paused", "archive")} - {"", PRESENT_STATE}:
+        snapshots = [snapshot for snapshot in snapshots if snapshot.summary.id in begun_ids]
+    chosen = choose_snapshot(settings, catalog, survey, snapshots, {})
+    if chosen is not None:
+        chosen.loader.exclude(lambda view: () if view.name in names else ["it does not need a snapshot"])
+        chosen.load()
+    return chosen
 
 
 def count_deployed_partitions(settings: Settings, catalog: Catalog) -> dict[str, int]:

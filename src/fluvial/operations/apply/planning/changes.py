@@ -111,6 +111,7 @@ class Refill:
         writes_rows: whether these fit the declaration.
         has_gap: whether they may lack changes.
         is_exact: whether the table is right afterwards. Otherwise a rebuild follows.
+        is_only_behind: whether it has lost nothing, and only lacks the changes in a gap of the sinks.
     """
 
     view: str
@@ -118,6 +119,7 @@ class Refill:
     writes_rows: bool
     has_gap: bool
     is_exact: bool
+    is_only_behind: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +146,8 @@ class ChangePlan:
         refills: for those of them whose tables have lost rows.
         restored_rows: see `PlanOptions`.
         continuations: the views that continue a stored state instead of computing it, by name.
-        replayed_views: those states. Unless they are of a snapshot, `fluvial apply` only reads them when it begins.
+        snapshot_candidates: the views that should continue a snapshot, because a gap keeps some from their present state.
+        replayed_views: the continued states. Unless they are of a snapshot, `fluvial apply` only reads them when it begins.
     """
 
     changes: tuple[Change, ...] = ()
@@ -166,6 +169,7 @@ class ChangePlan:
     steps: "tuple[Step[Run], ...]" = ()
     histories: ViewHistories = field(default_factory=dict)
     continuations: "Mapping[str, Continuation]" = field(default_factory=dict)
+    snapshot_candidates: frozenset[str] = frozenset()
     replayed_views: "StateLoader | None" = None
 
     @property

@@ -11,7 +11,7 @@ from fluvial.base.formats.division import is_task_topic
 from fluvial.base.transport.deployment import Rebuild, Status, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.registry import open_registry
-from fluvial.deployment.changes.compare import removed_pipelines, rule_notes
+from fluvial.deployment.changes.compare import missed_records, removed_pipelines, rule_notes
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.plan_versions import list_fault_notes
 from fluvial.deployment.changes.views.removals import (
@@ -24,6 +24,7 @@ from fluvial.deployment.changes.views.removals import (
 )
 from fluvial.deployment.changes.views.table_changes import TableRecipe
 from fluvial.operations.apply.engine import ApplyFacet
+from fluvial.operations.apply.loading.snapshots import load_own_snapshot
 from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_losses
 from fluvial.operations.apply.planning.prepared_steps import plan_prepared_steps
@@ -31,7 +32,13 @@ from fluvial.operations.apply.planning.reasons import Findings
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts
 from fluvial.operations.apply.resize.planning import ResizePlanner
 from fluvial.operations.apply.steps.sequence import list_steps
-from fluvial.operations.apply.views.plan import Damage, find_altered_tables, forget_repaired_losses, plan_retentions
+from fluvial.operations.apply.views.plan import (
+    Damage,
+    ViewPlanner,
+    find_altered_tables,
+    forget_repaired_losses,
+    plan_retentions,
+)
 from fluvial.operations.apply.views.running_views import RunningViews
 from fluvial.operations.apply.views.unchanged_views import PresentStates, add_sharing_views
 from fluvial.operations.apply.views.view_history import ViewHistories
@@ -66,12 +73,21 @@ def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -
     catalog = catalog.with_division(read_deployment(settings).division)
     with open_registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
         rows = KeyspaceReader(session, settings.cassandra.keyspace)
-        plan = _plan_with_readers(
-            lambda readers: _ChangePlanner(
-                catalog.load_facet(ApplyFacet).new_findings(settings, catalog, options, registry, rows)
-            ).plan(readers),
-            {view.name for view in catalog.views if any(part.name in options.rebuild for part in view.parts[:-1])},
-        )
+
+        def make_plan(options: PlanOptions) -> ChangePlan:
+            return _plan_with_readers(
+                lambda readers: _ChangePlanner(
+                    catalog.load_facet(ApplyFacet).new_findings(settings, catalog, options, registry, rows)
+                ).plan(readers),
+                {view.name for view in catalog.views if any(part.name in options.rebuild for part in view.parts[:-1])},
+            )
+
+        plan = make_plan(options)
+        if plan.snapshot_candidates and (views := load_own_snapshot(settings, catalog, plan.snapshot_candidates)):
+            with_snapshot = make_plan(replace(options, snapshot_views=views))
+            # All views of a plan continue the same state.
+            if with_snapshot.continuations.keys() > plan.continuations.keys():
+                plan = with_snapshot
         resolutions = RemovedAlerts(settings, catalog, plan.deployment, rows).plan()
     new_rows = [change for change in plan.changes if change.name in catalog.results]
     if highest := max(new_rows, key=lambda change: change.generation, default=None):
@@ -120,6 +136,7 @@ class _ChangePlanner:
         self._deployed = findings.deployed
         self._deployment = findings.deployment
         self._views = findings.views
+        self._snapshot_candidates: set[str] = set()
 
     def plan(self, readers: Collection[str]) -> ChangePlan:
         """Return the plan. It also rebuilds those of some ``readers`` that the workers run."""
@@ -246,6 +263,7 @@ class _ChangePlanner:
             restored_rows={name: one for name, one in self._options.restored_rows.items() if name not in continuations},
             histories=self._histories,
             continuations=continuations,
+            snapshot_candidates=frozenset(self._snapshot_candidates),
             replayed_views=self._options.snapshot_views.loader if self._options.snapshot_views else None,
         )
 
@@ -296,6 +314,22 @@ class _ChangePlanner:
         candidates = {name: outcome.view for name, outcome in outcomes.items() if not isinstance(outcome, str)}
         for name in {*endangered, *add_sharing_views(candidates.keys() & endangered, candidates)}:
             self._views[name].keep_present_state(outcomes[name])
+        unchanged = {name for name, outcome in outcomes.items() if outcome}
+        stranded = unchanged.intersection(endangered) - candidates.keys()
+        if self._settings.storage.url and any(self._has_gap(self._views[name], inputs[name]) for name in stranded):
+            self._snapshot_candidates = unchanged
+
+    def _has_gap(self, planner: ViewPlanner, tables: "Sequence[TablePlanner]") -> bool:
+        """Return whether records that a view needs are lost, or whether the rebuild after such a loss was interrupted."""
+        view = planner.view
+        derived_topics = set(view.topics.values()) - {table.topic for table in view.tables.values()}
+        return (
+            bool(missed_records(view.name, self._deployed))
+            or any(table.inputs.skipped_records for table in tables)
+            or not derived_topics.isdisjoint(self._findings.lost_topics)
+            or any(loss.pipeline == view.name for loss in self._findings.sink_gaps.list_losses())
+            or planner.awaits_snapshot
+        )
 
     def _choose_versions(self, tables: "dict[str, TablePlanner]") -> Catalog:
         """Return the catalog with the plans that new and rebuilt views get."""

@@ -25,7 +25,7 @@ from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by
 from fluvial.deployment.stores.losses import describe_losses, find_losses
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table
 from fluvial.errors import StorageError
-from fluvial.operations.apply.loading.snapshots import SnapshotViews, count_deployed_partitions
+from fluvial.operations.apply.loading.snapshots import SnapshotViews, choose_snapshot, count_deployed_partitions
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.kept_partitions import count_origin_partitions, with_kept_partitions
 from fluvial.operations.backups.backup import open_backup
@@ -185,23 +185,9 @@ class Restore:
 
     @cached_property
     def _snapshot_views(self) -> SnapshotViews | None:
-        """The newest of the snapshots from which the most views can continue."""
         survey = self._survey
         snapshots = [self._snapshot] if self._snapshot else [snapshot for _, snapshot in survey.snapshots]
-        tables = group_by_table(survey.present.values()) | {name: one.partitions for name, one in self.tables.items()}
-        best: SnapshotViews | None = None
-        for snapshot in sorted(snapshots, key=lambda one: one.summary.id, reverse=True):
-            is_before_erasure = snapshot.summary.erasure_number < survey.erasure_number
-            if is_before_erasure and not survey.has_last_erasure_in_kafka:
-                continue
-            candidate = SnapshotViews(self._settings, self._catalog, snapshot)
-            candidate.exclude_other_tables(tables, survey.deployment)
-            if best is None or len(candidate.loader.views) > len(best.loader.views):  # the next check reads all files
-                candidate.exclude_damaged(survey.has_files)
-                if is_before_erasure:
-                    candidate.require_erasures()
-                best = max(best or candidate, candidate, key=lambda one: len(one.loader.views))
-        return best
+        return choose_snapshot(self._settings, self._catalog, survey, snapshots, self.tables)
 
     def _settle_division(self) -> Division:
         """Views can only move into task topics. So a deployment gets these if its topics have other partitions than theirs."""

@@ -46,7 +46,9 @@ class LostTable:
         self._unknown_rows = 0
         if is_exact and not self._is_only_behind:
             self._unknown_rows = retry_if_replaced(lambda: count_unknown_rows(settings, storage, view.layout))
-        self.refill = Refill(view.name, history.saved.generation, has_layout, bool(self._gap), is_exact)
+        self.refill = Refill(
+            view.name, history.saved.generation, has_layout, bool(self._gap), is_exact, self._is_only_behind
+        )
 
     def list_effects(self) -> list[str]:
         """Return what the refill does."""

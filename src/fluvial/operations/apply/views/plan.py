@@ -43,10 +43,7 @@ if TYPE_CHECKING:
     from fluvial.operations.apply.views.unchanged_views import PresentStates
 
 _LOST_RECORDS = f"the stored table (`fluvial storage restore`), or `fluvial apply --incomplete`. {REPAIR_HINT}"
-ALL_RECORDS = (
-    "an archive of the deleted records (--archive). "
-    f"`fluvial apply --incomplete` computes it without them. {REPAIR_HINT}"
-)
+ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --incomplete` computes it without them"
 _KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the rows of each key together"
 _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
 _FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
@@ -117,6 +114,11 @@ class ViewPlanner:
         has_input = any(any(self._deployed.log(table.topic).end_offsets) for table in self.view.tables.values())
         has_input |= any(TABLE_PREFIX + name in self._deployed.deployment.rebuilds for name in self.view.tables)
         return self._is_new and (self._table.is_missing or has_input)
+
+    @property
+    def awaits_snapshot(self) -> bool:
+        """Whether a command that let it continue a snapshot was interrupted before it had published the rows."""
+        return self._is_half_restored and not self._last.is_awaiting_present_rows
 
     def find_reasons(self) -> list[str]:
         """Return why it must be rebuilt, apart from what has happened to its topics."""

@@ -50,7 +50,8 @@ def refill_tables(settings: Settings, catalog: Catalog, refills: Sequence[Refill
     with cassandra_errors(), connected(cassandra, "write") as session:
         provision_keyspace(session, cassandra, catalog)
         for refill in refills:
-            begin_refill(session, cassandra.keyspace, refill.view, refill.generation)
+            if not refill.is_only_behind:  # the next plan finds that gap again
+                begin_refill(session, cassandra.keyspace, refill.view, refill.generation)
             if refill.writes_rows:
                 alter_table(settings, session, catalog.results[refill.view].spec, refill.generation)
     writes = (partial(_write_history, settings, catalog, refill, report) for refill in refills if refill.writes_rows)
