@@ -88,6 +88,7 @@ class OvertakenShop(ExpiringShop):
         await asyncio.sleep(2 * task.SAVE_SECONDS)
         await self._delete_records(kept_topics=["orders", *self.deployment.plans])
 
+        assert await self._list_incomplete() == {view.name for view in self.catalog.views}
         plan = await self._plan(PlanOptions())
         assert {change.action for change in plan.changes} == {"skip", "restore"}
         assert not plan.has_losses

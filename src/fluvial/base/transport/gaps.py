@@ -212,7 +212,9 @@ def report_new_group(group: str, begins: "Mapping[TP, int]", policy: GapPolicy) 
 
 async def missing_offsets_error(gaps: Sequence[Gap], policy: GapPolicy, kafka: KafkaSettings) -> MissingOffsetsError:
     """Return the error for these gaps, with the time of the first remaining record."""
-    return policy.error([replace(g, first_ms=await _first_ms(g, kafka)) if g.lost else g for g in gaps])
+    # Reading an empty log would only wait.
+    timed = [replace(g, first_ms=await _first_ms(g, kafka)) if g.lost and g.first < g.end else g for g in gaps]
+    return policy.error(timed)
 
 
 async def _first_ms(gap: Gap, kafka: KafkaSettings) -> int | None:

@@ -85,6 +85,9 @@ def find_incomplete_views(
     copier_gaps = read_copier_gaps(settings.kafka, views)
     shuffle_starts = read_shuffle_starts(settings, deployment) if any(first_offsets.values()) else {}
     router_gaps = _describe_router_gaps(settings, views)
+    written = GroupProgress(settings.kafka).positions(settings.sink.group, [view.result_topic for view in views])
+    overtaken = (at for at in written if at.next_offset < at.begin)
+    unwritten_topics = {at.topic for at in overtaken if not deployment.can_skip_to(at.topic, at.partition, at.begin)}
     incomplete_views = []
     for view in views:
         generation = deployment.recorded_generation + deployment.raised_by(view.name)
@@ -99,6 +102,8 @@ def find_incomplete_views(
         if rebuild is None or rebuild.status == "done":
             starts = _list_starts(view, rebuild, shuffle_starts.get(view.name), first_offsets)
             unread += _describe_unread_records(settings, view, starts, manifests, first_offsets)
+        if view.result_topic in unwritten_topics:
+            unread.append(f"changes in {view.result_topic} that Kafka has deleted, without which sinks do not run")
         lacks += unread
         if sink_gaps.get(view.result_topic) == generation:
             lacks.append(f"changes in {view.result_topic} that a sink has skipped")
@@ -217,10 +222,16 @@ def _describe_unread_records(
             if not component.get(IS_LEFT_OUT):
                 running_partitions.add((place.topic, place.partition))
     overtaken = {partition for partition, first in first_offsets.items() if next_offsets.get(partition, 0) < first}
-    # If workers have stopped reading a whole topic, no checkpoint calls the view left out. Their committed offsets show it.
+    # If workers have stopped reading a whole topic, no checkpoint calls the view left out. Their group shows it.
     if doubtful_topics := {topic for topic, _ in overtaken & running_partitions}:
-        positions = GroupProgress(settings.kafka).positions(settings.worker.group, doubtful_topics)
-        overtaken -= running_partitions & {(at.topic, at.partition) for at in positions if at.committed >= at.begin}
+        group = settings.worker.group
+        assigned = set[PartitionId]().union(
+            *KafkaAdmin.connect(settings.kafka).describe_group(group).assignments.values()
+        )
+        positions = GroupProgress(settings.kafka).positions(group, doubtful_topics)
+        overtaken -= (
+            running_partitions & assigned & {(at.topic, at.partition) for at in positions if at.committed >= at.begin}
+        )
     shortened_topics = {topic for topic, _ in overtaken}
     for topic in view.topics.values():
         if topic in shortened_topics:
