@@ -163,7 +163,7 @@ def import_(
     Without a mapping, a command for sensor readings is suggested. Fields that are not mapped get the column with their
     name, or their default. Lines that cannot be converted are
     written to <file>.rejected.ndjson with the reason, and the others are imported. The exit code is 1 if no event was
-    imported.
+    imported. With storage.url, it prints the command that takes an import into a table back.
 
     Example: fluvial import readings readings.csv --wait
 
@@ -241,6 +241,7 @@ def import_(
             sources = open_sources(input_files(paths, member), options)
             e.hint += suggest_table(topic, sources, request)
         raise
+    protect = partial(_protect_import, settings, catalog, into.topic)
     # --format reads a local archive like other files.
     may_be_archive = kind is None or any(map(object_url, files))
     if may_be_archive and (archive := find_archive(files, into.topic)) is not None:
@@ -249,7 +250,7 @@ def import_(
             warn_without_effect({"--wait": wait, "--show": show}, "with --dry-run")
             try_out_archive(settings, catalog, into, archive)
             return
-        import_archive(settings, catalog, into, archive, rejected)
+        import_archive(settings, catalog, into, archive, rejected, protect)
         if wait or show is not None:
             _wait_for_results(settings, catalog, into.topic, show)
         return
@@ -289,6 +290,7 @@ def import_(
                 completing=completing,
                 rejected_directory=rejected,
                 report=report,
+                protect=protect,
             )
         )
     _print_summary(summary, into.topic, settings.gateway.pseudonym_keys)
@@ -296,6 +298,18 @@ def import_(
         raise typer.Exit(1)
     if wait or show is not None:
         _wait_for_results(settings, catalog, into.topic, show)
+
+
+def _protect_import(settings: "Settings", catalog: "Catalog", topic: str) -> str:
+    """Print the way back from an import into a table, and return the id for its records."""
+    from fluvial.operations.backups.protected_writes import protect_write
+
+    table = next((table for table in catalog.tables.values() if table.topic == topic), None)
+    if table is None:
+        return ""
+    protection = protect_write(settings, table.name, "import")
+    typer.echo(protection.note, err=True)
+    return protection.statement
 
 
 def _wait_for_results(settings: "Settings", catalog: "Catalog", topic: str, shown_view: str | None) -> None:

@@ -1,6 +1,6 @@
 """``fluvial import`` for the files of ``fluvial archive``."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import typer
@@ -27,13 +27,18 @@ def refuse_file_options(given_options: Sequence[str]) -> None:
 
 
 def import_archive(
-    settings: Settings, catalog: Catalog, into: EventTopic, archive: ArchivedTopic, rejected_directory: Path | None
+    settings: Settings,
+    catalog: Catalog,
+    into: EventTopic,
+    archive: ArchivedTopic,
+    rejected_directory: Path | None,
+    protect: Callable[[], str],
 ) -> None:
     """Publish its records, and print the result."""
     # Not next to the topic's folder, where readers of the archive would find it.
     rejected_path = (rejected_directory or Path()) / f"{archive.topic}.rejected.ndjson"
     with progress() as report:
-        summary = ArchiveImport(settings, catalog, into, archive, report).run(RejectedFile(rejected_path))
+        summary = ArchiveImport(settings, catalog, into, archive, report).run(RejectedFile(rejected_path), protect)
     _print_counts(archive, summary)
     if summary.reasons:
         typer.echo(f"  listed in {rejected_path}")

@@ -55,6 +55,7 @@ def sql(
 
     Conditions on keys and time decide what is read. SHOW TABLES lists the tables, and DESCRIBE their columns.
     INSERT and DELETE change the rows of a table, and views follow. Several statements run in order, until one fails.
+    With storage.url, each prints the command that takes it back.
     At the prompt, end each statement with a semicolon, and leave with Ctrl-D.
 
     Example: fluvial sql "SELECT building, max(typical) FROM building_day WHERE day > now() - INTERVAL 7 DAY GROUP BY 1"

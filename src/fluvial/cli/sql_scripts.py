@@ -15,6 +15,7 @@ from fluvial.operations.writing.scripts import Delete, Insert, ScriptQuery, Stat
 from fluvial.serving.sql import StatementError
 
 if TYPE_CHECKING:
+    from fluvial.deployment.snapshots.model import WriteKind
     from fluvial.operations.writing.table_writer import TableWriter
 
 
@@ -24,6 +25,8 @@ class ScriptRunner:
     def __init__(self, session: SqlSession, connections: ExitStack) -> None:
         self._session = session
         self._connections = connections
+        # By table and kind. Within a text, such statements are undone together.
+        self._write_ids: dict[tuple[str, str], str] = {}
 
     def run(self, text: str) -> None:
         """Run the statements up to the first that fails.
@@ -33,6 +36,7 @@ class ScriptRunner:
         """
         statements = read_script(text, self._session.catalog)
         self._check_output(statements)
+        self._write_ids.clear()
         for number, statement in enumerate(statements, start=1):
             try:
                 if isinstance(statement, ScriptQuery):
@@ -52,14 +56,29 @@ class ScriptRunner:
         from fluvial.operations.writing.table_writer import TableWriter  # takes seconds to import
 
         session = self._session
-        writer = TableWriter(session.settings, session.catalog, session.open_database, self._confirm_deletion)
+        writer = TableWriter(
+            session.settings, session.catalog, session.open_database, self._confirm_deletion, self._protect
+        )
         return self._connections.enter_context(writer)
 
-    def _confirm_deletion(self, table: str, count: int) -> None:
-        from fluvial.operations.apply.planning.protection import protect_deletion  # slow to import
+    def _protect(self, statement: Insert | Delete) -> str:
+        from fluvial.operations.backups.protected_writes import protect_write  # slow to import
+
+        table = statement.table.name
+        is_deletion = isinstance(statement, Delete)
+        kind: WriteKind = "DELETE" if is_deletion else "INSERT"
+        if (table, kind) not in self._write_ids:
+            protection = protect_write(self._session.settings, table, kind)
+            self._write_ids[table, kind] = protection.statement
+            if protection.statement or is_deletion:
+                typer.echo(protection.note, err=True)
+        return self._write_ids[table, kind]
+
+    def _confirm_deletion(self, table: str, count: int, statement: str) -> None:
+        from fluvial.operations.backups.protected_writes import protect_write  # slow to import
 
         # Before the question, whose answer may depend on whether there is a way back.
-        typer.echo(protect_deletion(self._session.settings, table), err=True)
+        typer.echo(protect_write(self._session.settings, table, "DELETE", statement).note, err=True)
         if not self._session.may_ask:
             return
         question = f"Delete {count_of(count, 'event')} from {table}?"

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from fluvial.operations.backups.checking import FileChecker
     from fluvial.settings import Settings
 
+SHOWN_WRITES = 20
+
 SourceArgument = Annotated[
     str | None, typer.Argument(parser=existing_archive, help="A backup, or the folder of a former deployment.")
 ]
@@ -153,9 +155,12 @@ def _describe_copy(copied: "CopiedPartition") -> Iterator[str]:
 def snapshots(source: SourceArgument = None) -> None:
     """List the snapshots of this deployment, or of a backup.
 
+    It also lists the last statements and imports that can be undone.
+
     Example: fluvial storage snapshots
     """
     from fluvial.deployment.snapshots.folder import SnapshotFolder
+    from fluvial.deployment.snapshots.writes import WriteFolder
     from fluvial.operations.backups.backup import open_backup
     from fluvial.operations.backups.restore import open_own_storage
 
@@ -173,6 +178,9 @@ def snapshots(source: SourceArgument = None) -> None:
     ]
     headings = ("ID", "COMPLETE THROUGH", "EXPIRES", "ROWS", "TAKEN")
     typer.echo(columns(headings, rows) if rows else f"{storage} has no snapshots.")
+    if writes := WriteFolder(storage).list_newest(SHOWN_WRITES):
+        rows_of_writes = [(write.id, write.kind, write.table) for write in writes]
+        typer.echo(f"\n{columns(('ID', 'LAST WRITES', 'TABLE'), rows_of_writes)}")
 
 
 def _confirm(question: str) -> None:
@@ -193,7 +201,11 @@ def _leave(message: str) -> NoReturn:
 def restore(
     source: SourceArgument = None,
     snapshot: Annotated[
-        str | None, typer.Option(metavar="ID", help="Undo the edits and the deletions of events since this snapshot.")
+        str | None,
+        typer.Option(
+            metavar="ID",
+            help="Undo the command that has printed this id, or all edits and deletions since this snapshot.",
+        ),
     ] = None,
     incomplete: Annotated[
         bool, typer.Option("--incomplete", help="Go on although records or expired events are lost.")

@@ -17,6 +17,7 @@ from faust.types import TP
 from fluvial.base.formats.columnar.records import I64, Spans
 from fluvial.base.transport.fencing import require_lease
 from fluvial.base.transport.messages import PlainRecord
+from fluvial.base.transport.outgoing import Headers, from_columns
 from fluvial.base.transport.partitioner import NO_KEY, partition_for
 from fluvial.base.transport.publisher import Delivery, ProducerRecord
 from fluvial.stream_apps.checkpoints.store import StoredRecord
@@ -165,9 +166,11 @@ class SimulatedPublisher:
     """Replaces `fluvial.base.transport.publisher.Publisher`, and returns real `Delivery` objects."""
 
     def __init__(self, kafka: SimulatedKafka, process: Process, *, gapless: bool = False) -> None:
+        self.shared_headers: Headers = []
         self._kafka = kafka
         self._gaps = set[tuple[str, int]]() if gapless else None
         self._process = process
+        self._unflushed: list[Delivery] = []
 
     async def __aenter__(self) -> "SimulatedPublisher":
         return self
@@ -186,11 +189,14 @@ class SimulatedPublisher:
         *,
         partition: int | None = None,
         timestamps: I64 | None = None,
+        headers: Mapping[str, Spans] | None = None,
     ) -> Delivery:
+        own_headers = from_columns(keys, values, partition, timestamps, headers).headers
         records = [
             ProducerRecord(
                 None if keys is None else keys.bytes_at(i),
                 values.bytes_at(i),
+                (*self.shared_headers, *(own_headers[i] if own_headers else ())),
                 partition=partition,
                 timestamp=None if timestamps is None else int(timestamps[i]),
             )
@@ -201,6 +207,7 @@ class SimulatedPublisher:
     async def publish_records(self, topic: str, records: Sequence[ProducerRecord]) -> Delivery:
         require_lease()
         delivery = Delivery(topic, len(records), self._process.loop)
+        self._unflushed.append(delivery)
         by_partition: dict[int, list[PlainRecord]] = {}
         for r in records:
             partition = self._kafka.partition_of(topic, r.key) if r.partition is None else r.partition
@@ -218,7 +225,10 @@ class SimulatedPublisher:
         return None
 
     async def flush(self) -> None:
-        return None
+        deliveries, self._unflushed = self._unflushed, []
+        for delivery in deliveries:
+            if not delivery.awaited:
+                await delivery
 
 
 class NotAMemberError(Exception):

@@ -2,7 +2,7 @@
 
 import json
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Self
 
 import numpy as np
@@ -59,6 +59,8 @@ class TableOperator(Operator):
         self.table = open_table(step.table, workspace, context.partition)
         self._logged_doubts: set[str] = set()
         self.read_events: ReadEvents = read_as_declared
+        #: The writes whose records it leaves out. Workers have none: they begin after all of these, with seeds.
+        self.undone_statements: Collection[str] = ()
         self.observe: ObserveUpdate | None = None
         #: The frozen states of its list, after a loss of the checkpoints. It passes them on until it has views again.
         self.rescued_states: Arrays = {}
@@ -71,7 +73,8 @@ class TableOperator(Operator):
         """
         try:
             with naming_lost_files(self.name, self.table.declared.task_topic, self.table.partition):
-                return [self._note(flow, one) for one in apply_slices(self.table, flow, slices, self.read_events)]
+                updates = apply_slices(self.table, flow, slices, self.read_events, self.undone_statements)
+                return [self._note(flow, update) for update in updates]
         except ViewResourceError as error:
             table = self.table.declared
             place = f"{table.task_topic}[{self.table.partition}]"

@@ -1,7 +1,7 @@
 """Applies a fetched batch to a stored table, slice by slice."""
 
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache, partial
 
@@ -19,12 +19,13 @@ from fluvial.stream_apps.plan.views.table_schemas import find_event_time
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.expiry_marks import list_fenced_marks
 from fluvial.stream_apps.views.messages.marks import ErasureMark
+from fluvial.stream_apps.views.messages.write_headers import find_undone_records, find_version_resets
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice, RefreshSchedule, sum_offsets
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.changing import ChangingTable
+from fluvial.stream_apps.views.tables.changing import RESETS_VERSION, ChangingTable
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.stream_apps.views.tables.events import EventTable
 from fluvial.stream_apps.views.tables.history import BEFORE_LOG, Period
@@ -90,14 +91,22 @@ def read_as_declared(table: StoredTable, flow: Flow, rows: I64) -> tuple[pa.Tabl
 
 
 def apply_slices(
-    table: StoredTable, flow: Flow, slices: Iterable[BatchSlice], read_events: ReadEvents = read_as_declared
+    table: StoredTable,
+    flow: Flow,
+    slices: Iterable[BatchSlice],
+    read_events: ReadEvents = read_as_declared,
+    undone_statements: Collection[str] = (),
 ) -> Iterator[TableUpdate]:
     """Apply the slices of ``flow.batch``, and yield the outcome of each."""
     fork = None
     events = _unpack_flow(flow)
+    undone_offsets = events.records.offset[find_undone_records(events.records, undone_statements)]
     for fetched_slice in slices:
         batch_slice, slots = _unpack_slice(table, flow, _rename_erased_column(table, fetched_slice))
-        rows, refused_rows = _divide_at_horizon(table, events, batch_slice.event_rows)
+        rows = batch_slice.event_rows
+        if len(undone_offsets):
+            rows = rows[~np.isin(events.batch.offset[rows], undone_offsets)]
+        rows, refused_rows = _divide_at_horizon(table, events, rows)
         changes = _apply_events(table, events, rows, read_events) if len(rows) else None
         erased = _remove_rows(table, flow, batch_slice)
         before_expiry = None
@@ -222,6 +231,8 @@ def _apply_events(table: StoredTable, flow: Flow, rows: I64, read_events: ReadEv
     if declared.retention_ms and not table.history.horizon_ms:
         imported_ms = timestamps[timestamps - times > declared.retention_ms].max(initial=table.history.imported_ms)
         table.history = replace(table.history, imported_ms=int(imported_ms))
+    if declared.version and (is_reset := find_version_resets(flow.records)).any():
+        records = with_columns(records, {RESETS_VERSION: np.isin(accepted_offsets, flow.records.offset[is_reset])})
     base = table.history.event_base
     changes = table.apply(records, accepted_offsets + base if base else accepted_offsets)
     if base:

@@ -36,6 +36,9 @@ from fluvial.stream_apps.views.tables.unchanged_values import find_unknown_value
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 HIDDEN_COUNT = "hidden_rows"
+# An optional column of records. Where it is true, a record replaces the row of its key, whichever has the greater version.
+RESETS_VERSION = "__resets_version"
+_RESET_COUNT = "__reset_count"
 
 
 class ChangingTable(StoredTable):
@@ -112,6 +115,8 @@ class ChangingTable(StoredTable):
         scopes = hash_rows(records, table.primary_key)
         ids = hash_rows(records, table.primary_key, seed=1 if table.division.is_routed else 1 + self.partition)
         records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})
+        has_resets = RESETS_VERSION in records.schema.names
+        reset_rows = np.flatnonzero(records[RESETS_VERSION].to_numpy() if has_resets else [])
         records = match_names(records, self.store.schema)
         regions = Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids))
         if table.has_change_data:
@@ -122,7 +127,7 @@ class ChangingTable(StoredTable):
         if table.division.is_routed:
             records = self._keep_stored_ids(records, stored)
         versions = pa.concat_tables([stored, records]).combine_chunks()
-        causes, states = self._follow_versions(versions)
+        causes, states = self._follow_versions(versions, len(stored) + reset_rows)
         previous = np.where(starts_of(*keys_of(states)), -1, np.arange(len(states)) - 1)
         new = np.flatnonzero(causes >= len(stored))
         states = inherit_values(states, previous[new], new)
@@ -163,11 +168,10 @@ class ChangingTable(StoredTable):
         self.doubts = dict(Counter(self.doubts) + count_doubts(net_changes, self.history.types))
         return net_changes
 
-    def _follow_versions(self, versions: pa.Table) -> tuple[I64, pa.Table]:
+    def _follow_versions(self, versions: pa.Table, reset_rows: I64) -> tuple[I64, pa.Table]:
         """Return the numbers of the versions that change their row, by key and then in order, and the row after each."""
         in_order = _sort_rows(versions, [SCOPE, ID])
-        # Sorts are stable, so the last of equal versions is the last in the log.
-        by_version = _sort_rows(versions, [SCOPE, ID, *self.declared.version]) if self.declared.version else in_order
+        by_version = self._sort_by_version(versions, in_order, reset_rows) if self.declared.version else in_order
         places = np.arange(len(versions))
         ranks = np.empty_like(places)
         ranks[by_version] = places
@@ -180,6 +184,15 @@ class ChangingTable(StoredTable):
         states = take_rows(versions, in_order[np.maximum.accumulate(places * is_newest)[is_change]])
         is_deleted = pc.or_(states[TOMBSTONE].fill_null(False), ~is_newest[is_change])
         return in_order[is_change], with_columns(states, {TOMBSTONE: is_deleted})
+
+    def _sort_by_version(self, versions: pa.Table, in_order: I64, reset_rows: I64) -> I64:
+        """Sorts are stable, so the last of equal versions is the last in the log."""
+        if not len(reset_rows):
+            return _sort_rows(versions, [SCOPE, ID, *self.declared.version])
+        reset_counts = np.empty_like(in_order)
+        reset_counts[in_order] = np.cumsum(np.isin(in_order, reset_rows))
+        counted = with_columns(versions, {_RESET_COUNT: reset_counts})
+        return _sort_rows(counted, [SCOPE, ID, _RESET_COUNT, *self.declared.version])
 
     def _count_hidden(self, changes: pa.Table) -> int:
         """Return how many hidden rows some changes add."""

@@ -34,12 +34,20 @@ class Order:
 
 @dataclass(frozen=True)
 class Move:
-    """A record of the changing table. Without a region, it deletes the row."""
+    """A record of the changing table. Without a region, it deletes the row. Without a version, its key forgets that too."""
 
     customer: str
-    changed: datetime
+    changed: datetime | None
     region: str | None
-    is_mistake: bool = False
+
+
+@dataclass(frozen=True, eq=False)
+class Mistake:
+    """A statement or an import: the orders that it deletes, or the numbers of its moves."""
+
+    is_deletion: bool
+    orders: Collection[Order] = ()
+    moves: Collection[int] = ()
 
 
 @dataclass
@@ -53,6 +61,8 @@ class Model:
     moves: dict[int, Move] = field(default_factory=dict)
     move_count: int = 0
     first_kept_id: int = 0
+    #: Those that are not undone.
+    mistakes: tuple[Mistake, ...] = ()
 
     def copy(self) -> "Model":
         return replace(self, orders=list(self.orders), statuses=dict(self.statuses), moves=dict(self.moves))
@@ -65,7 +75,12 @@ class Model:
 
     def list_customers(self) -> dict[str, Move]:
         """Return the rows of the changing table. Among equal versions, the last record counts."""
-        newest = {move.customer: move for move in sorted(self.moves.values(), key=lambda move: move.changed)}
+        newest: dict[str, Move] = {}
+        for _, move in sorted(self.moves.items()):
+            if move.changed is None:
+                newest.pop(move.customer, None)
+            elif move.changed >= newest.get(move.customer, move).changed:
+                newest[move.customer] = move
         return {customer: move for customer, move in newest.items() if move.region is not None}
 
     def has_gap_since(self, saved: "Model") -> bool:
@@ -100,12 +115,18 @@ class Model:
         """Kafka no longer has any order."""
         self.first_kept_id = len(self.orders)
 
-    def undo(self, saved: "Model") -> None:
-        """Return to an earlier moment, and take the later records again, except for mistakes."""
+    def undo(self, saved: "Model", named: Mistake | None) -> None:
+        """Return to an earlier moment, and take the later records again, except for a named mistake, or else all deletions."""
+        later = [one for one in self.mistakes if one not in saved.mistakes]
+        undone = [one for one in later if (one is named if named else one.is_deletion)]
         for order in self.orders:
             self.statuses[order.id] = self._choose_undone_status(order, saved)
-        later_moves = {number: move for number, move in self.moves.items() if number >= saved.move_count}
-        self.moves = saved.moves | {number: move for number, move in later_moves.items() if not move.is_mistake}
+        kept = [one for one in later if one not in undone]
+        self.mark((order for one in kept for order in one.orders), Status.GONE)
+        self.mistakes = (*saved.mistakes, *kept)
+        undone_moves = {number for one in undone for number in one.moves}
+        later_numbers = [number for number in self.moves if number >= saved.move_count and number not in undone_moves]
+        self.moves = saved.moves | {number: self.moves[number] for number in later_numbers}
         self.declare(saved.declarations)
 
     def _choose_undone_status(self, order: Order, saved: "Model") -> Status:

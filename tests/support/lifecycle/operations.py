@@ -13,7 +13,7 @@ from itertools import combinations
 from support.lifecycle.advice import Consent, Operator
 from support.lifecycle.application import Declarations
 from support.lifecycle.comparison import require_equal_views
-from support.lifecycle.model import Model, Move, Status
+from support.lifecycle.model import Mistake, Model, Move, Status
 from support.lifecycle.producer import (
     BUSY_CUSTOMER,
     CUSTOMERS,
@@ -36,6 +36,7 @@ class WayBack:
     command: str
     saved: Model
     backup_count: int
+    mistake: Mistake | None = None
 
 
 @dataclass
@@ -125,19 +126,21 @@ def delete_events(life: Lifecycle, operator: Operator, _: str) -> None:
     deleted = [orders[0], *life.rng.sample(orders[1:-1], 1), orders[-1]] if len(orders) > 2 else orders
     life.model.mark(deleted, Status.GONE)
     ids = ", ".join(str(order.id) for order in deleted)
-    _run_mistake(life, operator, f'sql "DELETE FROM orders WHERE id IN ({ids})"', saved)
+    _run_mistake(life, operator, f'sql "DELETE FROM orders WHERE id IN ({ids})"', saved, Mistake(True, orders=deleted))
 
 
 def delete_rows(life: Lifecycle, operator: Operator, _: str) -> None:
     saved = life.model.copy()
     for customer, row in saved.list_customers().items():
         if customer in MISTAKEN_CUSTOMERS:
-            life.model.add_move(Move(customer, row.changed, None, is_mistake=True))
+            life.model.add_move(Move(customer, None if row.changed == MISTYPED_YEAR else row.changed, None))
     statement = f'sql "DELETE FROM customers WHERE customer IN {MISTAKEN_CUSTOMERS}"'
     if life.model.moves == saved.moves:
         operator.run(statement)
     else:
-        _run_mistake(life, operator, statement, saved)
+        _run_mistake(
+            life, operator, statement, saved, Mistake(True, moves=range(saved.move_count, life.model.move_count))
+        )
 
 
 def import_rows(life: Lifecycle, operator: Operator, variant: str) -> None:
@@ -145,11 +148,17 @@ def import_rows(life: Lifecycle, operator: Operator, variant: str) -> None:
     version = MISTYPED_YEAR if variant == "2062" else life.producer.choose_version()
     lines = ["customer,changed,region"]
     for customer in MISTAKEN_CUSTOMERS:
-        life.model.add_move(Move(customer, version, f"wrong-{saved.move_count}", is_mistake=True))
+        life.model.add_move(Move(customer, version, f"wrong-{saved.move_count}"))
         lines.append(f"{customer},{version.isoformat()},wrong-{saved.move_count}")
     path = life.site.folder / "wrong.csv"
     path.write_text("\n".join(lines) + "\n")
-    _run_mistake(life, operator, f"import customers {path}", saved)
+    _run_mistake(
+        life,
+        operator,
+        f"import customers {path}",
+        saved,
+        Mistake(False, moves=range(saved.move_count, life.model.move_count)),
+    )
 
 
 def erase(life: Lifecycle, operator: Operator, _: str) -> None:
@@ -177,7 +186,7 @@ def undo(life: Lifecycle, operator: Operator, variant: str) -> None:
     way_back = life.ways_back[0 if variant == "first" else -1]
     saved = life.model.copy()
     consent = Consent.INCOMPLETE if saved.has_gap_since(way_back.saved) else Consent.LOSSES
-    life.model.undo(way_back.saved)
+    life.model.undo(way_back.saved, way_back.mistake)
     _run_undoable(life, operator, way_back.command, consent, saved)
     if (life.site.folder / SQL_FILE).read_text() != life.model.declarations.write_sql():
         raise LifecycleError(f"the former file is not back:\n{operator.output}")
@@ -294,10 +303,13 @@ def _run_undoable(life: Lifecycle, operator: Operator, command: str, consent: Co
         life.ways_back.append(WayBack(way_back, saved, backup_count))
 
 
-def _run_mistake(life: Lifecycle, operator: Operator, command: str, saved: Model) -> None:
-    _run_undoable(life, operator, command, Consent.NOTHING, saved)
-    if operator.find_way_back() is None:
+def _run_mistake(life: Lifecycle, operator: Operator, command: str, saved: Model, mistake: Mistake) -> None:
+    backup_count = life.backup_count
+    life.model.mistakes += (mistake,)
+    operator.run(command)
+    if (way_back := operator.find_way_back()) is None:
         raise LifecycleError(f"`fluvial {command}` names no way back:\n{operator.output}")
+    life.ways_back.append(WayBack(way_back, saved, backup_count, mistake))
 
 
 #: The first variant is the default.

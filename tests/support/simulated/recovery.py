@@ -18,8 +18,8 @@ from fluvial.base.formats.durations import DAY_MS
 from fluvial.cli import change, erase, storage
 from fluvial.deployment.snapshots.schema_ids import record_schemas
 from fluvial.errors import FluvialError
-from fluvial.operations.apply.planning.protection import protect_deletion
 from fluvial.operations.audit.views.reference import compare_rows
+from fluvial.operations.backups.protected_writes import protect_write
 from fluvial.operations.backups.restore import open_own_storage
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
@@ -107,8 +107,9 @@ class Recovery(CommandLineDeployment):
 
     async def undo_deletion(self) -> None:
         def delete() -> None:
-            self._print(protect_deletion(self.settings, "orders"))
-            EventDeletion(self.settings, self.catalog, "orders").run(lambda tables, _: select_events(tables, "true"))
+            deletion = EventDeletion(self.settings, self.catalog, "orders")
+            self._print(protect_write(self.settings, "orders", "DELETE", deletion.statement).note)
+            deletion.run(lambda tables, _: select_events(tables, "true"))
 
         output = await self._run(delete)
         await self._send([self._encode("orders", self._orders[-1] | {"cents": 0})])  # it counts until the undo

@@ -27,6 +27,8 @@ _EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows"
 DIVIDED_FORMAT = 4
 # Of a record with cleared columns. A reader that ignored them would give them the values of dropped ones.
 CLEARED_FORMAT = 5
+# Of a record with undone writes. A reader that ignored their headers would bring their records back in a rebuild.
+UNDONE_WRITES_FORMAT = 6
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 # In place of the id of a snapshot: a view continues the checkpoints that it had when its rebuild began.
 PRESENT_STATE = "present"
@@ -143,7 +145,7 @@ class Rebuild:
             table. 0: there are none.
         frozen_rows: of a view, those that it neither computes nor deletes, because their events have expired.
         edits: of a stored table, those without which its log would give other rows, the oldest first.
-        undone_deletions: of a stored table, the statements whose deletion marks no longer count.
+        undone_deletions: of a stored table, the statements and imports whose marks and records no longer count.
         has_restored_rows: of a view, whether its frozen rows are published from a snapshot. None of its table's stay then.
         snapshot: until a view is done, the id of the one whose state it continues, or `PRESENT_STATE`. Its rows are published
             before "log".
@@ -359,6 +361,9 @@ def encode_deployment(deployment: DeploymentRecord) -> bytes:
             stored["format"] = CLEARED_FORMAT
         else:
             del edit["cleared_columns"], edit["generation"]
+    statements = (statement for rebuild in deployment.rebuilds.values() for statement in rebuild.undone_deletions)
+    if not all(map(str.isalnum, statements)):  # the id of marks is a hexadecimal number, that of records a time
+        stored["format"] = UNDONE_WRITES_FORMAT
     return json.dumps(stored, separators=(",", ":")).encode()
 
 

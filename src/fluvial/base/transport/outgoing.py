@@ -1,7 +1,7 @@
 """Records to publish, as columns. Nothing here performs I/O."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
@@ -61,6 +61,7 @@ class OutgoingRecords:
         partitions: int64[n], a partition or `BY_KEY`; None if the key decides for all records.
         timestamps: int64[n], epoch ms or `NOW`; None if all records get the current time.
         headers: those of each record; None if no record has any.
+        shared_headers: those that all records have besides. They cost much less.
     """
 
     keys: Spans
@@ -68,6 +69,7 @@ class OutgoingRecords:
     partitions: I64 | None
     timestamps: I64 | None
     headers: Sequence[Headers] | None
+    shared_headers: Headers = field(default_factory=list)
 
     def __len__(self) -> int:
         return len(self.values)
@@ -80,6 +82,7 @@ class OutgoingRecords:
             None if self.partitions is None else self.partitions[rows],
             None if self.timestamps is None else self.timestamps[rows],
             None if self.headers is None else [self.headers[row] for row in rows.tolist()],
+            self.shared_headers,
         )
 
     def split(self, max_records: int) -> list["OutgoingRecords"]:
@@ -92,6 +95,7 @@ class OutgoingRecords:
     def count_bytes(self) -> int:
         """Return the size of all keys, values and headers."""
         header_bytes = sum(len(name) + len(value or b"") for headers in self.headers or () for name, value in headers)
+        header_bytes += len(self) * sum(len(name) + len(value or b"") for name, value in self.shared_headers)
         return int((np.maximum(self.keys.length, 0) + np.maximum(self.values.length, 0)).sum()) + header_bytes
 
 

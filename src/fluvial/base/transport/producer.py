@@ -22,7 +22,7 @@ from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, KafkaError, KafkaExceptio
 from fluvial.base.transport.connection import librdkafka_producer_config
 from fluvial.base.transport.deliveries import DeliveryChunk, hash_record
 from fluvial.base.transport.drivers import open_producer
-from fluvial.base.transport.outgoing import BY_KEY, NOW, OutgoingRecords, Record
+from fluvial.base.transport.outgoing import BY_KEY, NOW, Headers, OutgoingRecords, Record
 from fluvial.settings import KafkaSettings
 
 log = logging.getLogger(__name__)
@@ -294,7 +294,9 @@ class ProducerThread:
         if records.timestamps is not None or records.headers is not None:
             arguments.append(repeat(NOW) if records.timestamps is None else records.timestamps.tolist())
             arguments.append(repeat([]) if records.headers is None else records.headers)
-            produce = self._produce_with_headers
+            produce = partial(self._produce_with_headers, records.shared_headers)
+        elif records.shared_headers:
+            produce = partial(produce, headers=records.shared_headers)
         calls = map(produce, *arguments)
         while length_hint(remaining_topics):
             self._raise_if_stopped()
@@ -306,10 +308,10 @@ class ProducerThread:
                 chunk.failed_hashes.append(hash_record(key, records.values.bytes_at(row)))
                 self._fail(chunk, KafkaError(e.args[0].code()), key, partitions[row])
 
-    def _produce_with_headers(self, *arguments: Any) -> None:
+    def _produce_with_headers(self, shared_headers: Headers, *arguments: Any) -> None:
         *leading_arguments, timestamp, headers = arguments
         produce: Callable[..., None] = self._client.produce
-        produce(*leading_arguments, timestamp=timestamp, headers=headers or None)
+        produce(*leading_arguments, timestamp=timestamp, headers=shared_headers + headers or None)
 
     def _fail(self, chunk: DeliveryChunk, error: KafkaError, key: bytes | None, partition: int | None) -> None:
         """Count a record that librdkafka has refused, or reported as failed."""

@@ -5,6 +5,7 @@ A trace travels in a header of the first record of those that are published toge
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from types import TracebackType
 from typing import Self
 
@@ -18,7 +19,7 @@ from fluvial.base.transport.deliveries import Delivery as Delivery
 from fluvial.base.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
 from fluvial.base.transport.fencing import require_lease
 from fluvial.base.transport.gapless import GaplessProducerThread
-from fluvial.base.transport.outgoing import OutgoingRecords, Record, from_columns, from_records
+from fluvial.base.transport.outgoing import Headers, OutgoingRecords, Record, from_columns, from_records
 from fluvial.base.transport.outgoing import ProducerRecord as ProducerRecord
 from fluvial.base.transport.producer import CLOSED, ProducerOptions, ProducerThread
 from fluvial.errors import PublishError
@@ -73,6 +74,8 @@ class Publisher:
         self._next_check: asyncio.TimerHandle | None = None
         #: See `UnacknowledgedChunks`. Set it before entering the publisher.
         self.on_slow_progress: Callable[[str], None] = lambda topic: None
+        #: `publish` adds these to each record.
+        self.shared_headers: Headers = []
 
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
@@ -130,7 +133,10 @@ class Publisher:
         Raises:
             PublishError: the publisher is `fatal`, so nothing more can be published.
         """
-        return await self._publish(topic, from_columns(keys, values, partition, timestamps, headers))
+        records = from_columns(keys, values, partition, timestamps, headers)
+        if self.shared_headers:
+            records = replace(records, shared_headers=self.shared_headers)
+        return await self._publish(topic, records)
 
     async def publish_records(self, topic: str, records: Sequence[ProducerRecord]) -> Delivery:
         """Pass a few single records to the producer; otherwise like `publish`."""

@@ -47,6 +47,14 @@ def format_id(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime(_ID_FORMAT)
 
 
+def parse_id_ms(text: str) -> int | None:
+    """Return the time of a result of `format_id`; None for any other text."""
+    try:
+        return int(1_000 * datetime.strptime(text, _ID_FORMAT).replace(tzinfo=UTC).timestamp())
+    except ValueError:
+        return None
+
+
 class SnapshotFolder:
     """The snapshots in one `FileStorage`. Blocking; methods raise `StorageError` and `UnknownFormatError`."""
 

@@ -14,6 +14,7 @@ from fluvial.base.transport.messages import write_records
 from fluvial.deployment.snapshots.capture import ERASURE_KEY, capture_snapshot, read_erasure_number
 from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.deployment.snapshots.model import SnapshotSummary
+from fluvial.deployment.snapshots.writes import WriteFolder
 from fluvial.errors import FluvialError, StorageError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -101,6 +102,7 @@ class SnapshotKeeper:
         needed_ids = self.folder.list_last_before_outage(now_ms) if days else set()
         self.folder.delete(self.folder.list_expired(now_ms, days) - needed_ids)
         self._settle_links()
+        WriteFolder(self.folder.storage).keep_only_after(self.folder.list_ids())
 
     def take_if_due(self) -> int:
         """Take the daily snapshot, and return when the next one is due or any expires (epoch ms)."""

@@ -3,11 +3,12 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
+from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
-from fluvial.base.transport.erased import AnnouncedDeletion
 from fluvial.deployment.snapshots.in_flight import InFlightRecords
 from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
@@ -20,6 +21,8 @@ from fluvial.stream_apps.checkpoints.table_lists import (
 )
 from fluvial.stream_apps.log.bounds import Log
 from fluvial.stream_apps.views.saved.folder import SavedView
+
+WriteKind = Literal["DELETE", "INSERT", "import"]
 
 
 class TablePartitionId(NamedTuple):
@@ -100,6 +103,31 @@ class SavedCheckpoint:
         return tables
 
 
+@dataclass(frozen=True, slots=True)
+class RecordedWrite:
+    """A statement or an import that an undo can take back.
+
+    Attributes:
+        id: its time, in the form of a snapshot's id. The user names it in place of one.
+        statement: the id in its records or marks.
+        snapshot_id: the snapshot before it.
+        events: how many a ``DELETE`` of events has selected, if that is known.
+    """
+
+    id: str
+    statement: str
+    kind: WriteKind
+    table: str
+    time_ms: int
+    snapshot_id: str = ""
+    events: int = 0
+
+    def describe(self) -> str:
+        """Return what it is, for a plan."""
+        subject = f"of {count_of(self.events, 'event')}" if self.events else f"in {self.table}"
+        return f"the {self.kind} {subject} at {iso_from_ms(self.time_ms)}"
+
+
 @dataclass(frozen=True)
 class Snapshot:
     """A whole snapshot.
@@ -110,6 +138,7 @@ class Snapshot:
         logs: the topics of its checkpoints, read after these. No checkpoint has seen a record beyond their ends.
         saved_views: the rows of the views whose events expire: all that its checkpoints have published, and maybe later ones.
         read_in_flight: blocks. The in-flight records end after all records from which the saved rows follow.
+        named_write: if the user has named a later write instead of the snapshot, the only one that an undo takes back.
     """
 
     summary: SnapshotSummary
@@ -120,6 +149,7 @@ class Snapshot:
     checkpoints: Sequence[SavedCheckpoint]
     saved_views: Mapping[str, SavedView] = field(default_factory=dict)
     read_in_flight: Callable[[], InFlightRecords] = field(default=InFlightRecords, compare=False)
+    named_write: RecordedWrite | None = None
 
     @cached_property
     def tables(self) -> dict[TablePartitionId, ListedTable]:
@@ -144,7 +174,8 @@ class RestoredTable:
         schema: the one that was registered then, if that is known.
         rebuild: for an undo, the table's last rebuild as of the snapshot. Later edits and expiry marks then have no effect.
         is_log_truncated: Kafka was set back since, even if the log has grown past these rows again.
-        undone_deletions: for an undo, those since the snapshot. ``rebuild`` has their statements.
+        undone_writes: those that an undo takes back. ``rebuild`` has their statements.
+        revived_ms: the times of the writes that were undone, but are in these rows.
         is_before_erasure: they may have an id that was erased since.
     """
 
@@ -153,7 +184,8 @@ class RestoredTable:
     schema: Mapping[str, Any] | None = None
     rebuild: Rebuild | None = None
     is_log_truncated: bool = False
-    undone_deletions: Sequence[AnnouncedDeletion] = ()
+    undone_writes: Sequence[RecordedWrite] = ()
+    revived_ms: Sequence[int] = ()
     is_before_erasure: bool = False
 
 

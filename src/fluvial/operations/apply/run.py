@@ -75,7 +75,8 @@ def converge(settings: Settings, catalog: Catalog, options: PlanOptions, operati
             plan.require_applicable()
             require_service_permissions(settings, catalog, plan)
             # Before the question, whose answer may depend on whether there is a way back.
-            if note := protect_change(settings, catalog, plan):
+            damaged_steps = options.survey.list_damaged_steps() if options.survey else []
+            if note := protect_change(settings, catalog, plan, damaged_steps):
                 dialog.say(note)
             dialog.approve(plan)
             if options.waits and catalog.views and any(one.action in ("add", "rebuild") for one in plan.changes):

@@ -40,6 +40,7 @@ from fluvial.operations.backups.lineage import (
     read_lineage,
     write_lineage,
 )
+from fluvial.operations.backups.undone_writes import WriteHistory
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints, open_storage
@@ -69,7 +70,7 @@ _PRESENT = "its present state"
 class _Candidate:
     """A state of a partition. It ``is_foreign`` if another deployment has stored it, such as one whose Kafka is lost.
 
-    Of these deployments, a successor has a greater ``since_ms``; see `LineageEntry`.
+    Of these deployments, a successor has a greater ``since_ms``; see `LineageEntry`. For ``revived_ms``, see `RestoredTable`.
     """
 
     table: ListedTable
@@ -78,6 +79,7 @@ class _Candidate:
     is_foreign: bool = False
     schema: Mapping[str, Any] | None = None
     since_ms: int = 0
+    revived_ms: Sequence[int] = ()
 
     @property
     def layout(self) -> tuple[object, ...]:
@@ -121,6 +123,7 @@ class Survey:
         # Lists before checkpoints, so that running workers cannot make a list look newer.
         self._listed = [candidate for folder in self._folders for candidate in self._read_lists(folder)]
         self.deployment = read_deployment(settings)
+        self.writes = WriteHistory(settings, self.storage, self.deployment)
         self._checkpoints = load_checkpoints(settings, self._store, self.deployment) if self._store else []
         self.present = choose_tables(self._checkpoints, self.deployment)
         tables = catalog.with_division(self.deployment.division).tables.values()
@@ -390,6 +393,7 @@ class Survey:
                     self._folders[storage] or (storage is self._backup and author.root != self.storage.root),
                     snapshot.schemas.get(table.name),
                     author.since_ms,
+                    self.writes.list_revived_ms(snapshot, table.name),
                 )
                 for table in snapshot.tables.values()
             ]
@@ -399,7 +403,8 @@ class Survey:
 
     def _choose_table(self, name: str, present: Sequence[ListedTable]) -> RestoredTable | None:
         candidates = [_Candidate(table, _PRESENT, self._find_present_erasure(table)) for table in present]
-        candidates += [one for one in (*self._snapshot_candidates, *self._listed) if one.table.name == name]
+        candidates += [one for one in self._snapshot_candidates if one.table.name == name]
+        candidates += [self._note_revived_writes(one) for one in self._listed if one.table.name == name]
         own_ids = {one.table.topic_id for one in candidates if not one.is_foreign}
         of_lost_log = [one for one in candidates if one.table.topic_id not in own_ids]
         of_own_log = [replace(one, since_ms=0) for one in candidates if one.table.topic_id in own_ids]
@@ -424,7 +429,15 @@ class Survey:
             schema=others[0].schema if len(others) == len(chosen) else None,
             is_log_truncated=any(self._is_ahead_of_checkpoint(one) for one in others),
             is_before_erasure=any(one.erasure_number < self.erasure_number for one in chosen),
+            revived_ms=sorted({time_ms for one in chosen for time_ms in one.revived_ms}),
         )
+
+    def _note_revived_writes(self, listed: _Candidate) -> _Candidate:
+        """The lists of a backup are those of its newest snapshot."""
+        snapshots = [snapshot for storage, snapshot in self.snapshots if storage is self._backup]
+        if not snapshots or listed.origin != str(self._backup):
+            return listed
+        return replace(listed, revived_ms=self.writes.list_revived_ms(snapshots[-1], listed.table.name))
 
     def _find_present_erasure(self, table: ListedTable) -> int:
         """A checkpoint has had the erasures of the lists, unless these are further, and are chosen instead."""
@@ -502,7 +515,7 @@ class Survey:
         first_offsets = dict(enumerate(topic_log.first_offsets)) if topic_log.topic_id == table.topic_id else {}
         deleted_records = max(first_offsets.get(table.partition, 0) - next_offset, 0)
         missing_records = table.component["history"]["missing_records"] + deleted_records
-        return candidate.since_ms, generation, -missing_records, next_offset
+        return candidate.since_ms, generation, -missing_records, -len(candidate.revived_ms), next_offset
 
     def _find_log(self, table: ListedTable) -> Log:
         topic = self.deployment.division.name_task_topic(self._catalog.tables[table.name].topic)

@@ -1,4 +1,4 @@
-"""Compares a snapshot with the declarations and the present tables, to return to it. No server is contacted."""
+"""Compares a snapshot with the declarations and the present tables, to return to it."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -6,8 +6,8 @@ from typing import Any
 
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
-from fluvial.base.transport.erased import AnnouncedDeletion
 from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table
+from fluvial.operations.backups.undone_writes import WriteHistory
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
@@ -72,11 +72,12 @@ class Undo:
         catalog: Catalog,
         deployment: DeploymentRecord,
         schemas: Mapping[str, Mapping[str, Any]],
-        deletions: Sequence[AnnouncedDeletion],
+        history: WriteHistory,
         now_ms: int,
     ) -> None:
         self._now_ms = now_ms
-        self._deletions = [one for one in deletions if one.time_ms >= snapshot.summary.taken_ms]
+        self._history = history
+        self._writes = history.choose_undone(snapshot)
         self._snapshot = snapshot
         self._catalog = catalog
         self._deployment = deployment
@@ -107,19 +108,21 @@ class Undo:
         }
 
     def _may_have_other_rows(self, view: PlannedView) -> bool:
-        return self._is_rebuilt(view.name) or any(deletion.table in view.tables for deletion in self._deletions)
+        return self._is_rebuilt(view.name) or any(write.table in view.tables for write in self._writes)
 
     def _describe_table(self, name: str, partitions: Sequence[ListedTable]) -> RestoredTable:
         snapshot = self._snapshot
-        deletions = [deletion for deletion in self._deletions if deletion.table == name]
+        writes = [write for write in self._writes if write.table == name]
         rebuild = snapshot.deployment.rebuilds.get(TABLE_PREFIX + name, Rebuild("", 0, "done"))
-        statements = (*rebuild.undone_deletions, *(deletion.statement for deletion in deletions))
+        statements = [*rebuild.undone_deletions, *self._history.list_kept_undone(snapshot, name)]
+        statements += [write.statement for write in writes]
         return RestoredTable(
             f"snapshot {snapshot.summary.id}",
             partitions,
             snapshot.schemas.get(name),
-            replace(rebuild, undone_deletions=statements),
-            undone_deletions=deletions,
+            replace(rebuild, undone_deletions=tuple(dict.fromkeys(statements))),
+            undone_writes=writes,
+            revived_ms=self._history.list_revived_ms(snapshot, name),
         )
 
     def _is_rebuilt(self, step: str) -> bool:
@@ -130,7 +133,7 @@ class Undo:
         former_ms = self._snapshot.summary.tables[name].retention_ms
         return (
             self._is_rebuilt(TABLE_PREFIX + name)
-            or any(deletion.table == name for deletion in self._deletions)
+            or any(write.table == name for write in self._writes)
             or is_shorter(self._deployment.retentions.get(name, former_ms), former_ms)
             or not _has_columns(self._schemas.get(name, {}), self._snapshot.schemas.get(name, {}))
         )

@@ -51,13 +51,13 @@ class DeletionResult:
 
 
 class EventDeletion:
-    """Runs one statement. Blocking."""
+    """Runs one statement, whose marks have the id ``statement``. Blocking."""
 
     def __init__(self, settings: Settings, catalog: Catalog, name: str) -> None:
         self._settings = settings
         self._catalog = catalog
         self._table = catalog.tables[name]
-        self._statement = secrets.token_hex(8)
+        self.statement = secrets.token_hex(8)
 
     def run(self, select_events: SelectEvents) -> DeletionResult:
         """Return when Kafka has acknowledged all marks.
@@ -87,7 +87,7 @@ class EventDeletion:
             warnings = tuple(self._list_warnings(tables))
             if not len(selected):
                 return DeletionResult(0, warnings)
-            events = DeletedEvents(partitions, selected, self._statement)
+            events = DeletedEvents(partitions, selected, self.statement)
             plan = self._catalog.plans()[self._table.task_topic]
             marks = [mark.as_record(plan, partition) for partition, mark in events.list_marks()]
             lasting_marks = [mark.as_record(plan, 0, LASTING_HEADER) for mark in events.list_lasting_marks()]
@@ -126,7 +126,7 @@ class EventDeletion:
         self, events: int, lasting_marks: Sequence[ProducerRecord], partitions: Sequence[TablePartition]
     ) -> AnnouncedDeletion:
         """Let an undo and a restore find the statement. From now on, no worker starts that knows no deletions."""
-        deletion = AnnouncedDeletion(self._statement, self._table.name, events, self._settings.clients.now_ms())
+        deletion = AnnouncedDeletion(self.statement, self._table.name, events, self._settings.clients.now_ms())
         try:
             announce_deletions(self._settings.kafka, self._table.topic, deletion)
         except TransportError as error:
@@ -159,7 +159,7 @@ class EventDeletion:
 
         def count_own(update: TableUpdate) -> None:
             mark = update.records.erasure
-            if isinstance(mark, DeletionMark) and mark.statement == self._statement and update.erased is not None:
+            if isinstance(mark, DeletionMark) and mark.statement == self.statement and update.erased is not None:
                 counts.append(len(update.open_erased()))
 
         reader.follow_log(count_own)

@@ -13,6 +13,7 @@ from fluvial.base.archive.reader import Place
 from fluvial.base.cassandra import DRIVER_ERRORS, cassandra_errors, connected
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.formats.columnar.records import I64, RecordColumns
+from fluvial.base.formats.division import remove_division_number
 from fluvial.base.query import describe_table, describe_tables
 from fluvial.base.query.tables import CATALOGUE, no_answer
 from fluvial.base.query.view_table import ViewQueryTable
@@ -256,12 +257,8 @@ class Erasure:
         for name in self._aggregates.list_topics():
             if name in self._existing_topics:
                 published_ms[name] = now_ms + open_ms
-        return [
-            # If a changing table still has a retention, the next start of a worker removes that.
-            *(
-                replace(one, until=UNTIL_TRIMMED) if one.place in self._catalog.changing_topics else one
-                for one in remaining_in_topics(self._settings.kafka, published_ms)
-            ),
+        places = [
+            *remaining_in_topics(self._settings.kafka, published_ms),
             *(Remaining(topic.name, UNTIL_COMPACTION) for topic in with_id if topic.lookup_field),
             *self._list_checkpoints_of_pipelines(),
             *(one for one in dict.fromkeys(self._views.remaining(now_ms)) if one.place not in published_ms),
@@ -278,6 +275,12 @@ class Erasure:
                 for topic in self._catalog.external_topics()
                 if topic.source is not None and topic.name in self._topics_with_id
             ),
+        ]
+        # If a changing table still has a retention, the next start of a worker removes that.
+        trimmed_topics = self._catalog.changing_topics
+        return [
+            replace(one, until=UNTIL_TRIMMED) if remove_division_number(one.place) in trimmed_topics else one
+            for one in places
         ]
 
     def _list_checkpoints_of_pipelines(self) -> list[Remaining]:

@@ -47,6 +47,7 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.views.deployment.current_horizons import read_current_horizons
+from fluvial.stream_apps.views.messages.write_headers import build_write_headers
 
 # For the events of a dry run, which are not published.
 NO_SCHEMA_ID = 0
@@ -119,10 +120,12 @@ async def import_files(
     completing: Sequence[PipelineOutline] = (),
     rejected_directory: Path | None = None,
     report: Callable[[FileProgress], None] = lambda _: None,
+    protect: Callable[[], str] = str,
 ) -> ImportSummary:
     """Publish the files' events, then the ticks that complete the windows of some pipelines.
 
-    Events are sorted by event time if windows are completed, or if the files are not in order.
+    Events are sorted by event time if windows are completed, or if the files are not in order. ``protect`` precedes the first
+    event, and returns the id by which an undo finds the events, if any.
 
     Raises:
         ImportFileError: the data show that the mapping is wrong. Nothing has been published.
@@ -154,6 +157,7 @@ async def import_files(
         started = settings.clients.clock()
         preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
         in_order = await asyncio.to_thread(_check_if_ordered, into, plan, sources, completing)
+        publisher.shared_headers = build_write_headers(await asyncio.to_thread(protect))
         with _sorting(into, in_order) as order:
             check = DataCheck(sources, plan) if in_order is None else None
             importer = Importer(

@@ -16,6 +16,7 @@ import pyarrow as pa
 from fluvial.base.formats.avro.sql_arrow import typed_array
 from fluvial.base.formats.avro.sql_types import TOMBSTONE, SqlType, parse_sql_type
 from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.quoting import quote_name, quote_text
 from fluvial.base.web.keys import raw_permission
 from fluvial.operations.writing.scripts import Delete, Insert
@@ -26,12 +27,15 @@ from fluvial.serving.sql import Database, LimitError, Options, StatementError
 from fluvial.serving.sql.views.tables import DeletableEventsSource
 from fluvial.serving.sql.zones import duckdb_zone
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION
+from fluvial.stream_apps.views.tables.changing import RESETS_VERSION
 
 # Subqueries must not take the empty table for the stored one, so it is outside of the default schema.
 _TYPED_SCHEMA = "typed"
 # The same table with JSON instead of structs.
 _JSON_SCHEMA = "untyped"
 _QUERY_RESULT = "query_result"
+# A local time or date without a zone can be ahead by most of a day.
+_FUTURE_MARGIN_MS = DAY_MS
 
 
 def compute_inserted_rows(
@@ -67,21 +71,30 @@ def compute_inserted_rows(
         raise StatementError(message[:1_000], hint=f"the columns of {insert.table.name} are {columns}") from None
 
 
-def find_deletions(delete: Delete, database: Database, options: Options) -> pa.Table:
+def find_deletions(delete: Delete, database: Database, options: Options, now_ms: int) -> pa.Table:
     """Return a record that deletes each selected row. It has the row's version, so it wins by being later in the log.
+
+    A version in the future would go on blocking its key, and is almost surely a mistake. Such a record has `RESETS_VERSION`
+    instead, and no version.
 
     Raises:
         StatementError, LimitError, TooMuchToReadError: see `Database.stream`.
     """
     table = delete.table
-    columns = [
+    values = {
         # Queries return a HUGEINT as a BIGINT.
-        f"{delete.alias}.{quote_name(column.name)}{'::DECIMAL(38, 0)' if column.type == 'HUGEINT' else ''}"
-        f" AS {quote_name(column.name)}"
+        column.name: f"{delete.alias}.{quote_name(column.name)}{'::DECIMAL(38, 0)' if column.type == 'HUGEINT' else ''}"
         for column in table.columns
         if column.name in (*table.primary_key, *table.version)
-    ]
-    return _select_deleted(delete, [*columns, f"true AS {TOMBSTONE}"], database, options)
+    }
+    time_names = {column.name for column in table.columns if column.type.startswith(("TIMESTAMP", "DATE"))}
+    limit_ms = now_ms + _FUTURE_MARGIN_MS
+    conditions = [f"epoch_ms({values[name]}) > {limit_ms:d}" for name in table.version_beyond_key if name in time_names]
+    is_in_future = f"({' OR '.join(conditions) or 'false'}) IS true"
+    values |= {name: f"if({is_in_future}, NULL, {values[name]})" for name in table.version_beyond_key}
+    values |= {TOMBSTONE: "true", RESETS_VERSION: is_in_future}
+    columns = [f"{value} AS {quote_name(name)}" for name, value in values.items()]
+    return _select_deleted(delete, columns, database, options)
 
 
 def find_deleted_events(

@@ -16,6 +16,7 @@ from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.columnar.records import Mask
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.base.transport.registry import open_registry
@@ -43,6 +44,8 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.table_schemas import find_event_time
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
+from fluvial.stream_apps.views.messages.write_headers import build_reset_headers, build_write_headers
+from fluvial.stream_apps.views.tables.changing import RESETS_VERSION
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
@@ -73,7 +76,8 @@ class WriteResult:
 class TableWriter:
     """Runs inserts and deletes. It connects to Kafka at the first one, and stays connected until it is closed. Blocking.
 
-    ``confirm_deletion`` gets a table's name and how many of its events are about to be deleted. It raises to keep them.
+    ``confirm_deletion`` gets a table's name, how many of its events are about to be deleted, and the id of the marks. It raises
+    to keep them. ``protect`` precedes the records of any other statement, and returns the id by which an undo finds them, if any.
     """
 
     def __init__(
@@ -81,8 +85,10 @@ class TableWriter:
         settings: Settings,
         catalog: Catalog,
         open_database: Callable[[], Database],
-        confirm_deletion: Callable[[str, int], None],
+        confirm_deletion: Callable[[str, int, str], None],
+        protect: Callable[[Insert | Delete], str],
     ) -> None:
+        self._protect = protect
         self._confirm_deletion = confirm_deletion
         self._settings = settings
         self._catalog = catalog
@@ -119,7 +125,7 @@ class TableWriter:
             fields = {field.name: field for field in event_fields(destination.topic.schema)}
             rows = compute_inserted_rows(statement, fields, self._open_database, options, self._settings.sql.memory_mb)
         else:
-            rows = find_deletions(statement, self._open_database(), options)
+            rows = find_deletions(statement, self._open_database(), options, self._settings.clients.now_ms())
             destination = replace(destination, privacy=NO_PRIVACY_RULES)  # a stored key is a pseudonym already
         can_expire = isinstance(statement, Insert) and find_event_time(statement.table) is not None
         former_rows = FormerRows(destination.open_reader) if can_expire or may_ignore_rows(statement) else None
@@ -134,7 +140,7 @@ class TableWriter:
         _refuse_invalid([line for batch in batches for line in batch.rejected], len(rows))
         if not batches:
             return WriteResult(0)
-        self._runner.run(self._publish(topic, batches))
+        self._runner.run(self._publish(topic, batches, _find_resets(statement, rows), self._protect(statement)))
         result = _predict_result(statement, former_rows, batches, destination.decoder)
         if horizon_check is None:
             return result
@@ -144,12 +150,13 @@ class TableWriter:
 
     def _delete_events(self, delete: Delete, options: Options) -> WriteResult:
         source = DeletableEventsSource(self._settings, self._catalog, delete.table.name)
+        deletion = EventDeletion(self._settings, self._catalog, delete.table.name)
 
         def select_events(partitions: list[StoredTable], lacks: TableLacks) -> pa.Table:
             source.content = partitions, lacks
             events = find_deleted_events(delete, source, self._open_database(), options)
             if len(events):
-                self._confirm_deletion(delete.table.name, len(events))
+                self._confirm_deletion(delete.table.name, len(events), deletion.statement)
             return events
 
         group_warnings = [
@@ -157,7 +164,7 @@ class TableWriter:
             for group in list_unmarked_groups(self._settings, delete.table.topic)
         ]
         with source.keep_files():
-            result = EventDeletion(self._settings, self._catalog, delete.table.name).run(select_events)
+            result = deletion.run(select_events)
         return WriteResult(result.rows, (*result.warnings, *group_warnings))
 
     def _describe(self, table: SqlTable) -> _Destination:
@@ -178,20 +185,30 @@ class TableWriter:
             cache(lambda: self._readers.enter_context(StoredTableReader(settings, self._catalog, table.name))),
         )
 
-    async def _publish(self, topic: str, batches: Sequence[EncodedEvents]) -> None:
+    async def _publish(self, topic: str, batches: Sequence[EncodedEvents], is_reset: Mask, write_id: str) -> None:
         if self._publisher is None or self._publisher.fatal is not None:
             await self._connections.aclose()
             # The order of a key's rows decides which one stays.
             self._publisher = await self._connections.enter_async_context(
                 open_publisher(self._settings.kafka, gapless=True)
             )
+        self._publisher.shared_headers = build_write_headers(write_id)
         try:
-            for batch in batches:
-                await self._publisher.publish(topic, batch.keys, batch.values)
+            for first, batch in zip(range(0, len(is_reset), CHUNK_ROWS), batches, strict=True):
+                headers = build_reset_headers(is_reset[first : first + CHUNK_ROWS])
+                await self._publisher.publish(topic, batch.keys, batch.values, headers=headers)
             await self._publisher.flush()
         except PublishError as error:
             hint = "some rows may have been written; repeat the statement if the table has a primary key or an identity"
             raise PublishError(error.message, hint=hint) from None
+
+
+def _find_resets(statement: Insert | Delete, rows: pa.Table) -> Mask:
+    """Return which rows of a statement make their keys forget their versions; see `find_deletions`."""
+    if isinstance(statement, Insert):
+        return np.zeros(len(rows), np.bool_)
+    is_reset: Mask = rows[RESETS_VERSION].to_numpy()
+    return is_reset
 
 
 def _predict_result(

@@ -5,6 +5,7 @@ from unittest import mock
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.division import Division
 from fluvial.operations.erase import Erasure, remaining, run
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -27,10 +28,14 @@ def test_changing_tables_and_left_out_pipelines_are_listed(left_out_pipelines, m
     monkeypatch.setattr(remaining.KafkaAdmin, "connect", lambda kafka: admin)
     erasure = Erasure(Settings(), Catalog([declaration]), "name", "ada")
     erasure._topics_with_id.add("customers")
+    task_topic = Division(number=1, tasks=2).name_task_topic("customers")
+    monkeypatch.setattr(
+        erasure._views, "remaining", lambda _: [remaining.Remaining(task_topic, remaining.INDEFINITELY)]
+    )
 
     until_by_place = {one.place: one.until for one in erasure.remaining()}
 
-    assert until_by_place.pop("customers").startswith("indefinitely")
+    assert until_by_place.pop("customers") == until_by_place.pop(task_topic) == remaining.UNTIL_TRIMMED
     assert list(until_by_place.values()) == [remaining.UNTIL_REDECLARED] * len(left_out_pipelines) + [
         remaining.UNTIL_CLEARED
     ]

@@ -22,7 +22,9 @@ from fluvial.serving.sql.views.tables import StoredTableSource
 from fluvial.settings import Settings, WorkerSettings
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.table_reader import PendingRead, TablePartition
+from fluvial.stream_apps.views.messages.write_headers import RESET_HEADER
 from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.stream_apps.views.tables.changing import RESETS_VERSION
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from support import mysql
@@ -46,6 +48,8 @@ CREATE TABLE {LINES};
 CREATE TABLE Meters (meter VARCHAR PRIMARY KEY, revision INTEGER NOT NULL, building VARCHAR NOT NULL, gone BOOLEAN)
 WITH (version = 'revision', deleted = 'gone');
 CREATE TABLE accounts (id HUGEINT PRIMARY KEY, revision DATE) WITH (version = 'id, revision');
+CREATE TABLE places (id INTEGER PRIMARY KEY, changed TIMESTAMPTZ NOT NULL, turn INTEGER NOT NULL)
+WITH (version = 'changed, turn');
 CREATE TABLE series (id INTEGER PRIMARY KEY);
 CREATE TABLE typed (id INTEGER PRIMARY KEY, {ALL_TYPES});
 CREATE TABLE uplinks (id INTEGER PRIMARY KEY, hotspots STRUCT(rssi INTEGER)[]);
@@ -72,11 +76,14 @@ class MemoryPublisher(AbstractAsyncContextManager):
     async def __aexit__(self, *_):
         pass
 
-    async def publish(self, topic, keys, values):
+    async def publish(self, topic, keys, values, headers):
         stored = self.tables[topic]
         events = decode(stored.declared, values.tolist(), keys.tolist())
         rows = np.arange(len(values))
-        stored.apply(events_to_arrow(stored.declared, events, rows, stored.schema), len(self.records) + rows)
+        records = events_to_arrow(stored.declared, events, rows, stored.schema)
+        if headers:
+            records = records.append_column(RESETS_VERSION, [headers[RESET_HEADER].length >= 0])
+        stored.apply(records, len(self.records) + rows)
         self.records += rows_of(stored.declared, events)
 
     async def flush(self):
@@ -388,3 +395,11 @@ async def test_the_api_and_the_mysql_protocol_only_read(database, store, kafka, 
     assert answer.status_code == 400
     assert "`fluvial sql`" in answer.text
     assert kafka.records == []
+
+
+def test_deletion_frees_only_the_keys_with_versions_in_the_future(commands, select):
+    commands.run("sql", "INSERT INTO places VALUES (1, '2962-01-01', 1), (2, '2020-01-01', 1); DELETE FROM places")
+
+    commands.run("sql", "INSERT INTO places VALUES (1, '2019-01-01', 2), (2, '2019-01-01', 2), (1, '2018-01-01', 3)")
+
+    assert select("SELECT id, turn FROM places") == [(1, 2)]

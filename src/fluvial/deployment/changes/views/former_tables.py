@@ -206,8 +206,8 @@ class FormerTable:
 
     @property
     def undone_statements(self) -> list[str]:
-        """The deletions that this change takes back."""
-        return [deletion.statement for deletion in self.restored.undone_deletions] if self.restored else []
+        """The statements and imports that this change takes back."""
+        return [write.statement for write in self.restored.undone_writes] if self.restored else []
 
     @cached_property
     def _shapes(self) -> list[Snapshot]:

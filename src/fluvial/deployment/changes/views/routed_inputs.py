@@ -6,6 +6,7 @@ own topic, the *origin*. A tail only adds marks, and records that the origin has
 """
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import cached_property
@@ -88,12 +89,15 @@ class RoutedInputs(TableInputs):
 
     def list_missed_deletions(self) -> list[AnnouncedDeletion]:
         table = self.recipe.step.table
+        since_ms = 0.0
+        if self.recipe.restored is not None and self.former.is_undone:  # only those after the undone write stay
+            since_ms = min((write.time_ms for write in self.recipe.restored.undone_writes), default=math.inf)
         return [
             deletion
             for deletion, correction in self._later_deletions
             if correction is None
             or not all(isinstance(one, DeletionMark) and one.fits(table) for one in correction.marks)
-            if not self.former.is_undone and deletion.statement not in self.last_rebuild.undone_deletions
+            if deletion.time_ms >= since_ms and deletion.statement not in self.last_rebuild.undone_deletions
         ]
 
     def find_lacks(self, view: PlannedView | None = None) -> TableLacks:

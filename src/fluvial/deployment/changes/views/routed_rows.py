@@ -6,7 +6,7 @@ begin there, and the tasks ignore what former ones still write. That covers edit
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property
 
@@ -56,14 +56,12 @@ class RoutedRows(TableRows):
             return tables
         for table, partition in zip(tables, former.partitions, strict=True):
             if self._inputs.has_tail(partition):
-                stage = self._open_stage(TablePartition(table, partition.next_offset), table.declared)
+                stage = self._open_unedited_stage(TablePartition(table, partition.next_offset))
                 end = former.log.end_offsets[partition.number]
-                asyncio.run(self._process(stage, end, LogListener(), former.undone_statements))
+                asyncio.run(self._process(stage, end, LogListener()))
         partitions = self._leave_task_log(tables)
-        stages = [self._open_stage(partition, partition.table.declared) for partition in partitions]
-        self._read_origin(
-            stages, former.origin_log.end_offsets, [LogListener()] * len(stages), former.undone_statements
-        )
+        stages = list(map(self._open_unedited_stage, partitions))
+        self._read_origin(stages, former.origin_log.end_offsets, [LogListener()] * len(stages))
         return [partition.table for partition in partitions]
 
     def fill_all(self, listen: Callable[[FormerPartition], LogListener]) -> list[TablePartition]:
@@ -175,16 +173,12 @@ class RoutedRows(TableRows):
         return self._former.was_unrouted and bool(self._step.table.primary_key)
 
     def _read_origin(
-        self,
-        stages: Sequence[PartitionStage],
-        end_offsets: Sequence[int],
-        listeners: Sequence[LogListener],
-        applied_deletions: Collection[str] = (),
+        self, stages: Sequence[PartitionStage], end_offsets: Sequence[int], listeners: Sequence[LogListener]
     ) -> None:
         """Like `_route`, but it also repeats the deletions and erasures."""
-        undone_deletions = set(self._inputs.last_rebuild.undone_deletions).difference(applied_deletions)
+        undone_statements = {one for stage in stages for one in stage.operators_of(TableOperator)[0].undone_statements}
         for correction in self._inputs.corrections:
-            if correction.statement in undone_deletions or count_between(end_offsets, correction.offsets):
+            if correction.statement in undone_statements or count_between(end_offsets, correction.offsets):
                 continue
             asyncio.run(self._route(stages, correction.offsets, listeners))
             for mark in correction.marks:

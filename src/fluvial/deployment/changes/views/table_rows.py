@@ -2,7 +2,7 @@
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
@@ -90,8 +90,8 @@ class TableRows:
         for table, former, end in zip(tables, self._former.partitions, self._former.log.end_offsets, strict=False):
             first = max(former.next_offset, self._inputs.available_offsets[former.number])
             if first < end:
-                stage = self._open_stage(TablePartition(table, first), table.declared)
-                asyncio.run(self._process(stage, end, LogListener(), self._former.undone_statements))
+                stage = self._open_unedited_stage(TablePartition(table, first))
+                asyncio.run(self._process(stage, end, LogListener()))
         return tables
 
     def count_conversion(self) -> EditCounts:
@@ -261,6 +261,13 @@ class TableRows:
         operator.read_events = partial(replay.read_events, number)
         return stage
 
+    def _open_unedited_stage(self, partition: TablePartition) -> PartitionStage:
+        """Return a stage that reads records as workers do before the change."""
+        stage = self._open_stage(partition, partition.table.declared)
+        [operator] = stage.operators_of(TableOperator)
+        operator.undone_statements = set(operator.undone_statements).difference(self._former.undone_statements)
+        return stage
+
     def _open_stage(self, partition: TablePartition, former: SqlTable | None = None) -> PartitionStage:
         """Return a stage that continues a partition. It decodes records with the present declaration, or a former one."""
         plan = self._plan
@@ -281,7 +288,10 @@ class TableRows:
             skipped_by_views=self.erased_offsets,
             passed=PassedRanges(self._inputs.settings.kafka),
         )
-        return continue_partition(factory, partition)
+        stage = continue_partition(factory, partition)
+        [operator] = stage.operators_of(TableOperator)
+        operator.undone_statements = self._inputs.last_rebuild.undone_deletions
+        return stage
 
     def _skip_expiry(self, records: RecordColumns) -> RecordColumns:
         if not self._inputs.skips_expiry or not (mark_offsets := list(read_horizons(records))):
@@ -289,14 +299,11 @@ class TableRows:
         self.has_skipped_expiry = True
         return _drop_records(records, mark_offsets)
 
-    async def _process(
-        self, stage: PartitionStage, end: int, listener: LogListener, applied_deletions: Collection[str] = ()
-    ) -> None:
-        undone_deletions = set(self._inputs.last_rebuild.undone_deletions).difference(applied_deletions)
+    async def _process(self, stage: PartitionStage, end: int, listener: LogListener) -> None:
         [operator] = stage.operators_of(TableOperator)
         first = stage.next_offset
         async for fetched in self._inputs.read(stage.partition, first, end):
-            records = _drop_records(fetched, list_undone_marks(fetched, undone_deletions))
+            records = _drop_records(fetched, list_undone_marks(fetched, operator.undone_statements))
             if not self._recipe.accepts_losses:
                 require_fitting_deletions(operator.table.declared, records, first)
             await listener.process(stage, self._skip_expiry(records), end)

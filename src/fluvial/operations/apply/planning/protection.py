@@ -1,13 +1,13 @@
 """Takes the snapshot with which a change can be undone."""
 
 import logging
+from collections.abc import Sequence
 
 from fluvial.base.diagnostics.housekeeping import Housekeeping
-from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.deployment.snapshots.keeper import open_keeper
-from fluvial.deployment.snapshots.model import SnapshotSummary
 from fluvial.errors import FluvialError, OutdatedStorageError, UnknownFormatError
 from fluvial.operations.apply.planning.changes import ChangePlan
+from fluvial.operations.backups.protected_writes import describe_way_back, explain_no_snapshot
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
@@ -18,8 +18,10 @@ log = logging.getLogger(__name__)
 NAMED_CHANGES = 3
 
 
-def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> str:
+def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan, damaged_steps: Sequence[str] = ()) -> str:
     """Take a snapshot if a plan changes tables or views. Return what the user must know about that, if anything. Blocking.
+
+    ``damaged_steps`` are the tables and views that are known to lack files.
 
     Raises:
         OutdatedStorageError, UnknownFormatError: the change itself would be unsafe.
@@ -29,6 +31,8 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
     has_tables = catalog.tables or any(change.name.startswith(TABLE_PREFIX) for change in changes)
     if not changes or not has_tables:
         return ""
+    if damaged_steps:
+        return f"No snapshot can undo this: the present files of {', '.join(damaged_steps)} are lost."
     continues_snapshot = bool(plan.continuations) and plan.replayed_views is not None
     restores = continues_snapshot or any(recipe.restored for recipe in plan.recipes)
     descriptions = [f"{change.action} {change.name}" for change in changes]
@@ -39,29 +43,16 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
                 with Housekeeping(log, "expired snapshots stay for now").attempt():
                     keeper.remove_expired()
             if summary := keeper.take("before restore" if restores else f"before apply: {named_changes}"):
-                return _describe_way_back(settings, summary)
+                return describe_way_back(settings, summary, summary.id)
     except (OutdatedStorageError, UnknownFormatError):
         raise
     except FluvialError as error:  # the change may be the remedy, as when a table has filled the storage
         return f"No snapshot can undo this: {error.message}."
-    obstacle = _explain_no_snapshot(settings, "storage.url has no table of this deployment")
+    obstacle = explain_no_snapshot(settings, "storage.url has no table of this deployment")
     if any(change.losses for change in changes):
         return f"No snapshot can undo these losses: {obstacle}."
     is_unprotected = not settings.storage.url and any(change.action != "add" for change in changes)
     return f"No snapshot can undo this: {obstacle}." if is_unprotected else ""
-
-
-def protect_deletion(settings: Settings, table: str) -> str:
-    """Take a snapshot before a ``DELETE`` of events. Return the way back, or why there is none. Blocking."""
-    try:
-        keeper = open_keeper(settings)
-        summary = keeper.take(f"before a deletion in {table}") if keeper else None
-    except FluvialError as error:
-        return f"No snapshot can undo this: {error.message}."
-    if summary is not None and table in summary.tables:
-        return _describe_way_back(settings, summary)
-    obstacle = _explain_no_snapshot(settings, f"workers have not stored {table} yet")
-    return f"No snapshot can undo this: {obstacle}."
 
 
 def protect_resized_views(settings: Settings) -> None:
@@ -71,17 +62,3 @@ def protect_resized_views(settings: Settings) -> None:
             keeper.take("after resize")
     except FluvialError as error:
         log.warning("the new tasks have no snapshot until workers take the next: %s", error.message)
-
-
-def _describe_way_back(settings: Settings, summary: SnapshotSummary) -> str:
-    until = iso_from_ms(summary.compute_expiry_ms(settings.storage.snapshot_days) // 1_000 * 1_000)
-    way_back = f"To undo this, until {until}: fluvial storage restore --snapshot {summary.id}"
-    if summary.unsaved_views:
-        return f"No undo can bring back frozen rows of {summary.describe_unsaved_views()}.\n{way_back}"
-    return way_back
-
-
-def _explain_no_snapshot(settings: Settings, other_cause: str) -> str:
-    if not settings.storage.url:
-        return "storage.url is not set"
-    return other_cause if settings.storage.snapshot_days else "storage.snapshot_days is 0"

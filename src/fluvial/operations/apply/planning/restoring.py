@@ -12,7 +12,6 @@ from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.formats.division import Division
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, existing_topics
-from fluvial.base.transport.erased import read_deletions
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.journal import Journal, RestoreRequest
 from fluvial.deployment.provision.deployment import provision
@@ -20,7 +19,6 @@ from fluvial.deployment.provision.divisions import adopt_division, begin_routing
 from fluvial.deployment.provision.table_subjects import read_table_schemas
 from fluvial.deployment.provision.tables import TableDefinitions
 from fluvial.deployment.snapshots.erasures import spread_erasure_number
-from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table
 from fluvial.deployment.stores.losses import describe_losses, find_losses
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table
@@ -32,6 +30,7 @@ from fluvial.operations.backups.backup import open_backup
 from fluvial.operations.backups.former_files import load_and_compare
 from fluvial.operations.backups.restore import Survey, open_own_storage
 from fluvial.operations.backups.undo import Undo
+from fluvial.operations.backups.undone_writes import read_undo_target
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.storage import FileStorage
@@ -47,8 +46,9 @@ log = logging.getLogger(__name__)
 def open_sources(settings: Settings, request: RestoreRequest) -> tuple[FileStorage | None, Snapshot | None]:
     """Return the backup and the snapshot that a request names. Blocking."""
     backup = open_backup(settings.clients, request.backup) if request.backup else None
-    snapshot = SnapshotFolder(backup or open_own_storage(settings)).read(request.snapshot) if request.snapshot else None
-    return backup, snapshot
+    if not request.snapshot:
+        return backup, None
+    return backup, read_undo_target(settings, backup or open_own_storage(settings), request.snapshot)
 
 
 def continue_restore(
@@ -186,7 +186,10 @@ class Restore:
     @cached_property
     def _snapshot_views(self) -> SnapshotViews | None:
         survey = self._survey
-        snapshots = [self._snapshot] if self._snapshot else [snapshot for _, snapshot in survey.snapshots]
+        if self._snapshot is not None:
+            snapshots = [self._snapshot]
+        else:
+            snapshots = [snapshot for _, snapshot in survey.snapshots if not survey.writes.revives_any(snapshot)]
         return choose_snapshot(self._settings, self._catalog, survey, snapshots, self.tables)
 
     def _settle_division(self) -> Division:
@@ -212,7 +215,7 @@ class Restore:
             self._catalog,
             self._survey.deployment,
             self._schemas,
-            read_deletions(self._settings.kafka),
+            self._survey.writes,
             self._settings.clients.now_ms(),
         )
         self._restored_rows = self._survey.select_intact_rows(undo.choose_rows())

@@ -416,7 +416,8 @@ class TablePlanner:
         last = self._last
         converts = bool(self._edit_reasons)
         needs_log = recipe.rereads or self._is_named or (converts and self._edit.may_admit_records)
-        rereads = self._fate == "same" and needs_log
+        has_undone_rows = self._restored is not None and bool(self._restored.revived_ms) and not self._former.is_undone
+        rereads = self._fate == "same" and (needs_log or has_undone_rows)
         cut = self._new_copy.cut if self._new_copy else None
         recipe = replace(
             recipe,
@@ -478,8 +479,8 @@ class TablePlanner:
             yield f"convert {rows}" if self._counts.changes_rows else f"keep {rows}"
             if self._edit_reasons and self._edit.may_admit_records:
                 yield "still lack the records that its former declaration has dropped, where only stored rows are left"
-        for deletion in self._restored.undone_deletions if self._restored else ():
-            yield f"take back the DELETE of {count_of(deletion.events, 'event')} at {iso_from_ms(deletion.time_ms)}"
+        for write in self._restored.undone_writes if self._restored else ():
+            yield f"take back {write.describe()}"
         if self._counts.new_rows:
             yield f"get rows or versions that it does not have now: {self._counts.new_rows:,}"
         if (offsets := inputs.list_origin_starts()) is not None:
@@ -517,6 +518,12 @@ class TablePlanner:
         for deletion in self._inputs.list_missed_deletions():
             statement = f"the DELETE of {count_of(deletion.events, 'event')} at {iso_from_ms(deletion.time_ms)}"
             yield f"the effect of {statement}, if that is newer than its rows; repeat it afterwards", ""
+        keeps_restored_rows = self._former.is_undone or any(one.history.periods for one in self._inputs.partitions)
+        for time_ms in self._restored.revived_ms if self._restored and keeps_restored_rows else ():
+            yield (
+                f"the undo of the statement or import at {iso_from_ms(time_ms)}, which the restored rows still have",
+                "",
+            )
         if self._former.is_undone:
             schema = self._sources.catalog.schema_of(self._topic)
             if columns := list_endangered_columns(self._sources.registry, f"{self._topic}-value", schema):

@@ -29,6 +29,8 @@ from fluvial.stream_apps.plan.views.table_schemas import hidden_columns
 Row = Sequence[Any]
 
 # Records need this column if `delete_events` may follow.
+# Whether a record makes its key forget the earlier ones.
+RESET = "__reset"
 OFFSET = "__log_offset"
 
 # Sums of doubles depend on the order of their terms. The absolute tolerance is for those that cancel to zero.
@@ -54,7 +56,7 @@ class ViewReference:
             )
             self._execute(
                 f"CREATE TEMP TABLE {_log_of(table.name)} "
-                f"({columns}, {ARRIVAL} BIGINT, {PARTITION} INTEGER, {OFFSET} BIGINT, {TOMBSTONE} BOOLEAN)"
+                f"({columns}, {ARRIVAL} BIGINT, {PARTITION} INTEGER, {OFFSET} BIGINT, {TOMBSTONE} BOOLEAN, {RESET} BOOLEAN)"
             )
             self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {self._selects[table.name]}")
         self._views = {view.name: view for view in views}
@@ -74,7 +76,7 @@ class ViewReference:
         """Return the schema of a table's records: its columns and `TOMBSTONE`."""
         return (
             self._connection.sql(
-                f"FROM {_log_of(table_name)} SELECT * EXCLUDE ({ARRIVAL}, {PARTITION}, {OFFSET}) LIMIT 0"
+                f"FROM {_log_of(table_name)} SELECT * EXCLUDE ({ARRIVAL}, {PARTITION}, {OFFSET}, {RESET}) LIMIT 0"
             )
             .to_arrow_table()
             .schema
@@ -192,6 +194,9 @@ def _select_current_rows(table: SqlTable) -> str:
         missing_parts = [f"{quote_name(name)} IS NULL" for name in table.version_beyond_key]
         has_no_version = " AND ".join([TOMBSTONE, *missing_parts])
         exists += f" AND {ARRIVAL} > max(if({has_no_version}, {ARRIVAL}, -1)) OVER (PARTITION BY {key})"
+        since_reset = f"{ARRIVAL} >= max(if({RESET}, {ARRIVAL}, -1)) OVER (PARTITION BY {key})"
+        if table.version:
+            records = f"FROM (FROM {_log_of(table.name)} QUALIFY {since_reset}) SELECT {columns}"
         return f"{records} QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {order}) = 1 AND {exists}"
     if not table.identity:
         return records

@@ -4,29 +4,33 @@ After partitions were added, the changes of one key are in two of them, and the 
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 import numpy as np
 
 from fluvial.base.formats.columnar.columns import concat_spans
-from fluvial.base.formats.columnar.records import I64, Spans
+from fluvial.base.formats.columnar.records import I64, Mask, Spans
 
 
 @dataclass(frozen=True, slots=True)
 class TimedRecords:
-    """The keys and values of n records, and the ``timestamps`` (epoch ms) of the archived records that they repeat."""
+    """The keys and values of n records, and the ``timestamps`` (epoch ms) of the archived records that they repeat.
+
+    ``is_reset`` says which of them make their keys forget their versions.
+    """
 
     keys: Spans
     values: Spans
     timestamps: I64
+    is_reset: Mask
 
     def __len__(self) -> int:
         return len(self.timestamps)
 
     def take(self, rows: I64) -> Self:
         """Return some of the records."""
-        return type(self)(self.keys.take(rows), self.values.take(rows), self.timestamps[rows])
+        return type(self)(self.keys.take(rows), self.values.take(rows), self.timestamps[rows], self.is_reset[rows])
 
 
 def merge_partitions(partitions: Iterable[Iterator[TimedRecords]]) -> Iterator[TimedRecords]:
@@ -53,11 +57,12 @@ def _with_ascending_timestamps(batches: Iterator[TimedRecords]) -> Iterator[Time
     for batch in filter(len, batches):
         timestamps = np.maximum.accumulate(np.maximum(batch.timestamps, latest))
         latest = int(timestamps[-1])
-        yield TimedRecords(batch.keys, batch.values, timestamps)
+        yield replace(batch, timestamps=timestamps)
 
 
 def _sort_by_timestamp(batches: list[TimedRecords]) -> TimedRecords:
     keys = concat_spans([batch.keys for batch in batches])
     values = concat_spans([batch.values for batch in batches])
     timestamps = np.concatenate([batch.timestamps for batch in batches])
-    return TimedRecords(keys, values, timestamps).take(np.argsort(timestamps, kind="stable"))
+    is_reset = np.concatenate([batch.is_reset for batch in batches])
+    return TimedRecords(keys, values, timestamps, is_reset).take(np.argsort(timestamps, kind="stable"))

@@ -21,6 +21,7 @@ from fluvial.producers.files.events import MAX_EVENT_BYTES, WorkerCheck
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
+from fluvial.stream_apps.views.messages.write_headers import find_version_resets
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +133,8 @@ class ArchiveReader:
 
     def _encode(self, converted: ConvertedRecords) -> TimedRecords:
         keys = self._rules.record_keys(converted.columns)
-        return TimedRecords(keys, self._encoder.encode(converted.columns), converted.records.timestamp)
+        values = self._encoder.encode(converted.columns)
+        return TimedRecords(keys, values, converted.records.timestamp, find_version_resets(converted.records))
 
     def _find_refused(self, converted: ConvertedRecords, encoded: TimedRecords) -> dict[int, str]:
         """Return the rows that Kafka or the workers would refuse, or have refused at the time, with the reasons."""

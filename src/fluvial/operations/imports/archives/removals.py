@@ -22,6 +22,7 @@ from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, describe_types, read_deletion_marks
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
+from fluvial.stream_apps.views.messages.write_headers import find_undone_records
 from fluvial.stream_apps.views.storage.changes import is_among_sorted
 from fluvial.stream_apps.views.storage.hashing import fingerprint_rows
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
@@ -70,9 +71,10 @@ class Removals:
         self._learn_redrives(records)
 
     def find_by_offset(self, records: RecordColumns) -> Mask:
-        """Return which records are erased, or were sent again. It does not matter whether they are valid."""
+        """Return which records are erased or undone, or were sent again. It does not matter whether they are valid."""
         is_erased = np.isin(records.offset, self._erased.get((records.topic, records.partition), ()))
-        return is_erased | np.isin(records.offset, list(self._failed_offsets[records.partition]))
+        is_undone = find_undone_records(records, self._undone_statements)
+        return is_erased | is_undone | np.isin(records.offset, list(self._failed_offsets[records.partition]))
 
     def find_by_marks(self, records: RecordColumns, columns: Mapping[str, Column]) -> Mask:
         """Return which rows a later mark removes. The rows of a partition must come in their order."""

@@ -29,6 +29,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+from fluvial.stream_apps.views.messages.write_headers import build_reset_headers, build_write_headers
 
 _GUIDE = "docs/backfills.md"
 
@@ -72,10 +73,10 @@ class ArchiveImport:
         # Offsets in the deployment's records mean nothing for a topic of another cluster, or for an earlier one.
         self._is_deployed = self._shape is not None and self._shape.id == archive.topic_id
 
-    def run(self, rejected: RejectedFile) -> ArchiveSummary:
-        """Publish the records, and note those that the table would refuse in a file."""
+    def run(self, rejected: RejectedFile, protect: Callable[[], str] = str) -> ArchiveSummary:
+        """Publish the records, and note those that the table would refuse in a file. For ``protect``, see `import_files`."""
         with closing(rejected):
-            return self._import(lambda batches: asyncio.run(self._publish(batches)), rejected.write)
+            return self._import(lambda batches: asyncio.run(self._publish(batches, protect())), rejected.write)
 
     def try_out(self) -> ArchiveSummary:
         """Return the summary that an import would have."""
@@ -107,12 +108,15 @@ class ArchiveImport:
             notes += destination.check.list_notes()
         return ArchiveSummary(events, reader.removed, reasons.counts, self._settings.clients.clock() - started, notes)
 
-    async def _publish(self, batches: Iterator[TimedRecords]) -> int:
+    async def _publish(self, batches: Iterator[TimedRecords], statement: str) -> int:
         count = 0
         # The order of a key's records decides which one stays.
         async with open_publisher(self._settings.kafka, gapless=True) as publisher:
+            publisher.shared_headers = build_write_headers(statement)
             while (batch := await asyncio.to_thread(next, batches, None)) is not None:
-                await publisher.publish(self._into.topic, batch.keys, batch.values)
+                await publisher.publish(
+                    self._into.topic, batch.keys, batch.values, headers=build_reset_headers(batch.is_reset)
+                )
                 count += len(batch)
         return count
 

@@ -1,0 +1,107 @@
+"""Gives a statement or an import its way back: a snapshot before it, and an id by which an undo leaves its records out.
+
+It needs no lease, and a failure never prevents the write. All functions block.
+"""
+
+from contextlib import suppress
+from dataclasses import dataclass
+
+from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.deployment import encode_deployment, read_deployment
+from fluvial.deployment.snapshots.folder import format_id
+from fluvial.deployment.snapshots.keeper import SnapshotKeeper, open_keeper
+from fluvial.deployment.snapshots.model import RecordedWrite, Snapshot, SnapshotSummary, WriteKind
+from fluvial.deployment.snapshots.records import read_applied_declarations
+from fluvial.deployment.snapshots.writes import WriteFolder
+from fluvial.errors import FluvialError, StorageError
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
+from fluvial.stream_apps.log.bounds import Log, read_logs
+
+# Writes share a snapshot for this part of the time that it can be restored. One for each would be slow, and fill the storage.
+SHARED_LIFETIME = 1 / 7
+
+
+@dataclass(frozen=True, slots=True)
+class Protection:
+    """The way back for the user, or why there is none. The ``statement`` for the records is empty then."""
+
+    note: str
+    statement: str = ""
+
+
+def protect_write(settings: Settings, table: str, kind: WriteKind, marked_statement: str = "") -> Protection:
+    """Record a write that is about to begin. A ``DELETE`` of events has the id of its marks, and gets a new snapshot."""
+    try:
+        if keeper := open_keeper(settings):
+            summary = None if marked_statement else _find_shared_snapshot(settings, keeper, table)
+            summary = summary or keeper.take(f"before {kind} in {table}")
+            if summary is not None and table in summary.tables:
+                write = _describe_write(settings.clients.wall_clock(), summary, table, kind, marked_statement)
+                WriteFolder(keeper.folder.storage).add(write)
+                return Protection(describe_way_back(settings, summary, write.id), write.statement)
+    except FluvialError as error:
+        return Protection(f"No snapshot can undo this: {error.message}.")
+    obstacle = explain_no_snapshot(
+        settings, f"workers have not stored {table} yet, or you may not read their checkpoints"
+    )
+    return Protection(f"No snapshot can undo this: {obstacle}.")
+
+
+def describe_way_back(settings: Settings, summary: SnapshotSummary, undo_id: str) -> str:
+    """Return the command that returns to a snapshot, with its limits."""
+    until = iso_from_ms(summary.compute_expiry_ms(settings.storage.snapshot_days) // 1_000 * 1_000)
+    way_back = f"To undo this, until {until}: fluvial storage restore --snapshot {undo_id}"
+    if summary.unsaved_views:
+        return f"No undo can bring back frozen rows of {summary.describe_unsaved_views()}.\n{way_back}"
+    return way_back
+
+
+def explain_no_snapshot(settings: Settings, other_cause: str) -> str:
+    """Return the setting that prevents snapshots, or else the other cause."""
+    if not settings.storage.url:
+        return "storage.url is not set"
+    return other_cause if settings.storage.snapshot_days else "storage.snapshot_days is 0"
+
+
+def _describe_write(
+    now: float, summary: SnapshotSummary, table: str, kind: WriteKind, marked_statement: str
+) -> RecordedWrite:
+    # The id must follow that of the snapshot, even if a faster clock has taken that, and still differ from other ids.
+    earliest = (summary.taken_ms + 1) / 1_000
+    write_id = format_id(now if now >= earliest else earliest + now % 0.001)
+    return RecordedWrite(write_id, marked_statement or write_id, kind, table, int(1_000 * now), summary.id)
+
+
+def _find_shared_snapshot(settings: Settings, keeper: SnapshotKeeper, table: str) -> SnapshotSummary | None:
+    with suppress(StorageError):  # the newest may be unfinished or damaged
+        for snapshot_id in keeper.folder.list_ids()[-1:]:
+            snapshot = keeper.folder.read(snapshot_id)
+            summary = snapshot.summary
+            if table in summary.tables and _is_recent(settings, summary) and _leads_to_present(settings, snapshot):
+                return summary
+    return None
+
+
+def _is_recent(settings: Settings, summary: SnapshotSummary) -> bool:
+    lifetime_ms = summary.compute_expiry_ms(settings.storage.snapshot_days) - summary.taken_ms
+    if settings.kafka.retention_hours >= 0:
+        lifetime_ms = min(lifetime_ms, int(settings.kafka.retention_hours * HOUR_MS))
+    return settings.clients.now_ms() - summary.taken_ms < SHARED_LIFETIME * lifetime_ms
+
+
+def _leads_to_present(settings: Settings, snapshot: Snapshot) -> bool:
+    """Return whether only records have changed the tables since, and Kafka has them. An undo then reverts nothing else."""
+    if encode_deployment(snapshot.deployment) != encode_deployment(read_deployment(settings)):
+        return False
+    if snapshot.declarations != read_applied_declarations(settings):
+        return False
+    logs = read_logs(settings, sorted({one.topic for one in snapshot.tables.values()}))
+    return all(_is_continued(one, logs.get(one.topic, Log())) for one in snapshot.tables.values())
+
+
+def _is_continued(partition: ListedTable, topic_log: Log) -> bool:
+    first_offset = dict(enumerate(topic_log.first_offsets)).get(partition.partition)
+    has_records = first_offset is not None and first_offset <= partition.component["next_offset"]
+    return has_records and partition.topic_id == topic_log.topic_id
