@@ -10,7 +10,7 @@ from support.lifecycle.sites import Kill, LifecycleError, Site
 MAX_ATTEMPTS = 4
 _COMMANDS_THAT_ASK = ("apply", "storage restore", "erase", "sql", "dead-letters redrive")
 # They would only show a passing fault of a server, so the operator tries again instead.
-_DIAGNOSES = ("status", "doctor")
+_DIAGNOSES = ("status", "doctor", "init --rights show")
 _QUOTED_COMMAND = re.compile(r"`fluvial ([^`]+)`")
 _NEXT_COMMAND = re.compile(r"Next: fluvial (.+)")
 _WAY_BACK = re.compile(r"To undo this.*: fluvial (.+)")
@@ -82,10 +82,13 @@ def _read_remedy(command: str, output: str, consent: Consent) -> list[str]:
     if "--incomplete" in hint and consent < Consent.INCOMPLETE:
         raise LifecycleError(f"`fluvial {command}` advises --incomplete, although all data is there:\n{output}")
     named_commands = _QUOTED_COMMAND.findall(hint)
-    commands = [named for named in named_commands if named not in _DIAGNOSES]
+    # Further commands are for later, or for other cases.
+    commands = [named for named in named_commands if named not in _DIAGNOSES][:1]
     if "--incomplete" in _QUOTED_COMMAND.sub("", hint):
         return [f"{command} --incomplete"]
-    if _REPETITION.search(hint) or named_commands != commands:
+    if commands and "--incomplete" in commands[0]:
+        return commands
+    if _REPETITION.search(hint) or (named_commands and not commands):
         return [*(advised for advised in commands if not command.startswith(advised)), command]
     if not commands:
         raise LifecycleError(f"`fluvial {command}` fails without advice that can be followed:\n{output}")

@@ -207,7 +207,10 @@ def redrive(life: Lifecycle, operator: Operator, variant: str) -> None:
 
 
 def outage(life: Lifecycle, operator: Operator, variant: str) -> None:
-    """The services are down for longer than Kafka's retention. A crash also leaves records that no checkpoint has."""
+    """The services are down for longer than Kafka's retention.
+
+    A crash also leaves records that no checkpoint has. A repair is what the commands advise afterwards.
+    """
     site = life.site
     site.wait_until_stored()
     if variant == "crash":
@@ -215,13 +218,27 @@ def outage(life: Lifecycle, operator: Operator, variant: str) -> None:
         require_equal_views(site, life.model)
         life.model.mark(orders, Status.POSSIBLE)
     site.stop_services()
+    saved = life.model.copy()
     life.model.mark(life.producer.send_small_orders(CUSTOMERS), Status.GONE)
     site.delete_records()
     life.model.forget_log()
     life.producer.send_small_orders([BUSY_CUSTOMER])
     site.start_services()
-    operator.run("apply", Consent.INCOMPLETE)
+    _run_undoable(life, operator, "apply", Consent.INCOMPLETE, saved)
     _require_announced_loss(operator)
+    if variant == "repair":
+        life.producer.send_small_orders(CUSTOMERS)
+        _repair_gap(life, operator.output)
+
+
+def _repair_gap(life: Lifecycle, advice: str) -> None:
+    table = re.search(r"Table (\w+) lacks", advice)[1]
+    command = re.search(r"published again, `fluvial ([^`]+)`", advice)[1].replace("TABLE", table)
+    _run_undoable(life, Operator(life.site, life.producer.send_traffic), command, Consent.LOSSES, life.model.copy())
+    planner = Operator(life.site, life.producer.send_traffic)
+    planner.run("plan")
+    if not planner.output.startswith("No changes"):
+        raise LifecycleError(f"the gap is not repaired:\n{planner.output}")
 
 
 def lose(life: Lifecycle, operator: Operator, variant: str) -> None:
@@ -328,7 +345,7 @@ VARIANTS: dict[Operation, tuple[str, ...]] = {
     backup: ("",),
     undo: ("last", "first"),
     redrive: ("late", "early"),
-    outage: ("crash", "stop"),
+    outage: ("crash", "stop", "repair"),
     lose: ("storage", *(lost for lost in LOSSES if lost != "storage")),
 }
 OPERATIONS = {operation.__name__: operation for operation in VARIANTS}

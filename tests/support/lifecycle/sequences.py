@@ -25,7 +25,7 @@ MISTAKES = (
 OVERLAPPING = ("backup", "erase")
 # Nothing can overlap them while the services are down.
 FAILURES = ("outage", "lose")
-WITH_FEW_FAILPOINTS = ("backup", "erase", "delete_events", "delete_rows", "import_rows")
+WITH_FEW_FAILPOINTS = ("backup", "erase", "delete_events", "delete_rows", "import_rows", "redrive")
 
 
 def generate_sequences(seed: int) -> list[StepSequence]:
@@ -77,7 +77,7 @@ class _StepDrawer:
         rng = self._rng
         if rng.random() < KILLED_SHARE:
             is_timed = step.name in WITH_FEW_FAILPOINTS or rng.random() < 0.3
-            longest_seconds = 4 if step.name in WITH_FEW_FAILPOINTS else 25
+            longest_seconds = 2 if step.name in WITH_FEW_FAILPOINTS else 12
             kill = Kill(seconds=round(rng.uniform(0.1, longest_seconds), 1)) if is_timed else Kill(rng.randint(1, 16))
             step = replace(step, kill=kill)
         if rng.random() < OVERLAPPED_SHARE and step.name not in FAILURES:

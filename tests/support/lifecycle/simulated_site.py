@@ -223,7 +223,8 @@ class SimulatedSite(CommandLineDeployment):
 
     def _reach_failpoint(self, name: str) -> None:
         process = current_process()
-        if process in self._failpoints_left:
+        # These are reached for each partition, and would use up any count.
+        if process in self._failpoints_left and not name.startswith("checkpoint."):
             self._failpoints_left[process] -= 1
             if not self._failpoints_left[process]:
                 self.note(f"{process.name} is killed at {name}")
