@@ -1,13 +1,13 @@
 """What rebuilds mean for the stage of one partition: generations, and the records to skip."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from fluvial.base.formats.columnar.records import I64, Mask
-from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, RebuildInput
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets
 from fluvial.base.transport.gaps import MissingOffsetsError
 from fluvial.errors import CheckpointError
@@ -30,8 +30,9 @@ _ORIGIN_PARTITIONS = 1 << 16
 
 def list_needed_seeds(deployment: DeploymentRecord, topic: str) -> set[str]:
     """Return the names of a topic's seeds that unfinished rebuilds begin with."""
-    parts = [part for rebuild in deployment.rebuilds.values() if rebuild.is_unfinished for part in rebuild.by_topic()]
-    return {seed_name(topic, part.seed) for part in parts if part.topic == topic and (part.seed or part.archive)}
+    unfinished = (rebuild for rebuild in deployment.rebuilds.values() if rebuild.is_unfinished)
+    seeded = (one for rebuild in unfinished for one in rebuild.inputs if one.seed or rebuild.archive)
+    return {seed_name(topic, one.seed) for one in seeded if one.topic == topic}
 
 
 def select_sql_components(snapshot: Mapping[str, Any]) -> dict[str, Any]:
@@ -73,6 +74,18 @@ def view_generations(plans: Iterable[TopicPlan], deployment: DeploymentRecord) -
     return {name: deployment.generation(name) for plan in plans for name in plan.erasing_steps}
 
 
+@dataclass(frozen=True, slots=True)
+class _Seed:
+    """The first state of a rebuild in one topic."""
+
+    input: RebuildInput
+    is_unfinished: bool
+
+    @property
+    def name(self) -> str:
+        return seed_name(self.input.topic, self.input.seed)
+
+
 class StageRebuilds:
     """The rebuilds of the operators of one partition. Pipelines ignore the ``erased`` records, views their own."""
 
@@ -97,20 +110,23 @@ class StageRebuilds:
         }
         self._has_sql_steps = bool(plan.erasing_steps)
         self._owners = operator_owners(plan)
-        self._rereading: dict[str, Rebuild] = {
-            operator: rebuild
+        self._rereading = {
+            operator: one
             for operator, owner in self._owners.items()
             if owner in deployment.rebuilds
-            for rebuild in deployment.rebuilds[owner].by_topic()
-            if rebuild.topic == plan.topic and partition < len(rebuild.end_offsets)
+            for one in deployment.rebuilds[owner].inputs
+            if one.topic == plan.topic and partition < len(one.end_offsets)
         }
-        self._seeded = {self._owners[name]: one for name, one in self._rereading.items() if one.archive or one.seed}
+        self._seeded = {
+            owner: _Seed(one, deployment.rebuilds[owner].is_unfinished)
+            for operator, owner in self._owners.items()
+            if (one := self._rereading.get(operator)) and (one.seed or deployment.rebuilds[owner].archive)
+        }
         for step in plan.steps:
-            of_table = self._rereading.get(step.source or "")
-            if of_table is not None and of_table.differs_from_log:
-                self._seeded.setdefault(step.name, of_table)
-            rebuild = self._rereading.get(step.name)
-            if rebuild is not None and rebuild.seed and step.source in self._skipped_by_views:
+            if step.source in self._rereading and (table := deployment.table_rebuild(step.source)).differs_from_log:
+                self._seeded.setdefault(step.name, _Seed(self._rereading[step.source], table.is_unfinished))
+            own = self._rereading.get(step.name)
+            if own is not None and own.seed and step.source in self._skipped_by_views:
                 # Its first rows are the table's. Like the table, it removes erased ones when it reads their mark.
                 self._skipped_by_views[step.name] = self._skipped_by_views[step.source]
         self._seeded = {owner: one for owner, one in self._seeded.items() if not owner.startswith(FORMER_PREFIX)}
@@ -131,15 +147,13 @@ class StageRebuilds:
 
     def first_offset(self, operator: str) -> int:
         """Return where an operator without a state starts. It is the same for all workers, and so are its rows."""
-        rebuild = self._rereading.get(operator)
-        if rebuild is not None:
-            return rebuild.first_offsets[self._partition]
+        if operator in self._rereading:
+            return self._rereading[operator].first_offsets[self._partition]
         return self._first_offsets.get(self.owner(operator), 0)
 
     def is_rereading(self, operator: str, offset: int) -> bool:
         """Return whether an operator at this offset has yet to read records that its former generation had."""
-        rebuild = self._rereading.get(operator)
-        return rebuild is not None and offset < rebuild.end_offsets[self._partition]
+        return operator in self._rereading and offset < self._rereading[operator].end_offsets[self._partition]
 
     def current_components(self, snapshot: Mapping[str, Any]) -> dict[str, Any]:
         """Return the states in a checkpoint, except those that a rebuild has replaced.
@@ -171,14 +185,13 @@ class StageRebuilds:
 
     def list_missing_seeds(self, snapshot: Mapping[str, Any] | None) -> list[str]:
         """Return the seeds of the rebuilds of which a checkpoint has no state, the newest first."""
-        names = {seed_name(rebuild.topic, rebuild.seed) for rebuild in self._find_unseeded(snapshot).values()}
-        return sorted(names, reverse=True)
+        return sorted({seed.name for seed in self._find_unseeded(snapshot).values()}, reverse=True)
 
     def list_seeds_since(self, earlier: "StageRebuilds") -> list[str]:
         """Return the seeds of the unfinished rebuilds that an earlier stage of the partition does not run."""
         running = {(owner, earlier.generation(name)) for name, owner in earlier._owners.items()}
-        rebuilds = [one for owner, one in self._seeded.items() if (owner, self.generation(owner)) not in running]
-        return sorted({seed_name(rebuild.topic, rebuild.seed) for rebuild in rebuilds if rebuild.is_unfinished})
+        seeds = [one for owner, one in self._seeded.items() if (owner, self.generation(owner)) not in running]
+        return sorted({seed.name for seed in seeds if seed.is_unfinished})
 
     def list_ended_operators(self, snapshot: Mapping[str, Any] | None) -> set[str]:
         """Return the former versions of views of which a checkpoint has no state."""
@@ -197,15 +210,15 @@ class StageRebuilds:
             components = self.current_components(seed) | (self.current_components(snapshot) if snapshot else {})
             # Without a valid revision, even an idle partition gets a checkpoint. `fluvial apply` waits for that.
             snapshot = {**(snapshot or seed), "components": components, "revision": -1}
-        if names := sorted(name for name, rebuild in self._find_unseeded(snapshot).items() if rebuild.seed):
+        if names := sorted(name for name, seed in self._find_unseeded(snapshot).items() if seed.input.seed):
             hint = f"run `fluvial apply --rebuild {','.join(names)}`. Until then, views keep their rows"
             raise MissingOffsetsError((), hint, names, f"its state of {self._place} is lost or damaged, or it is new")
         return snapshot
 
-    def _find_unseeded(self, snapshot: Mapping[str, Any] | None) -> dict[str, Rebuild]:
+    def _find_unseeded(self, snapshot: Mapping[str, Any] | None) -> dict[str, _Seed]:
         stored = self.current_components(snapshot) if snapshot and self._seeded else {}
         stored_owners = {self._owners.get(name) for name in stored}
-        return {owner: rebuild for owner, rebuild in self._seeded.items() if owner not in stored_owners}
+        return {owner: seed for owner, seed in self._seeded.items() if owner not in stored_owners}
 
     def read_events_of(self, view: str, others: Iterable[tuple[str, int]]) -> None:
         """Let a view read the erased records that some generations of other views read. The erasure's mark removes them."""
@@ -230,10 +243,9 @@ class StageRebuilds:
             return _filter_erased(batch, offsets) if len(offsets) else batch
         if not len(batch) or not self.is_rereading(operator, int(batch.offset[0])):
             return batch
-        rebuild = self._rereading[operator]
-        is_old = batch.offset < rebuild.end_offsets[self._partition]
-        if rebuild.horizon is not None:
-            is_too_old = batch.events.longs(self._event_time).values < rebuild.horizon.skipped_before
+        is_old = batch.offset < self._rereading[operator].end_offsets[self._partition]
+        if (horizon := self.deployment.horizon(self._owners[operator])) is not None:
+            is_too_old = batch.events.longs(self._event_time).values < horizon.skipped_before
             batch = _filter_events(batch, is_old & is_too_old)
         is_erased = is_old & (batch.kind == EVENT) & np.isin(batch.offset, self._erased)
         if not is_erased.any():

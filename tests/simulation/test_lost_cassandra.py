@@ -75,7 +75,7 @@ class LostCassandra(SqlDeployment):
             self._selects["daily"] = SELECTS["daily"].replace("middle, count(*) AS n", "typical")
             self._options["daily"] = "WITH (renamed_from = {'typical': 'middle'})"
             await self._apply_under_traffic()
-            assert read_deployment(self.settings).rebuilds["daily"].frozen_rows
+            assert read_deployment(self.settings).view_rebuild("daily").frozen_rows
             backup = [copy.deepcopy(replica.rows) for replica in self.cassandra.replicas]
 
             await self.run_command("erase", self._erase)

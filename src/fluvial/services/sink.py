@@ -17,7 +17,7 @@ from fluvial.base.formats.row_versions import last_version, version_of
 from fluvial.base.transport.app import VIEW_COMMIT_BURST, BatchApp, FetchOptions
 from fluvial.base.transport.dead_letter_limit import CheckedRecords, DeadLetterLimits
 from fluvial.base.transport.dead_letters import dead_letters
-from fluvial.base.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
+from fluvial.base.transport.deployment import DeploymentRecord, ViewRebuild, deployment_topic, read_deployment
 from fluvial.base.transport.erased import read_erased_rows, read_outdated
 from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.base.transport.passed_ranges import PassedRanges
@@ -260,7 +260,7 @@ def _describe_result_topic(
     generation = deployment.recorded_generation + deployment.raised_by(result.name)
     rebuild = deployment.rebuilds.get(result.name)
     select_rows = None
-    if rebuild is not None and rebuild.tables and rebuild.raised_by and rebuild.is_unfinished:
+    if isinstance(rebuild, ViewRebuild) and rebuild.inputs and rebuild.raised_by and rebuild.is_unfinished:
         # The former rows of a view may not fit its table. Their final deletions have the last version of their generation.
         select_rows = select_versions(schema, range(last_version(generation - 1), sys.maxsize), registry)
     return SinkTopic(

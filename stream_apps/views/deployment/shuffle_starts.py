@@ -100,7 +100,7 @@ def _choose_offsets(
         # Any other view may have run before the deployment topic was lost, so it must not skip records.
         is_new = view.name in deployment.rebuilds or (is_shortened and view.result_topic not in written_topics)
         offsets[view.name] = current_offsets if is_new else [0] * len(partitions)
-        for seeded in deployment.rebuilds[view.name].tables if view.name in deployment.rebuilds else ():
+        for seeded in deployment.view_rebuild(view.name).inputs:
             if seeded.topic == topic:  # it begins at the checkpoints of running views
                 offsets[view.name] = list(seeded.first_offsets)
     return offsets

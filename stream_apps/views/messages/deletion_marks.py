@@ -116,7 +116,7 @@ def read_deletion_marks(records: RecordColumns, header: str = DELETION_HEADER) -
 
 
 def list_undone_marks(records: RecordColumns, statements: Collection[str]) -> list[int]:
-    """Return the offsets of the marks of some statements; see `Rebuild.undone_deletions`."""
+    """Return the offsets of the marks of some statements; see `TableRebuild.undone_deletions`."""
     marks = read_deletion_marks(records) if statements else {}
     return [offset for offset, mark in marks.items() if mark.statement in statements]
 

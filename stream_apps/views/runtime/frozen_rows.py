@@ -35,8 +35,7 @@ def find_any_frozen(rows: pa.Table, cutoffs: Iterable[FrozenRows]) -> Mask:
 
 def drop_frozen(view: PlannedView, last_changes: pa.Table, deployment: DeploymentRecord) -> pa.Table:
     """Return the changes of a view's last node that it may publish. The others may lack expired events."""
-    rebuild = deployment.rebuilds.get(view.name)
-    if rebuild is None or (frozen := rebuild.frozen_rows) is None:
+    if (frozen := deployment.view_rebuild(view.name).frozen_rows) is None:
         return last_changes
     return _drop_before(view, last_changes, [frozen])
 

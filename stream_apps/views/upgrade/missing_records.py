@@ -21,7 +21,7 @@ def count_missing_records(
     if (first_event := rows.summary.first_offset) is not None and first_event >= 0:
         start = min(start, first_event)
     if view in deployment.rebuilds and component["generation"] == deployment.generation(view):
-        for rebuilt in deployment.rebuilds[view].tables:
+        for rebuilt in deployment.rebuilds[view].inputs:
             if rebuilt.topic == table.topic and partition < len(rebuilt.first_offsets):
                 start = max(start, rebuilt.first_offsets[partition])
     return min(int(start + component["skipped"]), unread_offsets)

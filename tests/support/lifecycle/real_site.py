@@ -103,7 +103,9 @@ class RealSite:
 
     def append(self, table: str, key: bytes, value: bytes) -> None:
         errors = []
-        self._producer.produce(self.settings.kafka.topic(table), value, key, on_delivery=lambda error, _: errors.append(error))
+        self._producer.produce(
+            self.settings.kafka.topic(table), value, key, on_delivery=lambda error, _: errors.append(error)
+        )
         self._producer.flush(60)
         assert errors == [None]
 

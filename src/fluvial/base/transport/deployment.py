@@ -6,9 +6,9 @@ Without it, every pipeline has the generation of the settings.
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, Self, TypeVar
 
 from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.base.formats.division import Division
@@ -33,6 +33,24 @@ APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 # In place of the id of a snapshot: a view continues the checkpoints that it had when its rebuild began.
 PRESENT_STATE = "present"
 _KEY = "deployment"
+_TABLE_PREFIX = "table:"
+# They are stored beside the rebuilds, where readers ignore what they do not know.
+_OUTER_ATTRIBUTES = ("losses", "dropped_before_ms")
+# Readers of the first format reject these, so they are left out if they are empty.
+_LATER_ATTRIBUTES = frozenset({"seed", "tables", "frozen_rows", *_EDITED_ATTRIBUTES, *_OUTER_ATTRIBUTES})
+# Each stored rebuild has these, whatever its kind. The first four are the inputs of a pipeline.
+_FIRST_ATTRIBUTES: Mapping[str, Any] = {
+    "topic": "",
+    "first_offsets": (),
+    "end_offsets": (),
+    "right": None,
+    "horizon": None,
+    "deletes_from": None,
+    "keeps_below": 0,
+    "lost_log": None,
+    "rules": {},
+    "combines_partitions": False,
+}
 
 # Services leave out what `fluvial apply` is altering ("paused"), and a pipeline until that has read its archive.
 # Then they read the log.
@@ -71,7 +89,14 @@ class FrozenRows:
 
 @dataclass(frozen=True, slots=True)
 class RebuildInput:
-    """A further topic of a `Rebuild`, which describes the attributes."""
+    """A topic that a `Rebuild` reads again.
+
+    Attributes:
+        first_offsets: where reading starts, by partition.
+        end_offsets: the ends of the partitions when the rebuild began.
+        seed: the number of the checkpoints with its state at ``first_offsets``, which `fluvial apply` has made from a stored
+            table. 0: there are none.
+    """
 
     topic: str
     first_offsets: tuple[int, ...]
@@ -117,111 +142,129 @@ class RecordedEdit:
 
 @dataclass(frozen=True, slots=True)
 class Rebuild:
-    """The newest rebuild of a pipeline, view or stored table, or of the copies in a declared rekeyed topic.
+    """What the newest rebuilds of pipelines, views and stored tables have in common.
 
     Attributes:
         digest: of the declaration that it computes.
         raised_by: what is added to ``worker.generation``.
-        status: how far it has come.
-        topic: the topic that is read again. Pipelines behind another rebuilt one only read new copies, and have none.
-        first_offsets: where reading starts, by partition.
-        end_offsets: the ends of the partitions when the rebuild began.
-        horizon: None if the events of all windows are there.
+        status: what services do with it.
+        inputs: the left topic of a join comes first. A pipeline behind another rebuilt one only reads new copies, and has none.
+            A view has the shuffle topic only if it has seeds there.
         archive: where the records before the log are read; the workers continue with the resulting state, the seed.
-        deletes_from: in the end, rows of older generations that start at this time (epoch ms) or later are deleted.
-        keeps_below: rows of lower generations are never deleted, because their events were in a log that is lost.
-            A stored table has such rows unless it is 0.
-        lost_log: the horizon that such a log has left. Later rebuilds do not reach further back.
         earlier_digests: of the declarations and rules that it replaces.
-        rules: the digests of its alert rules, by name.
-        combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
-            A stored table has moved their rows.
         is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
-        right: of a join, what is read of its right topic; ``topic`` is the left one.
-        tables: of a view or stored table, what is read of each table, and of the shuffle topic if it has seeds there.
-            ``topic`` is empty.
-        losses: of a view or stored table, why it is incomplete.
-        seed: the number of the checkpoints with its state at ``first_offsets``, which `fluvial apply` has made from a stored
-            table. 0: there are none.
-        frozen_rows: of a view, those that it neither computes nor deletes, because their events have expired.
-        edits: of a stored table, those without which its log would give other rows, the oldest first.
-        undone_deletions: of a stored table, the statements and imports whose marks and records no longer count.
-        has_restored_rows: of a view, whether its frozen rows are published from a snapshot. None of its table's stay then.
-        snapshot: until a view is done, the id of the one whose state it continues, or `PRESENT_STATE`. Its rows are published
-            before "log".
-        dropped_before_ms: of a view, the time before which an earlier retention has dropped its rows; 0 if it had none.
-        moved_seed: of a stored table, the ``seed`` of its last resize, if only resizes have ever given it seeds.
+        losses: why it is incomplete.
     """
 
-    digest: str
-    raised_by: int
+    digest: str = ""
+    raised_by: int = 0
     status: Status = "log"
-    topic: str = ""
-    first_offsets: tuple[int, ...] = ()
-    end_offsets: tuple[int, ...] = ()
-    horizon: Horizon | None = None
+    inputs: tuple[RebuildInput, ...] = ()
     archive: str = ""
-    deletes_from: int | None = None
-    keeps_below: int = 0
-    lost_log: Horizon | None = None
     earlier_digests: tuple[str, ...] = ()
-    rules: Mapping[str, str] = field(default_factory=dict)
-    combines_partitions: bool = False
     is_held: bool = False
-    right: RebuildInput | None = None
-    tables: tuple[RebuildInput, ...] = ()
     losses: tuple[AcceptedLoss, ...] = ()
-    seed: int = 0
-    frozen_rows: FrozenRows | None = None
-    edits: tuple[RecordedEdit, ...] = ()
-    undone_deletions: tuple[str, ...] = ()
-    has_restored_rows: bool = False
-    snapshot: str = ""
-    moved_seed: int = 0
-    dropped_before_ms: int = 0
 
-    def by_topic(self) -> "list[Rebuild]":
-        """Return itself for each topic that is read again, with the offsets of that topic."""
-        if self.tables:
-            return [replace(self, tables=(), **asdict(table)) for table in self.tables]
-        return [self, replace(self, right=None, **asdict(self.right))] if self.right else [self]
-
-    def with_input(self, new: RebuildInput) -> "Rebuild":
+    def with_input(self, new: RebuildInput) -> Self:
         """Return itself with other offsets of a topic, if it reads that one."""
-        if self.topic == new.topic:
-            return replace(self, **asdict(new))
-        if self.right is not None and self.right.topic == new.topic:
-            return replace(self, right=new)
-        tables = (replace(new, seed=table.seed) if table.topic == new.topic else table for table in self.tables)
-        return replace(self, tables=tuple(tables))
+        inputs = (replace(new, seed=one.seed) if one.topic == new.topic else one for one in self.inputs)
+        return replace(self, inputs=tuple(inputs))
 
-    def with_status(self, status: Status) -> "Rebuild":
+    def with_status(self, status: Status) -> Self:
         """Return itself with another status."""
-        return replace(self, status=status, snapshot="" if status == "done" else self.snapshot)
+        return replace(self, status=status)
 
-    def as_removed(self) -> "Rebuild":
+    def as_removed(self) -> Self:
         """Return what is left of it when nothing is computed any more."""
-        return replace(self, status="removed", topic="", archive="", is_held=False, right=None, tables=())
+        return replace(self, status="removed", inputs=(), archive="", is_held=False)
 
     @property
-    def is_awaiting_present_rows(self) -> bool:
-        """Whether a view continues its `PRESENT_STATE`, and only its seeds are sure to have all its rows."""
-        return self.snapshot == PRESENT_STATE and self.status in ("paused", "archive")
-
-    @property
-    def has_rewritten_rows(self) -> bool:
-        """Whether a stored table began with rows that a rebuild has chosen. A resize only moves them."""
-        return any(one.seed not in (0, self.moved_seed) for one in self.by_topic())
-
-    @property
-    def differs_from_log(self) -> bool:
-        """Whether a stored table has rows that do not follow from the log of their partition, even if that is whole."""
-        return bool(self.keeps_below or self.combines_partitions or self.edits or self.undone_deletions)
+    def is_waiting(self) -> bool:
+        """Whether services leave it out until `fluvial apply` has prepared it."""
+        return self.status in ("paused", "archive")
 
     @property
     def is_unfinished(self) -> bool:
         """Whether `fluvial apply` has something left to do."""
         return self.status not in ("done", "removed")
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineRebuild(Rebuild):
+    """That of a pipeline, or of the copies in a declared rekeyed topic.
+
+    Attributes:
+        horizon: None if the events of all windows are there.
+        deletes_from: in the end, rows of older generations that start at this time (epoch ms) or later are deleted.
+        keeps_below: rows of lower generations are never deleted, because their events were in a log that is lost.
+        lost_log: the horizon that such a log has left. Later rebuilds do not reach further back.
+        rules: the digests of its alert rules, by name.
+        combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
+    """
+
+    horizon: Horizon | None = None
+    deletes_from: int | None = None
+    keeps_below: int = 0
+    lost_log: Horizon | None = None
+    rules: Mapping[str, str] = field(default_factory=dict)
+    combines_partitions: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ViewRebuild(Rebuild):
+    """That of a view.
+
+    Attributes:
+        frozen_rows: those that it neither computes nor deletes, because their events have expired.
+        has_restored_rows: whether its frozen rows are published from a snapshot. None of its table's stay then.
+        snapshot: until it is done, the id of the one whose state it continues, or `PRESENT_STATE`.
+        dropped_before_ms: the time before which an earlier retention has dropped its rows; 0 if it had none.
+    """
+
+    frozen_rows: FrozenRows | None = None
+    has_restored_rows: bool = False
+    snapshot: str = ""
+    dropped_before_ms: int = 0
+
+    def with_status(self, status: Status) -> Self:
+        return replace(self, status=status, snapshot="" if status == "done" else self.snapshot)
+
+    @property
+    def unpublished_state(self) -> str:
+        """The ``snapshot`` until its rows are published. Only its seeds are sure to have all of them until then."""
+        return self.snapshot if self.is_waiting else ""
+
+
+@dataclass(frozen=True, slots=True)
+class TableRebuild(Rebuild):
+    """That of a stored table.
+
+    Attributes:
+        keeps_below: unless it is 0, it has rows of lower generations that no log has any more.
+        combines_partitions: whether its rows have moved between partitions.
+        edits: those without which its log would give other rows, the oldest first.
+        undone_deletions: the statements and imports whose marks and records no longer count.
+        moved_seed: the seed of its last resize, if only resizes have ever given it seeds.
+    """
+
+    keeps_below: int = 0
+    combines_partitions: bool = False
+    edits: tuple[RecordedEdit, ...] = ()
+    undone_deletions: tuple[str, ...] = ()
+    moved_seed: int = 0
+
+    @property
+    def has_rewritten_rows(self) -> bool:
+        """Whether it began with rows that a rebuild has chosen. A resize only moves them."""
+        return any(one.seed not in (0, self.moved_seed) for one in self.inputs)
+
+    @property
+    def differs_from_log(self) -> bool:
+        """Whether it has rows that do not follow from the log of their partition, even if that is whole."""
+        return bool(self.keeps_below or self.combines_partitions or self.edits or self.undone_deletions)
+
+
+_Kind = TypeVar("_Kind", bound=Rebuild)
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,6 +315,25 @@ class DeploymentRecord:
         """Return whether `fluvial apply` has dealt with the records of a sink before an offset."""
         return offset <= dict(enumerate(self.skippable_offsets.get(topic, ()))).get(partition, 0)
 
+    def pipeline_rebuild(self, name: str) -> PipelineRebuild:
+        """Return that of a pipeline. Like the next two, it returns an empty one that is done if there is none."""
+        return self._select_rebuild(name, PipelineRebuild)
+
+    def view_rebuild(self, name: str) -> ViewRebuild:
+        """Return that of a view."""
+        return self._select_rebuild(name, ViewRebuild)
+
+    def table_rebuild(self, name: str) -> TableRebuild:
+        """Return that of a stored table, whose name may have its prefix."""
+        return self._select_rebuild(_TABLE_PREFIX + name.removeprefix(_TABLE_PREFIX), TableRebuild)
+
+    def _select_rebuild(self, name: str, kind: type[_Kind]) -> _Kind:
+        """The stored form does not show the kind of a removed one. And a view can take the name of a pipeline."""
+        rebuild = self.rebuilds.get(name) or kind(status="done")
+        if isinstance(rebuild, kind):
+            return rebuild
+        return kind(**{one.name: getattr(rebuild, one.name) for one in fields(Rebuild) if one.name != "inputs"})
+
     def with_rebuilds(self, rebuilds: Mapping[str, Rebuild]) -> "DeploymentRecord":
         """Return itself with some rebuilds added or replaced."""
         return replace(self, rebuilds={**self.rebuilds, **rebuilds})
@@ -295,8 +357,7 @@ class DeploymentRecord:
 
     def horizon(self, pipeline: str) -> Horizon | None:
         """Return how far back the rows of that generation reach; None: as far as the log."""
-        rebuild = self.rebuilds.get(pipeline)
-        return rebuild.horizon if rebuild else None
+        return self.pipeline_rebuild(pipeline).horizon
 
 
 def read_deployment(settings: Settings) -> DeploymentRecord:
@@ -329,23 +390,12 @@ def encode_deployment(deployment: DeploymentRecord) -> bytes:
     """Return the value of the record."""
     stored = asdict(deployment) | {"format": FORMAT}
     del stored["worker_generation"]
+    stored["rebuilds"] = {name: _encode_rebuild(rebuild) for name, rebuild in deployment.rebuilds.items()}
     for name, rebuild in stored["rebuilds"].items():
-        if losses := rebuild.pop("losses"):  # earlier versions ignore what is beside the rebuilds
-            stored.setdefault("losses", {})[name] = losses
-        if dropped_before_ms := rebuild.pop("dropped_before_ms"):
-            stored.setdefault("dropped_before_ms", {})[name] = dropped_before_ms
-        for part in filter(None, (rebuild, rebuild["right"], *rebuild["tables"])):
-            if part["seed"]:
-                stored["format"] = SEEDED_FORMAT
-            else:
-                del part["seed"]
-        for attribute in _EDITED_ATTRIBUTES:
-            if not rebuild[attribute]:
-                del rebuild[attribute]
-        if not rebuild["frozen_rows"]:
-            del rebuild["frozen_rows"]
-        if not rebuild["tables"]:  # readers of the first format reject attributes that they do not know
-            del rebuild["tables"]
+        for attribute in filter(rebuild.get, _OUTER_ATTRIBUTES):
+            stored.setdefault(attribute, {})[name] = rebuild.pop(attribute)
+    if any(one.seed for rebuild in deployment.rebuilds.values() for one in rebuild.inputs):
+        stored["format"] = SEEDED_FORMAT
     if not deployment.skippable_offsets:
         del stored["skippable_offsets"]
     if not deployment.required_columns:
@@ -361,10 +411,24 @@ def encode_deployment(deployment: DeploymentRecord) -> bytes:
             stored["format"] = CLEARED_FORMAT
         else:
             del edit["cleared_columns"], edit["generation"]
-    statements = (statement for rebuild in deployment.rebuilds.values() for statement in rebuild.undone_deletions)
+    statements = (statement for one in stored["rebuilds"].values() for statement in one.get("undone_deletions", ()))
     if not all(map(str.isalnum, statements)):  # the id of marks is a hexadecimal number, that of records a time
         stored["format"] = UNDONE_WRITES_FORMAT
     return json.dumps(stored, separators=(",", ":")).encode()
+
+
+def _encode_rebuild(rebuild: Rebuild) -> dict[str, Any]:
+    stored = {**_FIRST_ATTRIBUTES, **asdict(rebuild)}
+    inputs = list(map(_drop_empty, stored.pop("inputs")))
+    if not isinstance(rebuild, PipelineRebuild):
+        stored["tables"] = inputs
+    elif inputs:
+        stored |= inputs[0] | {"right": inputs[1] if inputs[1:] else None}
+    return _drop_empty(stored)
+
+
+def _drop_empty(stored: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in stored.items() if value or name not in _LATER_ATTRIBUTES}
 
 
 def decode_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
@@ -374,11 +438,10 @@ def decode_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
         UnknownFormatError: a newer release has written it.
     """
     stored = DEPLOYMENT_RECORD.parse(value, "the deployment topic")
-    rebuilds = {name: _decode_rebuild(rebuild) for name, rebuild in stored["rebuilds"].items()}
-    for name, losses in stored.get("losses", {}).items():
-        rebuilds[name] = replace(rebuilds[name], losses=tuple(AcceptedLoss(**loss) for loss in losses))
-    for name, dropped_before_ms in stored.get("dropped_before_ms", {}).items():
-        rebuilds[name] = replace(rebuilds[name], dropped_before_ms=dropped_before_ms)
+    for attribute in _OUTER_ATTRIBUTES:
+        for name, outer_value in stored.get(attribute, {}).items():
+            stored["rebuilds"][name][attribute] = outer_value
+    rebuilds = {name: _decode_rebuild(name, rebuild) for name, rebuild in stored["rebuilds"].items()}
     return DeploymentRecord(
         worker_generation,
         rebuilds,
@@ -396,18 +459,21 @@ def decode_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
     )
 
 
-def _decode_rebuild(stored: Mapping[str, Any]) -> Rebuild:
-    values: dict[str, Any] = {
-        name: tuple(value) if isinstance(value, list) else value for name, value in stored.items()
-    }
-    values |= {name: Horizon(**stored[name]) for name in ("horizon", "lost_log") if stored[name]}
+def _decode_rebuild(name: str, stored: Mapping[str, Any]) -> Rebuild:
+    kind: type[Rebuild] = PipelineRebuild
+    if name.startswith(_TABLE_PREFIX):
+        kind = TableRebuild
+    elif any(map(stored.get, ("tables", "frozen_rows", "has_restored_rows", "snapshot", *_OUTER_ATTRIBUTES))):
+        kind = ViewRebuild
+    values: dict[str, Any] = {key: tuple(value) if isinstance(value, list) else value for key, value in stored.items()}
+    values |= {key: Horizon(**stored[key]) for key in ("horizon", "lost_log") if stored[key]}
     if frozen_rows := stored.get("frozen_rows"):
         values["frozen_rows"] = FrozenRows(**frozen_rows)
-    if right := stored.get("right"):
-        values["right"] = _decode_input(right)
-    values["tables"] = tuple(map(_decode_input, stored.get("tables", ())))
+    inputs = stored.get("tables") or [one for one in (stored, stored.get("right")) if one and one["topic"]]
+    values["inputs"] = tuple(map(_decode_input, inputs))
     values["edits"] = tuple(RecordedEdit(**edit) for edit in stored.get("edits", ()))
-    return Rebuild(**values)
+    values["losses"] = tuple(AcceptedLoss(**loss) for loss in stored.get("losses", ()))
+    return kind(**{one.name: values[one.name] for one in fields(kind) if one.name in values})
 
 
 def _decode_input(stored: Mapping[str, Any]) -> RebuildInput:

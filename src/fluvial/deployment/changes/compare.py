@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from fluvial.base.transport.admin import TopicShape
-from fluvial.base.transport.deployment import Rebuild, RebuildInput
+from fluvial.base.transport.deployment import RebuildInput
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.engine import ChangesFacet
 from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
@@ -87,7 +87,7 @@ def _find_lost_states(view: PlannedView, deployed: Deployed) -> Iterator[str]:
     if not has_state(view, deployed) or (rebuild is not None and rebuild.is_unfinished):
         return
     stored = {(state.topic, state.partition) for state in deployed.current(view.name, view.name)}
-    inputs = {table.topic: table for table in rebuild.tables} if rebuild else {}
+    inputs = {table.topic: table for table in rebuild.inputs} if rebuild else {}
     topics = view.table_topics if view.name in deployed.shuffle_starts else view.topics
     seeded_topics = [topic for topic in view.topics.values() if topic in inputs and inputs[topic].seed]
     for topic in dict.fromkeys([*topics.values(), *seeded_topics]):
@@ -187,21 +187,21 @@ def find_rebuild_failures(pipeline: PipelineOutline | PlannedView, deployed: Dep
     rebuild = deployed.deployment.rebuilds.get(pipeline.name)
     if rebuild is None or rebuild.status != "log":
         return
-    for part in rebuild.by_topic():
-        yield from _deleted_before_reading(pipeline, part, deployed)
+    for part in rebuild.inputs:
+        yield from _deleted_before_reading(pipeline, part, rebuild.archive, deployed)
 
 
 def _deleted_before_reading(
-    pipeline: PipelineOutline | PlannedView, rebuild: Rebuild, deployed: Deployed
+    pipeline: PipelineOutline | PlannedView, part: RebuildInput, archive: str, deployed: Deployed
 ) -> Iterator[str]:
     operator = pipeline.name
-    if not isinstance(pipeline, PlannedView) and rebuild.topic != pipeline.source:
+    if not isinstance(pipeline, PlannedView) and part.topic != pipeline.source:
         operator = f"rekey:{(*pipeline.copy_topics, pipeline.source)[0]}"
     states = deployed.current(operator, pipeline.name)
-    reached = {state.partition: state.next_offset for state in states if state.topic == rebuild.topic}
-    for partition, first in enumerate(deployed.log(rebuild.topic).first_offsets[: len(rebuild.first_offsets)]):
+    reached = {state.partition: state.next_offset for state in states if state.topic == part.topic}
+    for partition, first in enumerate(deployed.log(part.topic).first_offsets[: len(part.first_offsets)]):
         # The seed has the offset at which the workers continue after an archive.
-        start = first if rebuild.archive else rebuild.first_offsets[partition]
+        start = first if archive else part.first_offsets[partition]
         if reached.get(partition, start) < first:
-            yield f"retention has deleted records of {rebuild.topic}[{partition}] before its rebuild had read them"
+            yield f"retention has deleted records of {part.topic}[{partition}] before its rebuild had read them"
             return

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from fluvial.base.transport.deployment import APPLY_HINT, Rebuild
+from fluvial.base.transport.deployment import APPLY_HINT, PipelineRebuild, Rebuild
 from fluvial.deployment.changes import ChangeError
 
 
@@ -10,7 +10,7 @@ def describe_unavailable(rebuild: Rebuild) -> str:
     """Return why no declaration can run now."""
     if rebuild.status == "removed":
         return "it was removed from the deployment"
-    if rebuild.status in ("paused", "archive"):
+    if rebuild.is_waiting:
         return "`fluvial apply` is preparing its rebuild"
     return ""
 
@@ -21,10 +21,10 @@ def compare_digests(name: str, digest: str, rules: Mapping[str, str], rebuild: R
     Raises:
         ChangeError: it is neither the deployed one nor an earlier one.
     """
-    differing = {own for rule, own in rules.items() if rebuild.rules.get(rule, own) != own} | {digest} - {
-        rebuild.digest
-    }
-    if not differing and (rebuild.rules.keys() <= rules.keys() or not rebuild.is_unfinished):
+    deployed_rules = rebuild.rules if isinstance(rebuild, PipelineRebuild) else {}
+    differing = {own for rule, own in rules.items() if deployed_rules.get(rule, own) != own}
+    differing |= {digest} - {rebuild.digest}
+    if not differing and (deployed_rules.keys() <= rules.keys() or not rebuild.is_unfinished):
         return ""
     if rebuild.is_unfinished or differing <= set(rebuild.earlier_digests):
         return "another declaration of it is deployed"

@@ -7,7 +7,7 @@ from itertools import chain, zip_longest
 from typing import NamedTuple
 
 from fluvial.base.transport.admin import KafkaAdmin, partition_counts
-from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.pause_watch import PauseWatch
 from fluvial.deployment.changes.deployed import Deployed
@@ -188,9 +188,10 @@ class RebuildProgress:
     def _backlog(self, deployed: Deployed, name: str, operator: str, topic: str) -> Backlog:
         if self._stretches is None:
             log = self._logs[topic]
-            rebuilds = self._deployment.rebuilds[name].by_topic() if name in self._deployment.rebuilds else []
-            is_seeded = any(r.seed and r.is_unfinished for r in rebuilds if r.topic == topic)
-            firsts = next((r.first_offsets for r in rebuilds if r.topic == topic), ()) or log.first_offsets
+            rebuild = self._deployment.rebuilds.get(name, Rebuild())
+            inputs = [one for one in rebuild.inputs if one.topic == topic]
+            is_seeded = rebuild.is_unfinished and any(one.seed for one in inputs)
+            firsts = next((one.first_offsets for one in inputs), ()) or log.first_offsets
             self._stretches = {
                 p: at for p, at in enumerate(zip(firsts, log.end_offsets, strict=False)) if at[0] < at[1]
             }

@@ -11,6 +11,7 @@ from fluvial.base.transport.admin import count_partitions
 from fluvial.base.transport.deployment import (
     APPLY_HINT,
     DeploymentRecord,
+    PipelineRebuild,
     Rebuild,
     RebuildInput,
     deployment_topic,
@@ -67,9 +68,9 @@ def record_raised_generation(
         with ThreadPoolExecutor(1) as pool:  # planning runs event loops, and the caller may be inside one
             rebuilds |= pool.submit(_plan_reprocessing, settings, catalog, registry, deployed).result()
     has_topic = count_partitions(settings.kafka, settings.kafka.topic(deployment_topic(settings.worker.group))) > 0
-    if not has_topic and not any(rebuild.horizon for rebuild in rebuilds.values()):
-        return deployment
     raised = replace(deployment, rebuilds=rebuilds, recorded_generation=deployment.worker_generation)
+    if not has_topic and not any(map(raised.horizon, rebuilds)):
+        return deployment
     # Another worker may be quicker. Or `fluvial apply` records the generation, and then waits for this worker.
     while (recorded := read_deployment(settings)) == deployment:
         with suppress(LeaseHeldError), _hold_lease(settings):
@@ -98,7 +99,7 @@ def _plan_reprocessing(
         rebuilds = engine.plan_reprocessing(settings, catalog, registry, deployed, None)
     rebuilds |= {view.name: _plan_view(view, deployed) for view in catalog.select_views(settings.worker.pipelines)}
     for name, rebuild in rebuilds.items():
-        if rebuild.horizon is not None:
+        if isinstance(rebuild, PipelineRebuild) and rebuild.horizon is not None:
             boundary = iso_from_ms(rebuild.horizon.complete_from)
             log.warning("%s keeps its rows of windows before %s: some of their events are gone", name, boundary)
     if deployed.manifests:

@@ -144,7 +144,7 @@ def describe_losses(rebuild: Rebuild) -> list[str]:
     # A rebuild without recorded losses only says where it starts.
     return [loss.description for loss in losses] + [
         f"up to {sum(table.first_offsets):,} records of {table.topic} that Kafka has deleted"
-        for table in rebuild.tables
+        for table in rebuild.inputs
         if any(table.first_offsets) and not table.seed and table.topic not in described_topics
     ]
 
@@ -192,7 +192,7 @@ def _list_starts(
     view: PlannedView, rebuild: Rebuild | None, shuffle: ShuffleStart | None, first_offsets: Mapping[PartitionId, int]
 ) -> dict[PartitionId, int]:
     """Return where a view without a state begins, unless that is offset 0."""
-    by_topic: dict[str, Sequence[int]] = {one.topic: one.first_offsets for one in (rebuild.tables if rebuild else ())}
+    by_topic: dict[str, Sequence[int]] = {one.topic: one.first_offsets for one in (rebuild.inputs if rebuild else ())}
     if shuffle is not None:
         by_topic[shuffle.topic] = shuffle.offsets
     # A view that has not begun in the shared topic needs none of its deleted records.

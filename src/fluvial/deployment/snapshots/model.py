@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
-from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.deployment import DeploymentRecord, TableRebuild
 from fluvial.deployment.snapshots.in_flight import InFlightRecords
 from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
@@ -182,7 +182,7 @@ class RestoredTable:
     origin: str
     partitions: Sequence[ListedTable]
     schema: Mapping[str, Any] | None = None
-    rebuild: Rebuild | None = None
+    rebuild: TableRebuild | None = None
     is_log_truncated: bool = False
     undone_writes: Sequence[RecordedWrite] = ()
     revived_ms: Sequence[int] = ()

@@ -400,8 +400,8 @@ class StoreCheck:
 
         That needs no record of its topic.
         """
-        rebuild = self._deployment.rebuilds.get(result.name)
-        is_being_replaced = rebuild is not None and rebuild.status != "done" and rebuild.frozen_rows is None
+        rebuild = self._deployment.view_rebuild(result.name)
+        is_being_replaced = rebuild.status != "done" and rebuild.frozen_rows is None
         if result.has_final_rows or is_being_replaced or read_sink_progress(self._session, self._keyspace, result.name):
             return False
         table = f"{protect_name(self._keyspace)}.{protect_name(result.name)}"

@@ -9,6 +9,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import cast
 
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
@@ -20,6 +21,8 @@ from fluvial.base.transport.deployment import (
     DeploymentRecord,
     RebuildInput,
     RecordedEdit,
+    TableRebuild,
+    ViewRebuild,
     read_deployment,
 )
 from fluvial.base.transport.publisher import open_publisher
@@ -82,7 +85,7 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
         settle_late_letters(settings, catalog)  # those of an interrupted command
     # No other run has used this number, so no worker has read a seed that is written here.
     number = max(
-        [settings.clients.now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.tables)]
+        [settings.clients.now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.inputs)]
     )
     with open_registry(settings.registry) as registry:
         seeding = _PlanSeeding(settings, catalog, plan, recorded, registry, report)
@@ -155,28 +158,30 @@ class _PlanSeeding:
             seeding = TableSeeding(catalog, plan.deployment, inputs, running, scanned, self.report)
             seeding.watched = letters.watched if letters else None
             for name, seeded in seeding.store(number).items():
-                tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].tables)
-                rebuilds[name] = replace(rebuilds[name], tables=tables)
+                tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].inputs)
+                rebuilds[name] = replace(rebuilds[name], inputs=tables)
             if letters is not None:
                 letters.store(former, seeding.expired.horizon_ms)
             if recipe.is_rebuilt:
-                rebuilds[step.name] = replace(rebuilds[step.name], edits=seeding.list_lasting_edits())
+                rebuilds[step.name] = replace(
+                    cast(TableRebuild, rebuilds[step.name]), edits=seeding.list_lasting_edits()
+                )
             if seeding.has_skipped_expiry:  # no later rebuild may read these marks
-                rebuilds[step.name] = replace(rebuilds[step.name], keeps_below=generation)
+                rebuilds[step.name] = replace(cast(TableRebuild, rebuilds[step.name]), keeps_below=generation)
             expired[step.table.name] = seeding.expired
             if continued is not None:
                 continued.add_table(inputs, seeding.partitions)
             failpoints.hit("apply.after-seed")
         for name, seeded in self._store_shuffled(number, running, scanned, list(expired.values())).items():
-            rebuilds[name] = replace(rebuilds[name], tables=(*rebuilds[name].tables, seeded))
+            rebuilds[name] = replace(rebuilds[name], inputs=(*rebuilds[name].inputs, seeded))
         if continued is not None:
             for name, topics in self._store_continued(continued, number + 1).items():
-                rebuilds[name] = replace(rebuilds[name], tables=tuple(topics))
+                rebuilds[name] = replace(rebuilds[name], inputs=tuple(topics))
         # Horizons may have moved since the plan was made.
         for view in {view for recipe in plan.recipes for view in recipe.views}:
             remaining = scanned.describe_input(view, list(expired.values()))
             remaining.require_planned(next(change for change in plan.changes if change.name == view.name))
-            rebuilds[view.name] = replace(rebuilds[view.name], frozen_rows=remaining.frozen_rows)
+            rebuilds[view.name] = replace(cast(ViewRebuild, rebuilds[view.name]), frozen_rows=remaining.frozen_rows)
         return replace(plan.deployment, rebuilds=rebuilds)
 
     def _store_continued(self, continued: ContinuedViews, number: int) -> dict[str, list[RebuildInput]]:
@@ -451,7 +456,7 @@ class TableSeeding:
         erased_ms = read_folder_erasure(open_storage(self._settings, KafkaAdmin.connect(self._settings.kafka)))
         last = self._inputs.last_rebuild
         may_have_undone_marks = last.keeps_below or last.undone_deletions
-        seeded_ms = max((one.seed for one in last.tables if may_have_undone_marks), default=0)
+        seeded_ms = max((one.seed for one in last.inputs if may_have_undone_marks), default=0)
         after_undo = min(self._find_offset_since(number, seeded_ms), stored_offset)
         return max(self._find_offset_since(number, erased_ms), after_undo)
 

@@ -203,7 +203,7 @@ class Auditor:
         if start is not None and start.topic == line.topic and line.partition < len(start.offsets):
             return start.offsets[line.partition]
         rebuild = self._deployment.rebuilds.get(line.pipeline)
-        for table in rebuild.tables if rebuild else ():
+        for table in rebuild.inputs if rebuild else ():
             if table.seed and table.topic == line.topic and line.partition < len(table.first_offsets):
                 return table.first_offsets[line.partition]
         return 0

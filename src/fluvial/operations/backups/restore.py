@@ -408,8 +408,7 @@ class Survey:
         own_ids = {one.table.topic_id for one in candidates if not one.is_foreign}
         of_lost_log = [one for one in candidates if one.table.topic_id not in own_ids]
         of_own_log = [replace(one, since_ms=0) for one in candidates if one.table.topic_id in own_ids]
-        rebuild = self.deployment.rebuilds.get(TABLE_PREFIX + name)
-        was_restored = rebuild is not None and rebuild.keeps_below
+        was_restored = self.deployment.table_rebuild(name).keeps_below
         has_lost_rows = any(one.table.component["history"]["periods"] for one in of_lost_log)
         if has_lost_rows and not was_restored:
             # What workers have stored since they were started too early is read again from the new log.
@@ -464,8 +463,7 @@ class Survey:
         if not self._has_later_records(table):
             return True
         generation, _ = table.progress
-        rebuild = self.deployment.rebuilds.get(TABLE_PREFIX + table.name)
-        has_lost_log_since = rebuild is not None and rebuild.keeps_below > generation
+        has_lost_log_since = self.deployment.table_rebuild(table.name).keeps_below > generation
         return has_lost_log_since or not self.has_last_erasure_in_kafka
 
     def _has_later_records(self, table: ListedTable) -> bool:
@@ -497,10 +495,9 @@ class Survey:
     def _may_have_rows(self, sibling: _Candidate, number: int) -> bool:
         """Return whether a partition without a state may have had rows that the log does not have."""
         table = sibling.table
-        rebuild = self.deployment.rebuilds.get(TABLE_PREFIX + table.name)
         topic_log = self._find_log(table)
         is_whole_log = table.topic_id == topic_log.topic_id and not any(topic_log.first_offsets[number : number + 1])
-        if is_whole_log and not (rebuild and rebuild.differs_from_log):
+        if is_whole_log and not self.deployment.table_rebuild(table.name).differs_from_log:
             return False
         if not sibling.is_foreign and (present := self.present.get(TablePartitionId(table.name, number))):
             return bool(present.component["history"]["periods"])

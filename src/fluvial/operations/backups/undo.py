@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from fluvial.base.formats.avro.tables import TableRules
-from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table
 from fluvial.operations.backups.undone_writes import WriteHistory
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
@@ -113,7 +113,7 @@ class Undo:
     def _describe_table(self, name: str, partitions: Sequence[ListedTable]) -> RestoredTable:
         snapshot = self._snapshot
         writes = [write for write in self._writes if write.table == name]
-        rebuild = snapshot.deployment.rebuilds.get(TABLE_PREFIX + name, Rebuild("", 0, "done"))
+        rebuild = snapshot.deployment.table_rebuild(name)
         statements = [*rebuild.undone_deletions, *self._history.list_kept_undone(snapshot, name)]
         statements += [write.statement for write in writes]
         return RestoredTable(

@@ -14,7 +14,6 @@ from fluvial.deployment.snapshots.model import RecordedWrite, Snapshot
 from fluvial.deployment.snapshots.writes import WriteFolder
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 
 def read_undo_target(settings: Settings, storage: FileStorage, undo_id: str) -> Snapshot:
@@ -80,5 +79,4 @@ class WriteHistory:
 
 
 def _list_undone(deployment: DeploymentRecord, table: str) -> tuple[str, ...]:
-    rebuild = deployment.rebuilds.get(TABLE_PREFIX + table)
-    return rebuild.undone_deletions if rebuild else ()
+    return deployment.table_rebuild(table).undone_deletions

@@ -94,9 +94,9 @@ def _copies_differ(rekey: PlannedRekey, deployed: Deployed) -> bool:
 
 def _rule_changes(rule: AlertRule, pipeline: PlannedPipeline, deployed: Deployed) -> list[str]:
     fingerprint = rule_fingerprint(rule)
-    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
+    rebuild = deployed.deployment.pipeline_rebuild(pipeline.name)
     digests = [state.fingerprint for state in deployed.current(f"alert:{rule.name}", pipeline.name)]
-    if rebuild is not None and rule.name in rebuild.rules:
+    if rule.name in rebuild.rules:
         if not all(map(fingerprint.matches, [*digests, rebuild.rules[rule.name]])):
             return [f"alert rule {rule.name!r} has changed"]
         if rebuild.is_unfinished:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.query.table_scan import WindowRange
-from fluvial.base.transport.deployment import Horizon, Rebuild
+from fluvial.base.transport.deployment import Horizon, PipelineRebuild
 from fluvial.deployment.changes.compare import missed_records
 from fluvial.deployment.changes.stored_rows import ALL_TIMES, numbers
 from fluvial.operations.apply.planning.changes import Change, table_effects
@@ -28,7 +28,7 @@ class UnitDescriber:
         self._deployed = findings.deployed
         self._rebuilds = findings.rebuilds
 
-    def describe(self, step: RebuildUnit, rebuild: Rebuild, reasons: Sequence[str]) -> Change:
+    def describe(self, step: RebuildUnit, rebuild: PipelineRebuild, reasons: Sequence[str]) -> Change:
         """Return the change of a new or rebuilt step."""
         generation = self._settings.worker.generation + rebuild.raised_by
         pipeline = step.declared
@@ -48,16 +48,16 @@ class UnitDescriber:
             () if is_added else tuple(self._losses(step, pipeline, rebuild)),
         )
 
-    def _reading_effects(self, step: RebuildUnit, rebuild: Rebuild) -> Iterator[str]:
+    def _reading_effects(self, step: RebuildUnit, rebuild: PipelineRebuild) -> Iterator[str]:
         limit = self._rebuilds.limits[step.name]
         horizon = rebuild.horizon
         windows = f"the windows from {iso_from_ms(horizon.complete_from)} on" if horizon else "all windows"
-        if rebuild.topic:
+        if rebuild.inputs:
             logs = [
                 f"the new copy {r.topic}"
                 if r.topic in self._findings.new_copies
                 else f"{sum(r.end_offsets) - sum(r.first_offsets):,} records of {r.topic}"
-                for r in rebuild.by_topic()
+                for r in rebuild.inputs
             ]
             archive = f" and its archive in {rebuild.archive}" if rebuild.archive else ""
             yield f"compute {windows}, from {' and '.join(logs)}{archive}"
@@ -70,7 +70,7 @@ class UnitDescriber:
         elif limit and step.name in self._findings.added:
             yield f"windows before {iso_from_ms(limit.complete_from)} may lack events that are gone"
 
-    def _rebuild_effects(self, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
+    def _rebuild_effects(self, pipeline: PlannedPipeline, rebuild: PipelineRebuild) -> Iterator[str]:
         if pipeline.is_repaired:
             yield "repair late events again"
         if count := self._findings.repeated_replays(self._findings.steps[pipeline.name]):
@@ -84,7 +84,7 @@ class UnitDescriber:
         if rebuild.rules:
             yield f"evaluate {', '.join(rebuild.rules)} again: receivers of alerts are notified again"
 
-    def _losses(self, step: RebuildUnit, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
+    def _losses(self, step: RebuildUnit, pipeline: PlannedPipeline, rebuild: PipelineRebuild) -> Iterator[str]:
         table = self._findings.tables[step.name]
         limit = self._rebuilds.limits[step.name]
         for column in table.dropped:
@@ -110,7 +110,7 @@ class UnitDescriber:
                 "--incomplete continues them with the remaining events"
             )
 
-    def _incomplete_rows(self, step: RebuildUnit, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
+    def _incomplete_rows(self, step: RebuildUnit, pipeline: PlannedPipeline, rebuild: PipelineRebuild) -> Iterator[str]:
         """Yield why complete rows would be replaced by incomplete ones, although their events are there."""
         if not self._options.waits:
             yield (

@@ -45,7 +45,7 @@ class PipelineFindings(Findings):
     def plan_units(self, reasons: Mapping[str, Sequence[str]], status: Status) -> dict[str, tuple[Rebuild, Change]]:
         planner = UnitPlanner(self)
         describer = UnitDescriber(self)
-        planned = {}
+        planned: dict[str, tuple[Rebuild, Change]] = {}
         for name, unit in self.steps.items():
             if name in reasons or name in self.added:
                 rebuild = planner.plan_rebuild(unit, status)
@@ -109,9 +109,9 @@ class PipelineFindings(Findings):
 
     def _has_same_rows(self, pipeline: PlannedPipeline) -> bool:
         """Return whether a rebuild of a pipeline would only repeat its rows, possibly with more columns."""
-        rebuild = self.deployment.rebuilds.get(pipeline.name)
+        inputs = self.deployment.pipeline_rebuild(pipeline.name).inputs
         new_columns = self.tables[pipeline.name].added
-        ends = dict(enumerate(rebuild.end_offsets)) if rebuild and rebuild.topic == pipeline.source else {}
+        ends = dict(enumerate(inputs[0].end_offsets)) if inputs and inputs[0].topic == pipeline.source else {}
         states = self.deployed.current(pipeline.name, pipeline.name)
         return (
             all(state.next_offset >= ends.get(state.partition, 0) for state in states)  # its readers have all rows

@@ -15,7 +15,7 @@ from fluvial.base.formats.columnar.records import Column
 from fluvial.base.formats.row_versions import MAX_OFFSET
 from fluvial.base.query.table_scan import WindowRange
 from fluvial.base.transport.admin import partition_counts
-from fluvial.base.transport.deployment import Rebuild
+from fluvial.base.transport.deployment import PipelineRebuild
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.deployment.changes.stored_rows import ALL_TIMES, LATEST_MS, KeyspaceReader, numbers
 from fluvial.pipelines.operators.alerts.corrections.messages import request_records
@@ -36,7 +36,12 @@ class OldRows:
     """The rows of older generations in the range that a finished rebuild has computed. Methods block."""
 
     def __init__(
-        self, settings: Settings, rows: KeyspaceReader, rebuild: Rebuild, generation: int, find_earliest: FindEarliest
+        self,
+        settings: Settings,
+        rows: KeyspaceReader,
+        rebuild: PipelineRebuild,
+        generation: int,
+        find_earliest: FindEarliest,
     ) -> None:
         self._settings = settings
         self._rows = rows

@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 
 from fluvial.base.formats.avro.decoder import Decoder
-from fluvial.base.transport.deployment import Horizon, Rebuild, RebuildInput
+from fluvial.base.transport.deployment import Horizon, PipelineRebuild, RebuildInput
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.reach import Cut, ReachFinder, RebuildStart, earliest_event
@@ -101,18 +101,18 @@ class RebuildPlanner:
             return archived
         return min(archived, asyncio.run(read(TopicSource(self._settings.kafka, topic))))
 
-    def plan(self, step: RebuildUnit, raised_by: int) -> Rebuild:
+    def plan(self, step: RebuildUnit, raised_by: int) -> PipelineRebuild:
         """Return the rebuild of a step. Call it first for those of its upstream steps that are rebuilt."""
         nearest = self.steps[step.upstream[-1]] if step.upstream else None
-        before = self._deployed.deployment.rebuilds.get(step.name)
+        before = self._deployed.deployment.pipeline_rebuild(step.name)
         rules = [rule for rule in graph_of(self._catalog).alerts if rule.pipeline == step.name]
-        rebuild = Rebuild(
+        rebuild = PipelineRebuild(
             declaration_digest(step.declared)
             if isinstance(step.declared, PlannedPipeline)
             else digest_of(step.declared),
             raised_by,
-            keeps_below=before.keeps_below if before else 0,
-            lost_log=before.lost_log if before else None,
+            keeps_below=before.keeps_below,
+            lost_log=before.lost_log,
             earlier_digests=list_earlier_digests(step.name, self._deployed, [rule.name for rule in rules]),
             rules={rule.name: rule_fingerprint(rule).digest for rule in rules},
         )
@@ -121,18 +121,13 @@ class RebuildPlanner:
         else:
             reach = self.reach(step, step.input_topic)
             ends = self._deployed.log(step.input_topic).end_offsets
-            rebuild = replace(
-                rebuild,
-                topic=step.input_topic,
-                first_offsets=reach.first_offsets,
-                end_offsets=ends,
-                archive=reach.archive,
-            )
+            left = RebuildInput(step.input_topic, reach.first_offsets, ends)
+            rebuild = replace(rebuild, inputs=(left,), archive=reach.archive)
             limit = self._limit_of_log(step, nearest, reach.cut)
             if topic := step.right_topic:
                 reach = self.reach(step, topic)
                 ends = self._deployed.log(topic).end_offsets
-                rebuild = replace(rebuild, right=RebuildInput(topic, reach.first_offsets, ends))
+                rebuild = replace(rebuild, inputs=(left, RebuildInput(topic, reach.first_offsets, ends)))
                 limit = widest(limit, self._limit_of_log(step, nearest, reach.cut))
         if rebuild.lost_log is not None:
             limit = widest(limit, self._limit_behind(step, None, rebuild.lost_log))

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from fluvial.base.transport.deployment import (
+    PipelineRebuild,
     Rebuild,
 )
 from fluvial.base.transport.registry import Registry
@@ -38,12 +39,12 @@ def _refuse_to_undo_replays(settings: Settings, catalog: Catalog, rows: Keyspace
 
 
 def _plan_all(planner: RebuildPlanner, deployed: Deployed) -> dict[str, Rebuild]:
-    rebuilds = {}
+    rebuilds: dict[str, Rebuild] = {}
     for name, step in planner.steps.items():
         raised_by = deployed.deployment.raised_by(name)
         if isinstance(step.declared, PlannedRekey):
             # Its topic keeps the earlier copies, which its readers read again.
-            rebuilds[name] = Rebuild(
+            rebuilds[name] = PipelineRebuild(
                 digest_of(step.declared), raised_by, "done", horizon=deployed.deployment.horizon(name)
             )
             continue

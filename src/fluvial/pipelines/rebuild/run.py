@@ -116,7 +116,7 @@ class PipelineRebuilds(UnitRebuilds):
                     await sink.write_ahead(records)
 
     def _replays_to_repeat(self, step: RebuildUnit, pipeline: PlannedPipeline) -> list[EarlierReplay]:
-        s, rebuild = self._settings, self._deployment.rebuilds[step.name]
+        s, rebuild = self._settings, self._deployment.pipeline_rebuild(step.name)
         with cassandra_errors(), connected(s.cassandra, "read") as session, open_registry(s.registry) as registry:
             rows = KeyspaceReader(session, s.cassandra.keyspace)
             generation = self._deployment.generation(step.name)
@@ -162,10 +162,14 @@ class PipelineRebuilds(UnitRebuilds):
 
     def _replay_sources(self, step: RebuildUnit, replay: EarlierReplay) -> list[tuple[int, str | None]]:
         """Return from when to repeat a replay, and with which archive; the log comes last, because it has the newest records."""
-        rebuild = self._deployment.rebuilds[step.name]
+        rebuild = self._deployment.pipeline_rebuild(step.name)
         begin = max(replay.begin, rebuild.horizon.complete_from) if rebuild.horizon else replay.begin
         sources: list[tuple[int, str | None]] = [(begin, None)]
-        if rebuild.archive and isinstance(step.declared, PlannedPipeline) and rebuild.topic == step.declared.source:
+        if (
+            rebuild.archive
+            and isinstance(step.declared, PlannedPipeline)
+            and rebuild.inputs[0].topic == step.declared.source
+        ):
             with open_registry(self._settings.registry) as registry:
                 in_log = self._planner(registry).plan(step, rebuild.raised_by).horizon
             sources = [(begin, rebuild.archive), (max(begin, in_log.complete_from) if in_log else begin, None)]
@@ -183,15 +187,21 @@ class PipelineRebuilds(UnitRebuilds):
                 report = partial(self._report_deleted, pipeline.name)
                 deleted = old_rows[pipeline.name].delete(pipeline, plan, schema, encoder, report)
                 self._applied.deleted_rows[pipeline.name] = deleted
-            if any(self._deployment.rebuilds[name].rules for name in old_rows):
+            if any(self._deployment.pipeline_rebuild(name).rules for name in old_rows):
                 self._services.correct_alerts()
             self._applied.withdrawn_alerts = {name: old.withdraw_alerts() for name, old in old_rows.items()}
 
     def _old_rows(self, step: RebuildUnit, planner: RebuildPlanner, rows: KeyspaceReader) -> OldRows:
-        name, rebuilds = step.name, self._deployment.rebuilds
-        first = rebuilds.get((*step.upstream, name)[0])
-        find_earliest = partial(self._find_earliest, planner, planner.event_topic(step), first.archive if first else "")
-        return OldRows(self._settings, rows, rebuilds[name], self._deployment.generation(name), find_earliest)
+        name = step.name
+        first = self._deployment.pipeline_rebuild((*step.upstream, name)[0])
+        find_earliest = partial(self._find_earliest, planner, planner.event_topic(step), first.archive)
+        return OldRows(
+            self._settings,
+            rows,
+            self._deployment.pipeline_rebuild(name),
+            self._deployment.generation(name),
+            find_earliest,
+        )
 
     def _find_earliest(self, planner: RebuildPlanner, topic: str, archive: str, enough_ms: int) -> int:
         """Like `RebuildPlanner.earliest_event_ms`. A new copy also replaces the rows of events that it has moved or dropped."""

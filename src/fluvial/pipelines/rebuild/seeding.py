@@ -43,14 +43,14 @@ class Seeding:
     ) -> None:
         """Prepare the seeding; this contacts Kafka and the registry."""
         rebuilds = {
-            name: part
+            name: rebuild
             for name, rebuild in deployed.deployment.rebuilds.items()
-            for part in rebuild.by_topic()
-            if rebuild.status == "archive" and part.topic == topic and rebuild.archive
+            if rebuild.status == "archive" and rebuild.archive and any(one.topic == topic for one in rebuild.inputs)
         }
         self._settings = settings
         self._deployed = deployed
         self._rebuild = next(iter(rebuilds.values()))
+        self._input = next(one for one in self._rebuild.inputs if one.topic == topic)
         self._plan = _plan_of(catalog.plans(settings.worker.pipelines)[topic], rebuilds)
         rekeyed = set(self._plan.rekeyed_topics)
         checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
@@ -84,7 +84,7 @@ class Seeding:
         async with open_publisher(self._settings.kafka, gapless=True) as publisher:
             async for batch in ArchiveSource(self._rebuild.archive, self._plan.topic).read(stretches):
                 stage = stages[batch.partition]
-                log_end = self._rebuild.end_offsets[batch.partition]
+                log_end = self._input.end_offsets[batch.partition]
                 await self._publish(publisher, stage, await asyncio.to_thread(stage.process, batch.columns(), log_end))
                 meter.add(batch.next_offset - batch.first_offset)
                 if self._settings.clients.clock() >= due:
@@ -101,7 +101,7 @@ class Seeding:
         ends = {}
         for partition, (_, end) in archived_ranges(self._rebuild.archive, topic, log).items():
             others = checkpoints[partition].next_offset if partition in checkpoints else 0
-            if self._rebuild.first_offsets[partition] < log.first_offsets[partition]:
+            if self._input.first_offsets[partition] < log.first_offsets[partition]:
                 ends[partition] = max(log.first_offsets[partition], min(end, others))
         return ends
 

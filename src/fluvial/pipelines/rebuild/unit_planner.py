@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from fluvial.base.transport.deployment import Horizon, Rebuild, Status
+from fluvial.base.transport.deployment import Horizon, PipelineRebuild, Status
 from fluvial.deployment.changes.reach import Cut
 from fluvial.deployment.changes.stored_rows import TableSummary
 from fluvial.pipelines.plan.planned import PlannedPipeline, PlannedRekey
@@ -26,7 +26,7 @@ class UnitPlanner:
         self._rebuilds = findings.rebuilds
         self._deployment = findings.deployment
 
-    def plan_rebuild(self, step: RebuildUnit, status: Status) -> Rebuild:
+    def plan_rebuild(self, step: RebuildUnit, status: Status) -> PipelineRebuild:
         """Return the rebuild of a new or changed unit."""
         pipeline = step.declared
         event_topic = self._findings.event_topic(step)

@@ -9,8 +9,8 @@ from fluvial import Declaration
 from fluvial.base.transport.deployment import (
     AcceptedLoss,
     DeploymentRecord,
-    Rebuild,
     RebuildInput,
+    ViewRebuild,
     decode_deployment,
     encode_deployment,
 )
@@ -23,7 +23,9 @@ from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE_HISTORY
 
 
 def test_losses_are_stored_where_earlier_versions_ignore_them():
-    deployment = DeploymentRecord(0, {"v": Rebuild("digest", 1, losses=(AcceptedLoss("lost", "sales", "records"),))})
+    deployment = DeploymentRecord(
+        0, {"v": ViewRebuild("digest", 1, losses=(AcceptedLoss("lost", "sales", "records"),))}
+    )
     value = encode_deployment(deployment)
     assert decode_deployment(value, 0) == deployment
     assert "losses" not in json.loads(value)["rebuilds"]["v"]
@@ -31,7 +33,7 @@ def test_losses_are_stored_where_earlier_versions_ignore_them():
 
 def test_a_rebuild_of_version_0_3_is_incomplete_if_it_began_after_the_first_record():
     tables = (RebuildInput("sales", (0, 3), (9, 9)), RebuildInput("buyers", (0, 0), (9, 9)))
-    assert describe_losses(Rebuild("digest", 1, "done", tables=tables)) == [
+    assert describe_losses(ViewRebuild("digest", 1, "done", inputs=tables)) == [
         "up to 3 records of sales that Kafka has deleted"
     ]
 

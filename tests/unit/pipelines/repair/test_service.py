@@ -11,7 +11,7 @@ import pytest
 
 from fluvial import Count, Declaration, Pipeline, Tumbling
 from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
-from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.deployment import DeploymentRecord, PipelineRebuild, RebuildInput
 from fluvial.base.transport.messages import columns_of
 from fluvial.errors import PublishError, TransportError
 from fluvial.pipelines.repair import service
@@ -147,7 +147,7 @@ async def test_a_rebuild_repairs_nothing_before_it_has_read_the_former_late_even
     host: Host, end_offset: int, pending: int
 ) -> None:
     stage, count = host.stage, host.stage.partition + 1
-    rebuild = Rebuild("", 0, topic=stage.plan.topic, first_offsets=(0,) * count, end_offsets=(end_offset,) * count)
+    rebuild = PipelineRebuild(inputs=(RebuildInput(stage.plan.topic, (0,) * count, (end_offset,) * count),))
     stage.rebuilds = StageRebuilds(stage.plan, stage.partition, DeploymentRecord(0, {"hours": rebuild}))
     await host.service.repair_all()
     assert host.pending == pending

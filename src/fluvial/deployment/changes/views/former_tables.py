@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Any
 
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.deployment import DeploymentRecord, TableRebuild
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.views.edits.declarations import (
     TableEdit,
@@ -197,9 +197,9 @@ class FormerTable:
                     self._overtaken[replayed.partition] = components[replayed.partition]
 
     @property
-    def last_rebuild(self) -> Rebuild:
+    def last_rebuild(self) -> TableRebuild:
         """The table's last one. After an undo, it has the edits and the origin of the snapshot's rows."""
-        last = self._checkpoints.deployment.rebuilds.get(self.step.name, Rebuild("", 0, "done"))
+        last = self._checkpoints.deployment.table_rebuild(self.step.name)
         if self.restored is None or self.restored.rebuild is None:
             return last
         return replace(self.restored.rebuild, earlier_digests=(*last.earlier_digests, last.digest))

@@ -11,7 +11,6 @@ from fluvial.errors import FluvialError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 log = logging.getLogger(__name__)
 
@@ -46,8 +45,7 @@ def require_whole_logs(view: PlannedView, deployed: Deployed) -> None:
         ChangeError: Kafka has deleted some.
     """
     for name, topic in view.table_topics.items():
-        rebuild = deployed.deployment.rebuilds.get(TABLE_PREFIX + name)
-        if any(deployed.log(topic).first_offsets) or (rebuild is not None and rebuild.differs_from_log):
+        if any(deployed.log(topic).first_offsets) or deployed.deployment.table_rebuild(name).differs_from_log:
             raise ChangeError(
                 f"view {view.name} has no state, and would be incomplete with the records that Kafka has of {topic}",
                 hint="run `fluvial apply`, which computes it from the stored tables",

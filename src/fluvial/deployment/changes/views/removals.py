@@ -31,7 +31,11 @@ def find_irreplaceable_states(settings: Settings, deployed: Deployed, ignored: C
     }
     logs = read_logs(settings, set().union(*topics_by_owner.values())) if topics_by_owner else {}
     whole_topics = {topic for topic, log in logs.items() if not any(log.first_offsets)}
-    rebuilt_tables = {name for name, rebuild in deployed.deployment.rebuilds.items() if rebuild.differs_from_log}
+    rebuilt_tables = {
+        name
+        for name in topics_by_owner
+        if name.startswith(TABLE_PREFIX) and deployed.deployment.table_rebuild(name).differs_from_log
+    }
     return {name: topics for name, topics in topics_by_owner.items() if topics - whole_topics or name in rebuilt_tables}
 
 

@@ -178,7 +178,7 @@ class RoutedInputs(TableInputs):
         loses_primary_key = "primary key" in self.former.description and not table.primary_key
         if not self.recipe.rereads or loses_primary_key or not self.has_tail(former) or self.former.is_replaced:
             return former.next_offset
-        seeds = [one for one in self.last_rebuild.tables if one.topic == table.task_topic]
+        seeds = [one for one in self.last_rebuild.inputs if one.topic == table.task_topic]
         seed_offsets = [one.first_offsets[former.number] for one in seeds if one.first_offsets]
         first = max(self.available_offsets[former.number], former.history.repeated_before, *seed_offsets)
         return min(self.skip_deletions(former, first), former.next_offset)

@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any
 
 from fluvial.base.formats.columnar.records import RecordColumns, before_offset
-from fluvial.base.transport.deployment import Rebuild
+from fluvial.base.transport.deployment import TableRebuild
 from fluvial.base.transport.erased import AnnouncedDeletion
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.views.former_tables import FormerPartition, FormerTable
@@ -38,7 +38,7 @@ class TableInputs:
     registry: Registry
     schema: Mapping[str, Any]
     former: FormerTable
-    last_rebuild: Rebuild
+    last_rebuild: TableRebuild
     recipe: TableRecipe
 
     @property
@@ -192,8 +192,8 @@ class TableInputs:
         # The log does not say which of two partitions has the newer version of a key.
         if is_whole and not (last.combines_partitions and table.primary_key):
             return 0
-        if (last.combines_partitions or last.keeps_below) and last.tables:  # earlier rows have lost their offsets
-            return min(dict(enumerate(last.tables[0].first_offsets)).get(former.number, 0), former.next_offset)
+        if (last.combines_partitions or last.keeps_below) and last.inputs:  # earlier rows have lost their offsets
+            return min(dict(enumerate(last.inputs[0].first_offsets)).get(former.number, 0), former.next_offset)
         return 0
 
     async def _read_first_timestamp(self, number: int, first: int, end: int) -> float:

@@ -97,7 +97,7 @@ class _PresentViews:
         return stored, in_flight
 
     def _read_seeds(self) -> tuple[StoredStates, InFlightRecords]:
-        states = self._read_states(max(self._deployment.rebuilds[view.name].tables[0].seed for view in self._views))
+        states = self._read_states(max(self._deployment.rebuilds[view.name].inputs[0].seed for view in self._views))
         stored = StoredStates(self._deployment, states, read_logs(self._settings, list(self._plans)))
         for view in self._views:
             if any(stored.find_missing_states(view.name, view.topics.values())):

@@ -58,15 +58,16 @@ class SnapshotViews:
         """Give up the views of a table whose events may have got other ids since, which the expired ones cannot follow."""
 
         def find_obstacles(view: PlannedView) -> Iterator[str]:
-            rebuild = deployment.rebuilds.get(view.name)
-            if rebuild is not None and rebuild.snapshot == self.snapshot.summary.id:
+            if deployment.view_rebuild(view.name).snapshot == self.snapshot.summary.id:
                 return  # an interrupted run has rebuilt them from this snapshot
             for name in view.tables:
                 partitions = (*self._tables.get(name, ()), *tables.get(name, ()))
                 is_unchanged = len({(one.topic_id, one.component["generation"]) for one in partitions}) <= 1
                 has_horizon = any(one.component["history"].get("horizon_ms") for one in partitions)
-                last = deployment.rebuilds.get(TABLE_PREFIX + name)
-                if has_horizon and not is_unchanged and (last is None or last.has_rewritten_rows):
+                is_only_resized = (
+                    TABLE_PREFIX + name in deployment.rebuilds and not deployment.table_rebuild(name).has_rewritten_rows
+                )
+                if has_horizon and not is_unchanged and not is_only_resized:
                     yield f"table {name} was rebuilt after the snapshot"
 
         self.loader.exclude(find_obstacles)
@@ -177,9 +178,9 @@ def load_own_snapshot(settings: Settings, catalog: Catalog, names: Collection[st
     """Return some views, as the best snapshot in ``storage.url`` has them. Blocking."""
     survey = Survey(settings, catalog, None)
     snapshots = [snapshot for _, snapshot in survey.snapshots]
-    rebuilds = survey.deployment.rebuilds.values()
+    rebuilds = map(survey.deployment.view_rebuild, survey.deployment.rebuilds)
     # An interrupted undo must end with the snapshot that the user has chosen.
-    if begun_ids := {one.snapshot for one in rebuilds if one.status in ("paused", "archive")} - {"", PRESENT_STATE}:
+    if begun_ids := {one.unpublished_state for one in rebuilds} - {"", PRESENT_STATE}:
         snapshots = [snapshot for snapshot in snapshots if snapshot.summary.id in begun_ids]
     chosen = choose_snapshot(settings, catalog, survey, snapshots, {})
     if chosen is not None:

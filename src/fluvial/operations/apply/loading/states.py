@@ -87,7 +87,7 @@ class StoredStates:
     def find_missing_states(self, name: str, topics: Iterable[str]) -> Iterator[str]:
         """Yield where a table or view has no state of the present log, and the whole log does not replace one."""
         rebuild = self.deployment.rebuilds.get(name)
-        seeded_topics = {one.topic for one in rebuild.tables if one.seed} if rebuild else set()
+        seeded_topics = {one.topic for one in rebuild.inputs if one.seed} if rebuild else set()
         for topic in topics:
             log = self.logs.get(topic, Log())
             if not log.end_offsets:

@@ -40,13 +40,14 @@ class ChangeDescriber:
         of_others = "let the workers continue it" if name.startswith(TABLE_PREFIX) else "copy its records again"
         writing = ("write these rows: until then, its table gets none of them",) if rebuild.is_held else ()
         effects = (pending[rebuild.status], *writing, "delete the rows that no longer follow from the declaration")
+        horizon = self._deployment.horizon(name)
         return Change(
             name,
             "finish",
             self._deployment.generation(name),
             ("its rebuild has begun",),
             effects if name in self._findings.pipeline_names or name in self._views else (of_others,),
-            iso_from_ms(rebuild.horizon.complete_from) if rebuild.horizon else None,
+            iso_from_ms(horizon.complete_from) if horizon else None,
         )
 
     def describe_removal(self, name: str, dropped: Sequence[str]) -> Change:

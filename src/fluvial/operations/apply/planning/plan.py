@@ -107,7 +107,7 @@ def _plan_with_readers(make_plan: Callable[[Collection[str]], ChangePlan], reade
         harmless_readers = {
             name
             for name in readers & changes.keys()
-            if not (changes[name].losses or changes[name].needs or extended.deployment.rebuilds[name].frozen_rows)
+            if not (changes[name].losses or changes[name].needs or extended.deployment.view_rebuild(name).frozen_rows)
             # The view that it reads would have to continue too, instead of being computed again.
             if name not in extended.continuations
             or not plan.continuations.keys().isdisjoint(_name_parts(extended, name))
@@ -210,7 +210,7 @@ class _ChangePlanner:
         removed = removed_pipelines(self._catalog, self._deployed, self._list_committed_views())
         dropped = self._tables_to_drop(removed)
         for name in dict.fromkeys([*removed, *dropped, *discarded]):
-            before = self._deployment.rebuilds.get(name, Rebuild("", 0))
+            before = self._deployment.rebuilds.get(name, Rebuild())
             rebuilds[name] = replace(before.as_removed(), raised_by=before.raised_by + (name not in irreplaceable))
             removal = self._describer.describe_removal(name, [*dropped, *discarded])
             changes.append(replace(removal, losses=(*removal.losses, *list_frozen_losses(name, self._deployed))))

@@ -158,7 +158,7 @@ class Findings:
     def _awaits_new_copy(self, topic: str) -> bool:
         """Return whether a rebuild is recorded whose first offsets were to come from a new copy."""
         paused = [rebuild for rebuild in self.deployment.rebuilds.values() if rebuild.status == "paused"]
-        parts = [part for rebuild in paused for part in rebuild.by_topic() if part.topic == topic]
+        parts = [part for rebuild in paused for part in rebuild.inputs if part.topic == topic]
         return any(part.end_offsets and not part.first_offsets for part in parts)
 
     def _named_topics(self) -> dict[str, str]:
@@ -233,7 +233,7 @@ class Findings:
         if self._reasons or self.added or self.added_views or self.copies:
             for name, rebuild in self.deployment.rebuilds.items():
                 # New seeds replace those of an earlier run.
-                is_preparing = rebuild.status in ("paused", "archive") or (rebuild.archive and rebuild.is_unfinished)
+                is_preparing = rebuild.is_waiting or (rebuild.archive and rebuild.is_unfinished)
                 if is_preparing and name in self.names and name not in self._reasons:
                     self._add_reason(name, "its last rebuild was interrupted")
 

@@ -27,6 +27,5 @@ def _is_deployed(view: PlannedView, deployed: Deployed) -> bool:
 
 def _may_have_frozen_rows(view: PlannedView, deployed: Deployed) -> bool:
     retentions = deployed.deployment.retentions
-    rebuild = deployed.deployment.rebuilds.get(view.name)
     has_retention = any(table.retention_ms or retentions.get(name) for name, table in view.tables.items())
-    return has_retention or (rebuild is not None and rebuild.frozen_rows is not None)
+    return has_retention or deployed.deployment.view_rebuild(view.name).frozen_rows is not None

@@ -9,7 +9,7 @@ from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.division import Division
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.deployment import DeploymentRecord, TableRebuild
 from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
@@ -174,7 +174,7 @@ def _build_new_factory(
     """Views keep their generations, because their rows stay. Tables get new ones, because their offsets begin again."""
     plans = divided.plans_with((), settings.worker.pipelines)
     tables = (step.name for plan in plans.values() for step in plan.tables)
-    raised = {name: Rebuild("", deployment.raised_by(name) + 1, "done") for name in tables}
+    raised = {name: TableRebuild("", deployment.raised_by(name) + 1, "done") for name in tables}
     return StageFactory(
         settings.worker,
         plans,

@@ -124,7 +124,7 @@ class PublishFrozenRows(Step[Run]):
     saved: SavedView
 
     def run(self, run: Run) -> None:
-        rebuild = run.deployment.rebuilds[self.view.name]
+        rebuild = run.deployment.view_rebuild(self.view.name)
         if rebuild.frozen_rows is not None:
             encoder = run.open_encoder(self.view)
             with open_saved_rows(run.settings, self.saved) as parts:
@@ -141,7 +141,7 @@ class AlterTables(Step[Run]):
 
     def run(self, run: Run) -> None:
         for view in (view for view in run.catalog.views if view.name in self.names):
-            rebuild = run.deployment.rebuilds[view.name]
+            rebuild = run.deployment.view_rebuild(view.name)
             if rebuild.frozen_rows and not rebuild.has_restored_rows:
                 encoder = run.open_encoder(view)
                 with run.open_rows("read") as rows:

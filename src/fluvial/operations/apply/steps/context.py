@@ -132,7 +132,7 @@ class Run:
         results: list[PipelineOutline | PlannedView] = [*rebuilt.pipelines, *rebuilt.views]
         topics = [result.result_topic for result in results if not deployment.is_held(result.name)]
         units = [unit for unit in rebuilt.units if not deployment.is_held(unit.name)]
-        has_rules = any(deployment.rebuilds[unit.name].rules for unit in units)
+        has_rules = any(deployment.pipeline_rebuild(unit.name).rules for unit in units)
         if has_rules or any(view.declared.alert for view in rebuilt.views):
             topics.append(self.settings.kafka.topic(ALERTS_TOPIC))
         self.services.wait_for_sinks(topics)

@@ -47,8 +47,8 @@ class _Sequence:
             yield altering.CreateWhatIsMissing((), (), plan.undone_tables, ())
         if self._catalog.tables or self._removes_tables:  # an interrupted command may have begun that
             yield starting.SettleDeadLetters()
-        inputs = (part for name in waiting.names for part in self._deployment.rebuilds[name].by_topic())
-        if archived_topics := sorted({part.topic for part in inputs if part.archive}):
+        rebuilds = [self._deployment.rebuilds[name] for name in waiting.names]
+        if archived_topics := sorted({one.topic for rebuild in rebuilds if rebuild.archive for one in rebuild.inputs}):
             yield starting.ReadArchives(archived_topics)
         if plan.continuations:
             yield starting.PublishContinuedRows()

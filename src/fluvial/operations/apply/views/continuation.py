@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
-from fluvial.base.transport.deployment import Rebuild
+from fluvial.base.transport.deployment import ViewRebuild
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.operations.apply.planning.copies import PlanSources
@@ -39,7 +39,7 @@ class Continuation:
 
     view: PlannedView
     snapshot_id: str
-    rebuild: Rebuild
+    rebuild: ViewRebuild
     gaps: Mapping[str, str]
     former_tables: Mapping[str, SqlTable] = field(default_factory=dict)
     is_resumed: bool = False
@@ -75,7 +75,7 @@ def plan_continuation(
         view, expired, sources.settings.clients.now_ms()
     ):
         return "the snapshot is of another version of DuckDB"
-    return Continuation(view, snapshot.summary.id, snapshot.deployment.rebuilds.get(name, Rebuild("", 0)), gaps)
+    return Continuation(view, snapshot.summary.id, snapshot.deployment.view_rebuild(name), gaps)
 
 
 def would_lose_results(view: PlannedView, expired: Sequence[ExpiredEvents], now_ms: int) -> bool:

@@ -34,7 +34,7 @@ async def delete_old_view_rows(
         QueryError, PublishError: a server does not answer.
     """
     generation = deployment.generation(view.name)
-    rebuild = deployment.rebuilds[view.name]
+    rebuild = deployment.view_rebuild(view.name)
     frozen = None if rebuild.has_restored_rows else rebuild.frozen_rows
     layout = view.layout
     deleted = 0
@@ -60,7 +60,7 @@ async def publish_restored_rows(
     kafka: KafkaSettings, view: PlannedView, deployment: DeploymentRecord, parts: Iterable[pa.Table], encoder: Encoder
 ) -> None:
     """Publish the frozen rows among the saved ones of a snapshot, as the first rows of a rebuild."""
-    frozen = deployment.rebuilds[view.name].frozen_rows
+    frozen = deployment.view_rebuild(view.name).frozen_rows
     assert frozen is not None
     async with open_publisher(kafka) as publisher:
         for entries in parts:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluvial.base.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE, TAKES_TIME_OF_RECEIPT
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, Rebuild
+from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, Rebuild, ViewRebuild
 from fluvial.deployment.changes.compare import describe_changes, has_state, view_changes
 from fluvial.deployment.changes.rebuilds import plan_view_rebuild
 from fluvial.deployment.changes.views.plan_versions import choose_sharing_version
@@ -82,7 +82,7 @@ class ViewPlanner:
         self._now_ms = sources.settings.clients.now_ms
         self._deployed = sources.deployed
         self._options = options
-        self._last = sources.deployed.deployment.rebuilds.get(view.name, Rebuild("", 0, "done"))
+        self._last = sources.deployed.deployment.view_rebuild(view.name)
         self._generation = sources.deployed.deployment.generation(view.name)
         spec = sources.catalog.results[view.name].spec
         self._table = sources.rows.compare_table(spec, self._generation)
@@ -92,7 +92,6 @@ class ViewPlanner:
         self.continuation: Continuation | None = None
         self._obstacle = ""
         self._must_finish_first = False
-        self._is_half_restored = bool(self._last.snapshot) and self._last.status in ("paused", "archive")
         if lost_table is not None and lost_table.refill.writes_rows:  # that comes first, and makes the table fit
             self._table = TableChange()
             self._edit = ViewEdit(view, view.layout)
@@ -118,7 +117,7 @@ class ViewPlanner:
     @property
     def awaits_snapshot(self) -> bool:
         """Whether a command that let it continue a snapshot was interrupted before it had published the rows."""
-        return self._is_half_restored and not self._last.is_awaiting_present_rows
+        return self._last.unpublished_state not in ("", PRESENT_STATE)
 
     def find_reasons(self) -> list[str]:
         """Return why it must be rebuilt, apart from what has happened to its topics."""
@@ -131,12 +130,8 @@ class ViewPlanner:
         is_continuing = self._last.snapshot == PRESENT_STATE and self._last.status == "log"
         if name in self._options.rebuild and (self._options.incomplete or not is_continuing):
             reasons.append("--rebuild names it")
-        if self._last.archive and self._last.status in ("paused", "archive"):  # a view that reads an archive itself
+        if self._last.is_waiting and (self._last.snapshot or self._last.archive):  # only that run had its first rows
             reasons.append("its last rebuild was interrupted")
-        if self._last.is_awaiting_present_rows:
-            reasons.append("its last rebuild was interrupted")
-        elif self._is_half_restored:
-            reasons.append("its restore was interrupted")
         if self._has_state:
             is_being_replaced = self._last.is_held and self._may_have_unwritten_frozen_rows()
             if self._table.is_missing and not is_being_replaced:
@@ -167,7 +162,7 @@ class ViewPlanner:
         """Return whether computing it again would lose anything, which the user has not asked for."""
         if self._is_new or self._accepts_losses:
             return False
-        if self._last.is_awaiting_present_rows:
+        if self._last.unpublished_state == PRESENT_STATE:
             return True
         expired = [table.find_expired_events() for table in tables]
         return any(one.horizon_ms for one in expired) and would_lose_results(
@@ -207,7 +202,7 @@ class ViewPlanner:
         has_lost_rows = self._lost_table is not None and not self._lost_table.refill.is_exact
         has_lost_rows |= any(loss.kind == "frozen" for loss in last.losses)
         has_lost_rows |= self._has_stopped()  # its readers may have gone on
-        is_replaced = self._has_restored_rows or self._is_half_restored or self._may_have_unwritten_frozen_rows()
+        is_replaced = self._has_restored_rows or last.unpublished_state or self._may_have_unwritten_frozen_rows()
         described = self._deployed.description(self.view.name)
         scanned_names = [part.removeprefix(SELECT_OF) for part in described if part.startswith(SELECT_OF)]
         return ViewHistory(
@@ -220,7 +215,7 @@ class ViewPlanner:
         )
 
     def _find_dropped_time(self) -> int:
-        """Return `Rebuild.dropped_before_ms`."""
+        """Return `ViewRebuild.dropped_before_ms`."""
         retention_ms = self._edit.former.retention_ms if self._edit else 0
         return max(self._last.dropped_before_ms, retention_ms and self._now_ms() - retention_ms)
 
@@ -322,8 +317,8 @@ class ViewPlanner:
         needs |= dict.fromkeys(filter(None, row_losses.values()))
         if self._must_finish_first:
             needs = {_FINISHED_REBUILD: None}
-        elif self._is_half_restored and self._options.snapshot_views is None:
-            needs[_FINISHED_REBUILD if self._last.is_awaiting_present_rows else _FINISHED_RESTORE] = None
+        elif self._last.unpublished_state and self._options.snapshot_views is None:
+            needs[_FINISHED_REBUILD if self._last.snapshot == PRESENT_STATE else _FINISHED_RESTORE] = None
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
         if keeps_table:
             effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
@@ -357,7 +352,7 @@ class ViewPlanner:
     def _plan_continued(
         self,
         continuation: "Continuation",
-        rebuild: Rebuild,
+        rebuild: ViewRebuild,
         reasons: Sequence[str],
         damage: Damage,
         tables: "Sequence[TablePlanner]",
@@ -470,7 +465,7 @@ class ViewPlanner:
         rebuilds = list(self._deployed.deployment.rebuilds.values())
         for name, topic in self.view.table_topics.items():
             # A table that is new to this view has the losses that other views have accepted.
-            readers = [self._last] if any(table.topic == topic for table in self._last.tables) else rebuilds
+            readers = [self._last] if any(table.topic == topic for table in self._last.inputs) else rebuilds
             kinds = ("lost", "split") if self.view.needs_keys_together(name) else ("lost",)
             losses = dict.fromkeys(loss for reader in readers for loss in reader.losses)
             yield from (loss for loss in losses if loss.topic == self.view.tables[name].topic and loss.kind in kinds)

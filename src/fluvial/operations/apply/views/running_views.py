@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
-from fluvial.base.transport.deployment import FrozenRows, Rebuild
+from fluvial.base.transport.deployment import FrozenRows, ViewRebuild
 from fluvial.base.transport.erased import read_skipped_by_views
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
@@ -108,10 +108,10 @@ class RunningViews:
         return not self._is_seeded(view) and not any(any(log.end_offsets) for log in logs.values())
 
     def _is_seeded(self, view: PlannedView) -> bool:
-        return any(table.seed for table in self._find_rebuild(view).tables)
+        return any(table.seed for table in self._find_rebuild(view).inputs)
 
-    def _find_rebuild(self, view: PlannedView) -> Rebuild:
-        return self._deployment.rebuilds.get(view.name, Rebuild("", 0))
+    def _find_rebuild(self, view: PlannedView) -> ViewRebuild:
+        return self._deployment.view_rebuild(view.name)
 
     def _continue(
         self, view: PlannedView, reader: PlannedView, read_parts: Sequence[PlannedView], intact_topics: Collection[str]

@@ -15,7 +15,7 @@ from fluvial.base.formats.columnar.records import I64
 from fluvial.base.formats.row_versions import version_of
 from fluvial.base.query.views.versions import VERSION
 from fluvial.base.results.layout import PARTITION
-from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, FrozenRows, Rebuild
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, FrozenRows
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.stored_rows import KeyspaceReader, numbers
@@ -29,7 +29,6 @@ from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import ID, SHUFFLE
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.runtime.frozen_rows import FrozenScan, find_any_frozen
 from fluvial.stream_apps.views.saved.entries import convert_scanned_rows
@@ -137,7 +136,7 @@ class ScannedRows:
         settings = self._settings
         view = edit.view
         layout = edit.former
-        rebuild = self._recorded.rebuilds.get(view.name, Rebuild("", 0, "done"))
+        rebuild = self._recorded.view_rebuild(view.name)
         if rebuild.is_held:  # the topic also has rows that the table does not get
             yield from stored.scan_view(view.name, layout.cql_types)
             return
@@ -168,7 +167,7 @@ class ScannedRows:
         if traits.place == SHUFFLE:
             return hash_rows(rows, key) % count
         table = view.tables[traits.place]
-        rebuild = self._plan.deployment.rebuilds.get(TABLE_PREFIX + table.name, Rebuild("", 0))
+        rebuild = self._plan.deployment.table_rebuild(table.name)
         if not (view.division.is_routed or rebuild.combines_partitions or rebuild.keeps_below):
             return numbers(rows, PARTITION) % count  # whichever partitioner its producers use
         chooser = TaskChooser(table, self._catalog.schema_of(table.topic), count)

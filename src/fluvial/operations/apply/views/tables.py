@@ -230,7 +230,7 @@ class TablePlanner:
         rebuild = replace(
             last,
             digest=self.step.digest,
-            tables=(self.plan_input(),),
+            inputs=(self.plan_input(),),
             earlier_digests=tuple(digests)[-EARLIER_DIGESTS:],
         )
         if not self.reasons:
@@ -253,7 +253,7 @@ class TablePlanner:
         if self._is_routed:
             # Until its first offsets are recorded, the new copy is incomplete.
             copies = [RebuildInput(self._topic, (), self._former.origin_log.end_offsets)] if self._new_copy else []
-            rebuild = replace(rebuild, combines_partitions=True, tables=(*rebuild.tables, *copies))
+            rebuild = replace(rebuild, combines_partitions=True, inputs=(*rebuild.inputs, *copies))
         losses = dict(self._list_losses())
         needs = () if self._options.incomplete else tuple(filter(None, losses.values()))
         effects = tuple(self._list_effects())
@@ -388,7 +388,7 @@ class TablePlanner:
             yield "--rebuild names it"
         if any(one["generation"] > self._deployment.generation(self.step.name) for one in former.own_components):
             yield "the record of its last rebuild is lost"
-        if any(table.seed and len(former.snapshots) < len(table.first_offsets) for table in last.tables):
+        if any(table.seed and len(former.snapshots) < len(table.first_offsets) for table in last.inputs):
             yield "some of its checkpoints are lost"
 
     def _is_recorded(self) -> bool:

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
-from fluvial.base.transport.deployment import PRESENT_STATE, Rebuild
+from fluvial.base.transport.deployment import PRESENT_STATE
 from fluvial.deployment.changes.compare import find_state_failures, list_deployed_digests, lost_checkpoints
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
@@ -23,7 +23,8 @@ class PresentStates:
 
     def __init__(self, deployed: Deployed, checkpoints: FormerCheckpoints, lost_topics: Collection[str]) -> None:
         self._deployed = deployed
-        self._rebuilds = deployed.deployment.rebuilds
+        rebuilds = {name: deployed.deployment.view_rebuild(name) for name in deployed.deployment.rebuilds}
+        self._interrupted_names = {name for name, one in rebuilds.items() if one.unpublished_state == PRESENT_STATE}
         self._checkpoints = checkpoints
         self._lost_topics = lost_topics
         self._checker = FileChecker()
@@ -38,10 +39,12 @@ class PresentStates:
         """Return how the deployed version of a view continues, or why it cannot. That text follows "because"."""
         if obstacle := next(self._find_obstacles(view, tables), ""):
             return obstacle
-        last = self._rebuilds.get(view.name, Rebuild("", 0))
+        last = self._deployed.deployment.view_rebuild(view.name)
         edited = (table.inputs.former.edit.former for table in tables if table.inputs.recipe.converts)
         former_tables = {table.name: table for table in edited}
-        return Continuation(view, PRESENT_STATE, last, {}, former_tables, is_resumed=last.is_awaiting_present_rows)
+        return Continuation(
+            view, PRESENT_STATE, last, {}, former_tables, is_resumed=view.name in self._interrupted_names
+        )
 
     def _find_obstacles(self, view: PlannedView, tables: Sequence["TablePlanner"]) -> Iterator[str]:
         if self._deployed.is_generation_raised:
@@ -52,9 +55,9 @@ class PresentStates:
         for table in tables:
             yield from _find_table_obstacles(table)
         yield from find_state_failures(view, self._deployed)
-        if view.name not in self._rebuilds or not self._rebuilds[view.name].is_awaiting_present_rows:
+        if view.name not in self._interrupted_names:
             # One run begins either with the checkpoints, or with the seeds of an interrupted run.
-            if any(rebuild.is_awaiting_present_rows for rebuild in self._rebuilds.values()):
+            if self._interrupted_names:
                 yield UNFINISHED
             yield from StoredStates.of_manifests(self._deployed).find_obstacles(view)
         yield from self._find_lost_files(view)

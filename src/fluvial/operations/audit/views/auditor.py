@@ -102,8 +102,7 @@ class ViewAuditor:
     def _may_differ_from_log(self, name: str) -> bool:
         """Return whether a table can be right although it is not what the records that are not erased amount to."""
         table = self._view.tables[name]
-        rebuild = self._deployment.rebuilds.get(TABLE_PREFIX + name)
-        if rebuild is not None and rebuild.has_rewritten_rows:
+        if self._deployment.table_rebuild(name).has_rewritten_rows:
             return True  # it may have rows of a former topic
         histories = [TableHistory.from_json(one["history"]) for one in self._read_states(TABLE_PREFIX + name) if one]
         if any(history.has_unrepeatable_deletion for history in histories):

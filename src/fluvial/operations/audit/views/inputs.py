@@ -52,8 +52,7 @@ class TableInput:
         )
         self._horizons: dict[int, int] = {}
         self._erased = read_erased(settings.kafka, [table.topic])
-        rebuild = read_deployment(settings).rebuilds.get(TABLE_PREFIX + table.name)
-        self._undone_deletions = rebuild.undone_deletions if rebuild else ()
+        self._undone_deletions = read_deployment(settings).table_rebuild(table.name).undone_deletions
 
     def find_doubt(self, manifests: Mapping[StateId, Manifest]) -> str | None:
         """Return why its log is not the one that workers have read, if so. ``manifests`` must be older than this object."""

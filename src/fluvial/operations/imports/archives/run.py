@@ -28,7 +28,6 @@ from fluvial.producers.ticks import event_clock
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.messages.write_headers import build_reset_headers, build_write_headers
 
 _GUIDE = "docs/backfills.md"
@@ -147,9 +146,7 @@ class ArchiveImport:
         if not self._is_deployed:
             return TopicHistory()
         erased = read_erased(self._settings.kafka, [self._archive.topic])
-        rebuild = read_deployment(self._settings).rebuilds.get(TABLE_PREFIX + self._archived_table_name)
-        if rebuild is None:
-            return TopicHistory(erased)
+        rebuild = read_deployment(self._settings).table_rebuild(self._archived_table_name)
         return TopicHistory(erased, rebuild.edits, rebuild.undone_deletions)
 
     # --- refusals

@@ -8,7 +8,14 @@ import pytest
 
 from fluvial import AlertRule, Count, Declaration, Max, Pipeline, Rekey, Sum, Threshold, Topic, Tumbling
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
-from fluvial.base.transport.deployment import DeploymentRecord, Horizon, Rebuild, decode_deployment, encode_deployment
+from fluvial.base.transport.deployment import (
+    DeploymentRecord,
+    Horizon,
+    PipelineRebuild,
+    RebuildInput,
+    decode_deployment,
+    encode_deployment,
+)
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.compare import lost_checkpoints, removed_pipelines, rule_notes
 from fluvial.deployment.changes.deployed import Deployed
@@ -47,7 +54,7 @@ def readings(stages: Stages, minutes) -> list:
     return stages.log_of("readings", [blank | {"event_time": minute * MINUTE} for minute in minutes])
 
 
-def stage_of(stages: Stages, erased=(), **rebuilds: Rebuild) -> PartitionStage:
+def stage_of(stages: Stages, erased=(), **rebuilds: PipelineRebuild) -> PartitionStage:
     plan, deployment = stages.deployment.plans["readings"], DeploymentRecord(0, rebuilds)
     return PartitionStage(
         plan,
@@ -84,8 +91,8 @@ def counts(stage: PartitionStage, output) -> list[tuple[str, int, int, int]]:
     ]
 
 
-def rebuild_from(first: int, end: int, **more) -> Rebuild:
-    return Rebuild("", 1, topic="readings", first_offsets=(first,), end_offsets=(end,), **more)
+def rebuild_from(first: int, end: int, **more) -> PipelineRebuild:
+    return PipelineRebuild("", 1, inputs=(RebuildInput("readings", (first,), (end,)),), **more)
 
 
 def test_a_rebuilt_pipeline_starts_again_in_its_generation_while_the_others_continue() -> None:
@@ -145,7 +152,7 @@ def test_workers_continue_from_the_seed_of_an_archive() -> None:
     assert not stage.rebuilds.list_missing_seeds(snapshot_of(stage))
 
 
-def deployed_as(snapshot: dict, log: Log | None = None, **rebuilds: Rebuild) -> Deployed:
+def deployed_as(snapshot: dict, log: Log | None = None, **rebuilds: PipelineRebuild) -> Deployed:
     manifests = {StateId("readings", 0, 0): Manifest(30, snapshot, {})}
     return Deployed(DeploymentRecord(0, rebuilds), {"readings": log or Log("id", (0,), (30,))}, manifests)
 
@@ -212,7 +219,7 @@ def test_a_removed_pipeline_is_reported_once() -> None:
     catalog = Catalog([Declaration(FINE)])
     snapshot = processed(FINE, OTHER)
     assert removed_pipelines(catalog, deployed_as(snapshot)) == ["other"]
-    assert removed_pipelines(catalog, deployed_as(snapshot, other=Rebuild("", 1, "removed"))) == []
+    assert removed_pipelines(catalog, deployed_as(snapshot, other=PipelineRebuild("", 1, "removed"))) == []
 
 
 def test_a_rebuild_that_retention_has_overtaken_starts_again() -> None:
@@ -253,7 +260,7 @@ def test_services_leave_out_what_is_paused_or_outdated_and_refuse_what_was_not_a
         Catalog([Declaration((fine, hours_of(fine), OTHER))]) for fine in (FINE, WIDER, replace(FINE, early_ms=5))
     )
     digests = [declaration_digest(catalog.engine.pipelines[0]) for catalog in (old, new)]
-    done = Rebuild(digests[1], 1, "done", earlier_digests=(digests[0],))
+    done = PipelineRebuild(digests[1], 1, "done", earlier_digests=(digests[0],))
     applied, paused = (DeploymentRecord(0, {"fine": replace(done, status=status)}) for status in ("done", "paused"))
     assert left_out(Settings(), new, applied) == {}
     assert list(left_out(Settings(), new, paused)) == list(left_out(Settings(), old, applied)) == ["fine", "hours"]

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from fluvial.base.transport.deployment import DeploymentRecord, Rebuild, RebuildInput
+from fluvial.base.transport.deployment import DeploymentRecord, RebuildInput, TableRebuild
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.ledger.partitioners import crc32_partition
@@ -31,7 +31,7 @@ def test_first_misplaced_key_dates_the_growth(monkeypatch, first_count):
     processed = publish(2, 20)[:2]
     publish(2, 30)
     log = Log(first_offsets=(0, 0, 0), end_offsets=publish(3, 40))
-    rebuilds = {"table:t": Rebuild("", 1, tables=(rebuilt,), combines_partitions=first_count == 1)}
+    rebuilds = {"table:t": TableRebuild("", 1, inputs=(rebuilt,), combines_partitions=first_count == 1)}
     manifests = {StateId("t", number, 0): Manifest(end, {"partitions": 2}, {}) for number, end in enumerate(processed)}
     deployed = Deployed(DeploymentRecord(rebuilds=rebuilds), {"t": log}, manifests)
     monkeypatch.setattr(growth, "read_range", read_range)

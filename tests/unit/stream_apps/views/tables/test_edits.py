@@ -10,7 +10,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.base.formats.avro.schema import StaticSchemas
-from fluvial.base.transport.deployment import DeploymentRecord, Rebuild, decode_deployment, encode_deployment
+from fluvial.base.transport.deployment import DeploymentRecord, TableRebuild, decode_deployment, encode_deployment
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views.edits.declarations import find_cleared_columns, find_edit
@@ -45,7 +45,7 @@ class Deployment:
         self.values = []
         self.headers = {}
         self.log_start = 0
-        self.rebuild = Rebuild("", 0)
+        self.rebuild = TableRebuild("", 0)
         self._declare(sql)
         self.partition = TablePartition(open_table(self.step.table, workspace(), 0), 0)
 
@@ -77,8 +77,8 @@ class Deployment:
         self._declare(sql)
         rows, inputs = self._open_rows(TableRecipe(self.step, is_rebuilt=True, converts=True, rereads=source == "log"))
         self.partition = rows.fill(inputs.partitions[0], LogListener())
-        record = encode_deployment(DeploymentRecord(rebuilds={"t": replace(self.rebuild, edits=rows.edits)}))
-        self.rebuild = decode_deployment(record, 0).rebuilds["t"]
+        record = encode_deployment(DeploymentRecord(rebuilds={"table:t": replace(self.rebuild, edits=rows.edits)}))
+        self.rebuild = decode_deployment(record, 0).table_rebuild("t")
         assert inputs.find_lacks().describe() == []
         return rows.add_differences(rows.count_conversion(), [self.partition.table])
 
@@ -172,8 +172,8 @@ def test_new_column_does_not_get_the_values_of_a_dropped_one(key, sources, optio
     counts = deployment.edit(f"CREATE TABLE t (id INT {key}, note VARCHAR {option})", sources[1])
     assert not counts.changes_rows
     with_clearing, without = (replace(deployment.rebuild, edits=deployment.rebuild.edits[:end]) for end in (2, 1))
-    assert b'"format":5' in encode_deployment(DeploymentRecord(rebuilds={"t": with_clearing}))
-    assert b"cleared" not in encode_deployment(DeploymentRecord(rebuilds={"t": without}))
+    assert b'"format":5' in encode_deployment(DeploymentRecord(rebuilds={"table:t": with_clearing}))
+    assert b"cleared" not in encode_deployment(DeploymentRecord(rebuilds={"table:t": without}))
     deployment.publish([{"id": 4, "note": "new"}])
     deployment.store()
     assert [row["note"] for row in deployment.read()] == [cleared] * 3 + ["new"]

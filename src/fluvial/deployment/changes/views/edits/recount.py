@@ -1,6 +1,6 @@
 """Counts what the edit of one table does to its present rows, outside of a plan."""
 
-from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views.edits.counts import EditCounts
@@ -28,7 +28,7 @@ def recount_edit(
     step = TableStep(table)
     plan = catalog.plans()[table.task_topic]
     former = FormerTable(FormerCheckpoints(settings, deployment), plan, step, registry)
-    last_rebuild = deployment.rebuilds.get(step.name, Rebuild("", 0))
+    last_rebuild = deployment.table_rebuild(step.name)
     inputs = choose_inputs_class(table)(
         settings, registry, catalog.schema_of(table.topic), former, last_rebuild, TableRecipe(step)
     )

@@ -169,7 +169,7 @@ async def publish_converted_rows(
         return
     async with open_publisher(kafka) as publisher:
         for former_cells in stored.scan_view(view.name, edit.former.cql_types):
-            is_frozen = edit.find_frozen(edit.read_values(former_cells), deployment.rebuilds[view.name].frozen_rows)
+            is_frozen = edit.find_frozen(edit.read_values(former_cells), deployment.view_rebuild(view.name).frozen_rows)
             if is_frozen is None or not is_frozen.any():
                 continue
             cells = edit.convert_cells(former_cells.filter(is_frozen))

@@ -63,10 +63,10 @@ class WindowRecomputation:
         self._pipeline = job.pipeline
         self._reader = SliceReader(stage, job.index, surroundings)
         self._ranges = [replayed for replayed in surroundings.ranges if replayed.generation > job.generation]
-        self._rebuild = rebuild = stage.rebuilds.deployment.rebuilds.get(job.pipeline.name)
+        self._rebuild = rebuild = stage.rebuilds.deployment.pipeline_rebuild(job.pipeline.name)
         self._rebuilt_from = stage.rebuilds.first_offset(job.pipeline.name)
         # The index only knows the gaps of this topic: not a lost log, nor the copies that a rebuild could not make again.
-        if rebuild and (horizon := rebuild.lost_log if job.pipeline.rekey is None else rebuild.horizon):
+        if horizon := rebuild.lost_log if job.pipeline.rekey is None else rebuild.horizon:
             self._ranges.append(StartRange(-ENDLESS, horizon.complete_from, job.generation, is_kept=True))
         self._remaining = [blank_entries(0)]
         self._unrepairable = [blank_entries(0)]
@@ -129,7 +129,7 @@ class WindowRecomputation:
     def _choose_starts(self, unread: I64, firsts: I64) -> Requests[Table | None]:
         """Return a baseline for each entry, at or before its time in ``firsts``; None if the pipeline needs none."""
         job = self._job
-        horizon = self._rebuild.horizon if self._rebuild else None
+        horizon = self._rebuild.horizon
         if job.baselines is None:
             return None
         keys = job.entries["key"][unread]
@@ -173,7 +173,7 @@ class WindowRecomputation:
 
         The windows that a rebuild has replaced are complete from its first offset on, whatever was deleted before that.
         """
-        if self._rebuild is None or self._rebuild.deletes_from is None:
+        if self._rebuild.deletes_from is None:
             return 0
         is_replaced = self._pipeline.window.first_start(entries["first"]) >= self._rebuild.deletes_from
         return np.where(is_replaced, self._rebuilt_from, 0)

@@ -1,0 +1,67 @@
+"""Each kind of rebuild has its own type, but all have the stored form of release 0.5."""
+
+import json
+
+import pytest
+
+from fluvial.base.transport.deployment import (
+    PipelineRebuild,
+    TableRebuild,
+    ViewRebuild,
+    decode_deployment,
+    encode_deployment,
+)
+
+COMMON = {
+    "digest": "d",
+    "raised_by": 1,
+    "status": "log",
+    "topic": "",
+    "first_offsets": [],
+    "end_offsets": [],
+    "horizon": None,
+    "archive": "",
+    "deletes_from": None,
+    "keeps_below": 0,
+    "lost_log": None,
+    "earlier_digests": ["c"],
+    "rules": {},
+    "combines_partitions": False,
+    "is_held": True,
+    "right": None,
+}
+LEFT = {"topic": "a", "first_offsets": [1], "end_offsets": [5]}
+RIGHT = {"topic": "b", "first_offsets": [0], "end_offsets": [7]}
+HORIZON = {"skipped_before": 3, "complete_from": 4}
+EDIT = {"end_offsets": [2], "columns": {}, "checks": {"n > 0": ["n"]}}
+
+
+@pytest.mark.parametrize(
+    ("name", "attributes", "kind", "topics", "version"),
+    [
+        (
+            "p",
+            LEFT | {"right": RIGHT, "horizon": HORIZON, "deletes_from": 0, "rules": {"r": "e"}},
+            PipelineRebuild,
+            "ab",
+            1,
+        ),
+        ("p", {"keeps_below": 2, "lost_log": HORIZON, "combines_partitions": True}, PipelineRebuild, "", 1),
+        ("v", {"tables": [LEFT, RIGHT], "archive": "/archive"}, ViewRebuild, "ab", 1),
+        ("v", {"tables": [LEFT | {"seed": 9}], "frozen_rows": {"column": "t", "before_ms": 8}}, ViewRebuild, "a", 2),
+        ("v", {"status": "removed", "has_restored_rows": True, "snapshot": "present"}, ViewRebuild, "", 3),
+        ("table:t", {"tables": [LEFT], "keeps_below": 2, "combines_partitions": True}, TableRebuild, "a", 1),
+        ("table:t", {"edits": [EDIT], "undone_deletions": ["s"], "moved_seed": 9}, TableRebuild, "", 3),
+    ],
+)
+def test_rebuild_is_stored_as_it_was_read(name, attributes, kind, topics, version):
+    rebuilds = {name: COMMON | attributes}
+
+    deployment = decode_deployment(
+        json.dumps({"rebuilds": rebuilds, "recorded_generation": 0, "revision": 1}).encode(), 0
+    )
+
+    assert type(deployment.rebuilds[name]) is kind
+    assert [one.topic for one in deployment.rebuilds[name].inputs] == list(topics)
+    stored = json.loads(encode_deployment(deployment))
+    assert (stored["rebuilds"], stored["format"]) == (rebuilds, version)
