@@ -244,7 +244,7 @@ def test_views_equal_sql_over_expired_events_after_a_restore(loss, tasks, monkey
     print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")
 
     assert deployment._list_failures() == []
-    assert ["balances" in plan.continuations for plan in deployment.restore_plans] == [True, True]
+    assert ["balances" in plan.seeds.continuations for plan in deployment.restore_plans] == [True, True]
 
 
 TOTALS = {
@@ -265,4 +265,4 @@ def test_edited_views_get_their_frozen_totals_in_fewer_tasks(monkeypatch):
     print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")
 
     assert deployment._list_failures() == []
-    assert [plan.continuations for plan in deployment.restore_plans] == [{}]
+    assert [plan.seeds.continuations for plan in deployment.restore_plans] == [{}]

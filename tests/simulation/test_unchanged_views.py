@@ -134,7 +134,7 @@ class UnchangedShop(ExpiringShop):
             self.trace.note("\n".join(map(str, plan.changes)))
             if losses := [one for one in plan.changes if one.needs or (one.losses and one.name in SELECTS)]:
                 raise ViolationError(f"the plan has losses: {losses}")
-            self.continued_views.append(set(plan.continuations))
+            self.continued_views.append(set(plan.seeds.continuations))
             apply_plan(self.settings, self.catalog, plan, self._kill_amid_rows)
 
         await self.run_with_lease("apply", apply)

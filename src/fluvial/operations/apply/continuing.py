@@ -52,13 +52,13 @@ class ContinuedViews:
     """The views of a plan that continue. Blocking; methods raise `FluvialError`."""
 
     def __init__(self, settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress) -> None:
-        assert plan.replayed_views is not None
+        assert plan.seeds.replayed_views is not None
         self._settings = settings
         self._catalog = catalog
         self._plan = plan
         self._report = report
-        self._source = plan.replayed_views
-        self._views = [continuation.view for continuation in plan.continuations.values()]
+        self._source = plan.seeds.replayed_views
+        self._views = [continuation.view for continuation in plan.seeds.continuations.values()]
         self._plans = select_plans(catalog, self._views)
         self._settler = self._source.settler
         self._settler.keep_steps({step.name for one in self._plans.values() for step in one.steps})
@@ -83,7 +83,7 @@ class ContinuedViews:
         erasures = self._erasures
         log = read_logs(self._settings, [topic])[topic]
         self._source.schemas.registry = inputs.registry
-        readers = [one for one in self._plan.continuations.values() if table.name in one.view.tables]
+        readers = [one for one in self._plan.seeds.continuations.values() if table.name in one.view.tables]
         for target in partitions:
             number = target.table.partition
             self._targets[topic, number] = target

@@ -33,6 +33,7 @@ from fluvial.deployment.changes.views.dead_letters import WatchedRecords
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerPartition, FormerTable
 from fluvial.deployment.changes.views.routed_inputs import choose_inputs_class
 from fluvial.deployment.changes.views.routed_rows import RoutedRows, choose_rows_class
+from fluvial.deployment.changes.views.table_changes import TableSeeds
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.changes.views.table_rows import LogListener, continue_partition
 from fluvial.deployment.provision.topics import topic_specs
@@ -81,7 +82,7 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
         FluvialError: Kafka, the store or the archive fails.
     """
     recorded = read_deployment(settings)
-    if any(recipe.is_rebuilt for recipe in plan.recipes):
+    if any(table.recipe.is_rebuilt for table in plan.seeds.tables):
         settle_late_letters(settings, catalog)  # those of an interrupted command
     # No other run has used this number, so no worker has read a seed that is written here.
     number = max(
@@ -116,10 +117,10 @@ class _PlanSeeding:
 
     def choose_running_views(self) -> RunningViews | None:
         """Repeat the choice of the plan with the present checkpoints. Return None if no view is continued."""
-        if not self.plan.continued_topics:
+        if not self.plan.seeds.continued_topics:
             return None
-        running = RunningViews(FormerCheckpoints(self.settings, self.recorded), self.catalog, self.plan.histories)
-        running.choose(self._new_views, self.plan.continued_topics)
+        running = RunningViews(FormerCheckpoints(self.settings, self.recorded), self.catalog, self.plan.seeds.histories)
+        running.choose(self._new_views, self.plan.seeds.continued_topics)
         for change in self.plan.changes:
             for effect in running.effects[change.name]:
                 if effect not in change.effects:
@@ -133,8 +134,9 @@ class _PlanSeeding:
         rebuilds = dict(plan.deployment.rebuilds)
         scanned = ScannedRows(self.settings, catalog, self.recorded, plan, running, self.report)
         expired: dict[str, ExpiredEvents] = {}
-        continued = ContinuedViews(self.settings, catalog, plan, self.report) if plan.continuations else None
-        for recipe in plan.recipes:
+        continued = ContinuedViews(self.settings, catalog, plan, self.report) if plan.seeds.continuations else None
+        for seeds in plan.seeds.tables:
+            recipe = seeds.recipe
             step = recipe.step
             topic = step.table.task_topic
             generation = plan.deployment.generation(step.name)
@@ -150,12 +152,12 @@ class _PlanSeeding:
                 former.discard_rows()
             if recipe.log in ("truncated", "recreated") or recipe.has_lost_task_log:
                 former.prefer_newer_lists()
-            former.prefer_replayed(recipe.replayed)
+            former.prefer_replayed(seeds.replayed)
             last_rebuild = former.last_rebuild
             inputs = choose_inputs_class(step.table)(
                 self.settings, self.registry, catalog.schema_of(topic), former, last_rebuild, recipe
             )
-            seeding = TableSeeding(catalog, plan.deployment, inputs, running, scanned, self.report)
+            seeding = TableSeeding(catalog, plan.deployment, seeds, inputs, running, scanned, self.report)
             seeding.watched = letters.watched if letters else None
             for name, seeded in seeding.store(number).items():
                 tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].inputs)
@@ -178,7 +180,7 @@ class _PlanSeeding:
             for name, topics in self._store_continued(continued, number + 1).items():
                 rebuilds[name] = replace(rebuilds[name], inputs=tuple(topics))
         # Horizons may have moved since the plan was made.
-        for view in {view for recipe in plan.recipes for view in recipe.views}:
+        for view in {view for seeds in plan.seeds.tables for view in seeds.views}:
             remaining = scanned.describe_input(view, list(expired.values()))
             remaining.require_planned(next(change for change in plan.changes if change.name == view.name))
             rebuilds[view.name] = replace(cast(ViewRebuild, rebuilds[view.name]), frozen_rows=remaining.frozen_rows)
@@ -186,7 +188,7 @@ class _PlanSeeding:
 
     def _store_continued(self, continued: ContinuedViews, number: int) -> dict[str, list[RebuildInput]]:
         """Store the seeds of the views that continue a stored state, and return the inputs of each."""
-        inputs: dict[str, list[RebuildInput]] = {name: [] for name in self.plan.continuations}
+        inputs: dict[str, list[RebuildInput]] = {name: [] for name in self.plan.seeds.continuations}
         for topic_log, stages in continued.make_seeds(self.registry):
             shape = TopicShape(topic_log.topic_id, len(stages))
             offsets = _write_seeds(self.settings, number, shape, stages, continued.collect_rows(stages[0].plan.topic))
@@ -201,7 +203,7 @@ class _PlanSeeding:
     ) -> dict[str, RebuildInput]:
         """Like `TableSeeding.store`, for the shuffle topic. It only needs seeds if views begin with the rows of others."""
         topic = self.catalog.shuffle_topic
-        computed_views = (view for view in self._new_views if view.name not in self.plan.continuations)
+        computed_views = (view for view in self._new_views if view.name not in self.plan.seeds.continuations)
         views = {view.name: view for view in computed_views if topic in view.topics.values()}
         inputs = {name: scanned.describe_input(view, expired) for name, view in views.items()}
         continues_views = running is not None and topic in running.topics
@@ -240,12 +242,13 @@ class _PlanSeeding:
 
 
 class TableSeeding:
-    """Follows one `TableRecipe`. ``deployment`` has the new generations. Blocking."""
+    """Makes the seeds of one table. ``deployment`` has the new generations. Blocking."""
 
     def __init__(
         self,
         catalog: Catalog,
         deployment: DeploymentRecord,
+        seeds: TableSeeds,
         inputs: TableInputs,
         running: RunningViews | None,
         scanned: ScannedRows,
@@ -263,6 +266,7 @@ class TableSeeding:
         self.expired = ExpiredEvents(inputs)
         self.partitions: Sequence[TablePartition] = ()
         self.watched: WatchedRecords | None = None
+        self._seeds = seeds
         self._recipe = inputs.recipe
         self._former = inputs.former
         self._step = inputs.recipe.step
@@ -285,7 +289,7 @@ class TableSeeding:
             replace(deployment, rebuilds={name: one.as_removed() for name, one in deployment.rebuilds.items()}),
             skipped_by_views=self._rows.erased_offsets,
         )
-        self._frozen = FrozenSeeds(inputs, self.expired, self._read_again)
+        self._frozen = FrozenSeeds(inputs, seeds.views, self.expired, self._read_again)
 
     def store(self, number: int) -> dict[str, RebuildInput]:
         """Store the seeds under a number. Return the input of each rebuild that begins with them."""
@@ -302,15 +306,15 @@ class TableSeeding:
             self._require_planned([partition.table for partition in partitions])
         self.partitions = partitions
         self.expired.horizon_ms = max((one.table.history.horizon_ms for one in partitions), default=0)
-        for view in recipe.views:
+        for view in self._seeds.views:
             expired_input = self._view_inputs[view.name] = self._scanned.describe_input(view, [self.expired])
             self._scanned.read_tables(view, expired_input, self._step.table.name, self._partition_count)
-        forks = {view.name: self._inputs.choose_forks(view) for view in recipe.views}
+        forks = {view.name: self._inputs.choose_forks(view) for view in self._seeds.views}
         shape = TopicShape("" if self._gets_new_log else self._former.log.topic_id, self._partition_count)
         stages = (self._begin_views(partition, forks) for partition in partitions)
         offsets = _write_seeds(self._settings, number, shape, stages)
         self._report(ProgressUpdate.finished(self._step.name, "the workers can begin with its rows"))
-        names = [*forks, *([self._step.name] if recipe.is_recorded else [])]
+        names = [*forks, *([self._step.name] if self._seeds.is_recorded else [])]
         ends = self._former.log.end_offsets
         return {
             name: RebuildInput(self._topic, () if self._gets_new_log else tuple(offsets[name]), ends, number)
@@ -328,7 +332,7 @@ class TableSeeding:
             return ()
         edit = self._former.edit
         breaks_deletions = edit.changes_keys and any(one.history.deletions for one in self._former.partitions)
-        is_lasting = self._recipe.alters_rows or edit.changes_defaults or edit.new_names or breaks_deletions
+        is_lasting = self._seeds.alters_rows or edit.changes_defaults or edit.new_names or breaks_deletions
         return self._rows.edits if is_lasting or edit.reused_names else self._inputs.last_rebuild.edits
 
     # --- the rows
@@ -366,7 +370,7 @@ class TableSeeding:
     def _require_planned(self, tables: Sequence[StoredTable]) -> None:
         """Nobody was asked about an edit that altered no row when it was planned. Records may have arrived since."""
         recipe = self._recipe
-        if not recipe.converts or recipe.alters_rows or recipe.log != "same":
+        if not recipe.converts or self._seeds.alters_rows or recipe.log != "same":
             return
         counts = self._rows.count_conversion()
         if self._rows.may_displace_rows:
@@ -378,7 +382,7 @@ class TableSeeding:
     def _renumber(self, partitions: Sequence[TablePartition]) -> list[TablePartition]:
         """Return the partitions of the present or future log."""
         sources = [partition.table for partition in partitions]
-        if self._recipe.keeps_ids:
+        if self._seeds.keeps_ids:
             for table, former in zip(sources, partitions, strict=True):
                 table.history = table.history.on_new_log(table.number_at(former.next_offset))
             sources[0].history = sources[0].history.with_missing(self._inputs.skipped_records)
@@ -399,16 +403,16 @@ class TableSeeding:
         return targets
 
     def _drop_copied_events(self, tables: Sequence[StoredTable]) -> None:
-        if self._recipe.kept_until_ms is not None:
+        if self._seeds.kept_until_ms is not None:
             for table in tables:
-                rewriting.drop_events_after(table, self._recipe.kept_until_ms)
+                rewriting.drop_events_after(table, self._seeds.kept_until_ms)
 
     def _hand_over(self, rows: RoutedRows, partitions: Sequence[TablePartition]) -> list[TablePartition]:
         """Like `_renumber`, for the tasks of a routed table. Their events keep their ids unless they move."""
         tables = [partition.table for partition in partitions]
         origin_offsets = self._choose_origin_offsets(tables)
         self._drop_copied_events(tables)
-        if self._recipe.redistributes and self._recipe.keeps_ids:
+        if self._recipe.redistributes and self._seeds.keeps_ids:
             tables = self._move_with_ids(tables)
         elif self._recipe.redistributes:
             tables, choose = rows.redistribute(tables, self._partition_count)

@@ -10,7 +10,7 @@ from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.deployment.provision.rights import service_rights
 from fluvial.deployment.provision.topics import topic_specs
-from fluvial.operations.apply.planning.changes import Change, ChangePlan
+from fluvial.operations.apply.planning.changes import Alterations, Change, ChangePlan
 from fluvial.operations.apply.views.live_changes import can_reload
 from fluvial.operations.doctor.kafka import check_tasks
 from fluvial.services.ticker import live_topics
@@ -40,8 +40,8 @@ def test_only_the_shared_shuffle_topic_is_created_although_settings_name_that_of
 def test_services_restart_for_a_lost_shuffle_topic_but_not_when_its_last_view_leaves() -> None:
     catalog = Catalog([Declaration.from_sql(SQL)])
     topics = ("fluvial.all-views.shuffle",)
-    assert not can_reload(ChangePlan((Change("items", "rebuild", 1),), lost_topics=topics), catalog)
-    assert can_reload(ChangePlan((Change("other", "remove", 1),), lost_topics=topics), catalog)
+    assert not can_reload(ChangePlan((Change("items", "rebuild", 1),), alterations=Alterations(topics)), catalog)
+    assert can_reload(ChangePlan((Change("other", "remove", 1),), alterations=Alterations(topics)), catalog)
 
 
 @pytest.mark.parametrize("number", [1, 9, 20])

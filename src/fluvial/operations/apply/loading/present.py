@@ -41,24 +41,24 @@ def add_present_views(settings: Settings, catalog: Catalog, plan: ChangePlan, re
     """
     replayed = _PresentViews(settings, catalog, plan, report).load()
     # The seeds of a converted table read the whole log anyway, and begin with the declaration of its checkpoints.
-    recipes = (
-        recipe if recipe.converts else replace(recipe, replayed=replayed.tables[recipe.step.table.name])
-        for recipe in plan.recipes
+    tables = (
+        one if one.recipe.converts else replace(one, replayed=replayed.tables[one.recipe.step.table.name])
+        for one in plan.seeds.tables
     )
-    return replace(plan, replayed_views=replayed, recipes=tuple(recipes))
+    return replace(plan, seeds=replace(plan.seeds, replayed_views=replayed, tables=tuple(tables)))
 
 
 class _PresentViews:
     def __init__(self, settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress) -> None:
         self._settings = settings
         self._report = report
-        self._continuations = plan.continuations
-        self._views = [continuation.view for continuation in plan.continuations.values()]
+        self._continuations = plan.seeds.continuations
+        self._views = [continuation.view for continuation in plan.seeds.continuations.values()]
         self._plans = select_plans(catalog, self._views)
         self._deployment = read_deployment(settings)
         self._rows = ContinuedRows(settings, {})
         self._loader = StateLoader(settings, catalog, self._views, self._rows, _TITLE)
-        for continuation in plan.continuations.values():
+        for continuation in plan.seeds.continuations.values():
             self._loader.former_tables |= continuation.former_tables
 
     def load(self) -> StateLoader:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Literal
 
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.views.table_changes import TableRecipe
+from fluvial.deployment.changes.views.table_changes import TableSeeds
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.deployment.snapshots.model import RestoredTable
 from fluvial.operations.apply.executor import PlanAgain, Step
@@ -123,59 +123,88 @@ class Refill:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangePlan:
-    """All changes.
+class SeedPlan:
+    """What the new and rebuilt tables and views begin with.
 
     Attributes:
-        changes: each after those that it depends on.
-        deployment: the record with their rebuilds, in the current revision.
-        unchanged: the pipelines that continue.
-        notes: changes that only need a restart of the services.
-        lost_topics: those whose checkpoints do not fit their logs, or are no longer needed.
-        dropped_tables: of removed pipelines.
-        copies: what happens to the changed external topics.
-        recipes: how to make the seeds of stored tables and their views. Until then, ``deployment`` lacks their offsets.
-        incomplete_tables: what each stored table lacks afterwards, if anything.
-        dropped_topics: those of the views among ``dropped_tables``, and the task topics of dropped tables.
-        left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
-        tables_to_validate: those that get a NOT NULL without a rebuild; see `views.rebuild.edits.required_columns`.
+        tables: how to make their seeds, and those of the views over them.
         continued_topics: those of the running views with whose states new readers begin.
         histories: those of all views, by name. New readers begin with the frozen rows in their tables.
-        saved_views: those whose events expire, so that their rows belong in the storage.
-        steps: what `fluvial apply` does, in this order.
-        refills: for those of them whose tables have lost rows.
-        restored_rows: see `PlanOptions`.
         continuations: the views that continue a stored state instead of computing it, by name.
         snapshot_candidates: the views that should continue a snapshot, because a gap keeps some from their present state.
         replayed_views: the continued states. Unless they are of a snapshot, `fluvial apply` only reads them when it begins.
     """
 
-    changes: tuple[Change, ...] = ()
-    deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
-    unchanged: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
-    lost_topics: tuple[str, ...] = ()
-    dropped_tables: tuple[str, ...] = ()
-    copies: tuple[CopyChange, ...] = ()
-    recipes: tuple[TableRecipe, ...] = ()
-    incomplete_tables: Mapping[str, list[str]] = field(default_factory=dict)
-    dropped_topics: tuple[str, ...] = ()
-    left_out_tables: Mapping[str, int] = field(default_factory=dict)
-    tables_to_validate: tuple[str, ...] = ()
+    tables: tuple[TableSeeds, ...] = ()
     continued_topics: tuple[str, ...] = ()
-    saved_views: tuple[str, ...] = ()
-    refills: tuple[Refill, ...] = ()
-    restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
-    steps: "tuple[Step[Run], ...]" = ()
     histories: ViewHistories = field(default_factory=dict)
     continuations: "Mapping[str, Continuation]" = field(default_factory=dict)
     snapshot_candidates: frozenset[str] = frozenset()
     replayed_views: "StateLoader | None" = None
 
     @property
-    def undone_tables(self) -> list[str]:
-        """The names of the tables that return to a snapshot."""
-        return [one.step.table.name for one in self.recipes if one.restored and one.restored.rebuild]
+    def restored_tables(self) -> dict[str, RestoredTable]:
+        """The tables that get other rows than their stored ones, by name."""
+        return {one.recipe.step.table.name: one.recipe.restored for one in self.tables if one.recipe.restored}
+
+
+@dataclass(frozen=True, slots=True)
+class Alterations:
+    """What happens while the services pause, apart from the rebuilds.
+
+    Attributes:
+        lost_topics: those whose checkpoints do not fit their logs, or are no longer needed.
+        dropped_tables: of removed pipelines and views.
+        dropped_topics: those of these views, and the task topics of dropped stored tables.
+        copies: what happens to the changed external topics.
+        tables_to_validate: those that get a NOT NULL without a rebuild; see `edits.required_columns`.
+    """
+
+    lost_topics: tuple[str, ...] = ()
+    dropped_tables: tuple[str, ...] = ()
+    dropped_topics: tuple[str, ...] = ()
+    copies: tuple[CopyChange, ...] = ()
+    tables_to_validate: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class KeptRows:
+    """What happens to the rows that cannot be computed again.
+
+    Attributes:
+        saved_views: those whose events expire, so that their rows belong in the storage.
+        refills: for those of them whose tables have lost rows.
+        restored: see `PlanOptions.restored_rows`.
+    """
+
+    saved_views: tuple[str, ...] = ()
+    refills: tuple[Refill, ...] = ()
+    restored: Mapping[str, SavedView] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class ChangePlan:
+    """All changes. The user is shown the first five attributes, and the ``steps``, which follow from the others.
+
+    Attributes:
+        changes: each after those that it depends on.
+        unchanged: the pipelines and views that continue.
+        notes: changes that only need a restart of the services.
+        incomplete_tables: what each stored table lacks afterwards, if anything.
+        left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
+        deployment: the record with the rebuilds, in the current revision. It lacks their offsets until the seeds are made.
+    """
+
+    changes: tuple[Change, ...] = ()
+    unchanged: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    incomplete_tables: Mapping[str, list[str]] = field(default_factory=dict)
+    left_out_tables: Mapping[str, int] = field(default_factory=dict)
+    deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
+    seeds: SeedPlan = field(default_factory=SeedPlan)
+    alterations: Alterations = field(default_factory=Alterations)
+    rows: KeptRows = field(default_factory=KeptRows)
+    steps: "tuple[Step[Run], ...]" = ()
 
     @property
     def has_losses(self) -> bool:
@@ -200,7 +229,7 @@ class ChangePlan:
         for change in self.changes:
             if change.needs:
                 hint = f"it needs {change.needs[0]}"
-                if any(recipe.restored for recipe in self.recipes):
+                if self.seeds.restored_tables:
                     hint = "see NEEDS. To accept these losses, repeat this command with --incomplete"
                 raise ChangeError(f"cannot {change.action} {change.name}, so nothing was changed", hint=hint)
 

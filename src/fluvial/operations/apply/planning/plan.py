@@ -22,10 +22,10 @@ from fluvial.deployment.changes.views.removals import (
     list_undeclared_tables,
     refuse_to_discard_rows,
 )
-from fluvial.deployment.changes.views.table_changes import TableRecipe
+from fluvial.deployment.changes.views.table_changes import TableSeeds
 from fluvial.operations.apply.engine import ApplyFacet
 from fluvial.operations.apply.loading.snapshots import load_own_snapshot
-from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
+from fluvial.operations.apply.planning.changes import Alterations, ChangePlan, KeptRows, PlanOptions, SeedPlan
 from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_losses
 from fluvial.operations.apply.planning.prepared_steps import plan_prepared_steps
 from fluvial.operations.apply.planning.reasons import Findings
@@ -83,10 +83,12 @@ def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -
             )
 
         plan = make_plan(options)
-        if plan.snapshot_candidates and (views := load_own_snapshot(settings, catalog, plan.snapshot_candidates)):
+        if plan.seeds.snapshot_candidates and (
+            views := load_own_snapshot(settings, catalog, plan.seeds.snapshot_candidates)
+        ):
             with_snapshot = make_plan(replace(options, snapshot_views=views))
             # All views of a plan continue the same state.
-            if with_snapshot.continuations.keys() > plan.continuations.keys():
+            if with_snapshot.seeds.continuations.keys() > plan.seeds.continuations.keys():
                 plan = with_snapshot
         resolutions = RemovedAlerts(settings, catalog, plan.deployment, rows).plan()
     new_rows = [change for change in plan.changes if change.name in catalog.results]
@@ -109,8 +111,8 @@ def _plan_with_readers(make_plan: Callable[[Collection[str]], ChangePlan], reade
             for name in readers & changes.keys()
             if not (changes[name].losses or changes[name].needs or extended.deployment.view_rebuild(name).frozen_rows)
             # The view that it reads would have to continue too, instead of being computed again.
-            if name not in extended.continuations
-            or not plan.continuations.keys().isdisjoint(_name_parts(extended, name))
+            if name not in extended.seeds.continuations
+            or not plan.seeds.continuations.keys().isdisjoint(_name_parts(extended, name))
         }
         if harmless_readers == readers:
             other_actions = {(change.name, change.action) for change in extended.changes if change.name not in readers}
@@ -120,7 +122,7 @@ def _plan_with_readers(make_plan: Callable[[Collection[str]], ChangePlan], reade
 
 
 def _name_parts(plan: ChangePlan, continued_view: str) -> list[str]:
-    return [part.name for part in plan.continuations[continued_view].view.parts]
+    return [part.name for part in plan.seeds.continuations[continued_view].view.parts]
 
 
 class _ChangePlanner:
@@ -230,10 +232,29 @@ class _ChangePlanner:
         }
         unchanged_views = [view for view in self._catalog.newest.views if view.name not in changed]
         view_notes = list_fault_notes(unchanged_views, self._deployed)
-        recipes = [self._plan_recipe(table, continued_topics) for table in tables.values()]
+        seeds = SeedPlan(
+            tables=tuple(filter(None, (self._plan_seeds(table, continued_topics) for table in tables.values()))),
+            continued_topics=tuple(sorted(continued_topics)),
+            histories=self._histories,
+            continuations=continuations,
+            snapshot_candidates=frozenset(self._snapshot_candidates),
+            replayed_views=self._options.snapshot_views.loader if self._options.snapshot_views else None,
+        )
+        view_topics = [topic for name in dropped for topic in self._list_view_topics(name)]
+        alterations = Alterations(
+            lost_topics=(*findings.lost_topics, *sorted(abandoned_topics)),
+            dropped_tables=tuple(dropped),
+            dropped_topics=(*view_topics, *self._list_task_topics(discarded)),
+            copies=tuple(findings.copies),
+            tables_to_validate=tuple(name for name, table in tables.items() if table.needs_validation),
+        )
         return ChangePlan(
-            tuple(changes),
-            replace(
+            changes=tuple(changes),
+            unchanged=tuple(name for name in (*findings.pipeline_names, *self._views) if name not in changed),
+            notes=(*rule_notes(findings.plans, self._catalog.engine.alerts, self._deployed), *view_notes),
+            incomplete_tables={name: lacks for name, table in tables.items() if (lacks := table.describe_lacks())},
+            left_out_tables=left_out_tables,
+            deployment=replace(
                 self._deployment,
                 rebuilds=rebuilds,
                 recorded_generation=self._settings.worker.generation,
@@ -241,44 +262,32 @@ class _ChangePlanner:
                 required_columns={table: names for table, names in required_columns.items() if names},
                 skippable_offsets=findings.sink_gaps.skippable_offsets,
             ),
-            tuple(name for name in (*findings.pipeline_names, *self._views) if name not in changed),
-            (*rule_notes(findings.plans, self._catalog.engine.alerts, self._deployed), *view_notes),
-            (*findings.lost_topics, *sorted(abandoned_topics)),
-            tuple(dropped),
-            tuple(findings.copies),
-            tuple(filter(None, recipes)),
-            {name: lacks for name, table in tables.items() if (lacks := table.describe_lacks())},
-            (
-                *(topic for name in dropped for topic in self._list_view_topics(name)),
-                *self._list_task_topics(discarded),
-            ),
-            left_out_tables,
-            tuple(name for name, table in tables.items() if table.needs_validation),
-            tuple(sorted(continued_topics)),
-            saved_views=tuple(view.name for view in findings.saved_views.views),
-            refills=tuple(
-                replace(table.refill, writes_rows=False, is_exact=False) if name in continuations else table.refill
-                for name, table in findings.lost_tables.items()
-            ),
-            restored_rows={name: one for name, one in self._options.restored_rows.items() if name not in continuations},
-            histories=self._histories,
-            continuations=continuations,
-            snapshot_candidates=frozenset(self._snapshot_candidates),
-            replayed_views=self._options.snapshot_views.loader if self._options.snapshot_views else None,
+            seeds=seeds,
+            alterations=alterations,
+            rows=self._plan_kept_rows(continuations),
         )
+
+    def _plan_kept_rows(self, continued_views: Collection[str]) -> KeptRows:
+        """The views that continue a stored state publish all their rows anyway."""
+        refills = (
+            replace(table.refill, writes_rows=False, is_exact=False) if name in continued_views else table.refill
+            for name, table in self._findings.lost_tables.items()
+        )
+        restored = {name: one for name, one in self._options.restored_rows.items() if name not in continued_views}
+        return KeptRows(tuple(view.name for view in self._findings.saved_views.views), tuple(refills), restored)
 
     @cached_property
     def _histories(self) -> ViewHistories:
         return {name: planner.describe_history() for name, planner in self._views.items()}
 
-    def _plan_recipe(self, table: "TablePlanner", continued_topics: Collection[str]) -> TableRecipe | None:
+    def _plan_seeds(self, table: "TablePlanner", continued_topics: Collection[str]) -> TableSeeds | None:
         """The views that continue a snapshot need the table's seeds, but get their own."""
         views = self._findings.list_beginning_views(table)
         computed_views = tuple(view for view in views if self._views[view.name].continuation is None)
         if len(computed_views) == len(views):
-            return table.plan_recipe(views, continued_topics)
-        recipe = table.plan_recipe(views, [table.step.table.task_topic])
-        return recipe and replace(recipe, views=computed_views, keeps_ids=True)
+            return table.plan_seeds(views, continued_topics)
+        seeds = table.plan_seeds(views, [table.step.table.task_topic])
+        return seeds and replace(seeds, views=computed_views, keeps_ids=True)
 
     def _plan_sharing(self, tables: "dict[str, TablePlanner]") -> "RunningViews | None":
         """Return how each new view gets the views that it reads, if it can continue any."""

@@ -33,8 +33,8 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan, damag
         return ""
     if damaged_steps:
         return f"No snapshot can undo this: the present files of {', '.join(damaged_steps)} are lost."
-    continues_snapshot = bool(plan.continuations) and plan.replayed_views is not None
-    restores = continues_snapshot or any(recipe.restored for recipe in plan.recipes)
+    continues_snapshot = bool(plan.seeds.continuations) and plan.seeds.replayed_views is not None
+    restores = continues_snapshot or plan.seeds.restored_tables
     descriptions = [f"{change.action} {change.name}" for change in changes]
     named_changes = ", ".join(descriptions[:NAMED_CHANGES]) + (", …" if descriptions[NAMED_CHANGES:] else "")
     try:

@@ -47,7 +47,7 @@ class ResizePlanner:
                 effect = f"let the workers continue with the moved state, in {count_of(division.tasks, 'task')}"
             change = Change(SUBJECT, "resize", 0, ("a resize was interrupted, or is still running",), (effect,))
             steps = (SwitchTasks() if division else LiftSeals(), CleanUp(), TakeSnapshot(), PlanAgain())
-            return ChangePlan((change,), replace(deployment, seal=seal), steps=steps)
+            return ChangePlan((change,), deployment=replace(deployment, seal=seal), steps=steps)
         losses = {topic: loss for topic in self._topics if (loss := lost_checkpoints(topic, deployed))}
         has_only_grown = losses and not any(has_lost_records for _, has_lost_records in losses.values())
         if not has_only_grown or not self._can_move_after_growth():
@@ -56,7 +56,7 @@ class ResizePlanner:
         tasks = self._settings.worker.parallelism or choose_default_tasks(max(self._list_counts()), former_tasks)
         change = _describe_resize(tuple(reason for reason, _ in losses.values()), tasks)
         moving = (MoveState(tasks), SwitchTasks(), CatchUp(frozenset(losses)))
-        return ChangePlan((change,), deployment, steps=(*moving, CleanUp(), TakeSnapshot(), PlanAgain()))
+        return ChangePlan((change,), deployment=deployment, steps=(*moving, CleanUp(), TakeSnapshot(), PlanAgain()))
 
     def extend(self, plan: ChangePlan) -> ChangePlan:
         """Return a plan that ends with the resize that ``worker.parallelism`` asks for."""

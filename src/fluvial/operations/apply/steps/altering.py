@@ -21,6 +21,7 @@ from fluvial.deployment.provision.tables import change_schema
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.deployment.snapshots.schema_ids import list_settled_topics, read_recorded_schemas
 from fluvial.operations.apply.executor import Step
+from fluvial.operations.apply.planning.changes import Alterations
 from fluvial.operations.apply.steps.context import Run
 from fluvial.operations.apply.views.edits.view_columns import publish_converted_rows
 from fluvial.operations.apply.views.old_rows import publish_restored_rows
@@ -55,18 +56,16 @@ class DiscardFormerState(Step[Run]):
     """Deletes checkpoints, topics and saved rows. The ``rewritten_topics`` have copies that are all made again."""
 
     rewritten_topics: Sequence[str]
-    lost_topics: Sequence[str]
-    dropped_topics: Sequence[str]
-    dropped_tables: Sequence[str]
+    alterations: Alterations
 
     def run(self, run: Run) -> None:
         run.report(ProgressUpdate("tables", "altering tables, topics and schemas"))
         used_topics = [run.catalog.shuffle_topic] if run.deployment.live_former_views else []
-        lost_topics = [topic for topic in self.lost_topics if topic not in used_topics]
+        lost_topics = [topic for topic in self.alterations.lost_topics if topic not in used_topics]
         delete_checkpoints(run.settings, [*self.rewritten_topics, *lost_topics])
-        if self.dropped_topics and run.settings.storage.url:
-            drop_saved_rows(run.settings, self.dropped_tables)
-        delete_topics(run.admin, [*self.rewritten_topics, *self.dropped_topics])
+        if self.alterations.dropped_topics and run.settings.storage.url:
+            drop_saved_rows(run.settings, self.alterations.dropped_tables)
+        delete_topics(run.admin, [*self.rewritten_topics, *self.alterations.dropped_topics])
 
 
 @dataclass(frozen=True)

@@ -28,11 +28,13 @@ class _Sequence:
         self._settings = settings
         self._catalog = catalog
         self._plan = plan
+        self._alterations = plan.alterations
         self._options = options
         self._deployment = plan.deployment
         removed_names = [change.name for change in plan.changes if change.action == "remove"]
         self._removes_tables = any(name.startswith(TABLE_PREFIX) for name in removed_names)
-        self._new_copies = [(one.topic, one.new_copy) for one in plan.copies if one.new_copy is not None]
+        self._undone_tables = [name for name, table in plan.seeds.restored_tables.items() if table.rebuild]
+        self._new_copies = [(one.topic, one.new_copy) for one in self._alterations.copies if one.new_copy is not None]
 
     def start(self) -> Steps:
         """Yield the steps after which the services can do the rest of the work."""
@@ -40,24 +42,24 @@ class _Sequence:
         paused = self._select("paused")
         waiting = self._select("paused", "archive")
         yield from self._store_rows()
-        removes_anything = plan.dropped_tables or plan.lost_topics or self._removes_tables
-        if pauses := bool(paused.names or removes_anything or plan.tables_to_validate):
+        removes_anything = self._alterations.dropped_tables or self._alterations.lost_topics or self._removes_tables
+        if pauses := bool(paused.names or removes_anything or self._alterations.tables_to_validate):
             yield from self._alter(paused)
         else:
-            yield altering.CreateWhatIsMissing((), (), plan.undone_tables, ())
+            yield altering.CreateWhatIsMissing((), (), self._undone_tables, ())
         if self._catalog.tables or self._removes_tables:  # an interrupted command may have begun that
             yield starting.SettleDeadLetters()
         rebuilds = [self._deployment.rebuilds[name] for name in waiting.names]
         if archived_topics := sorted({one.topic for rebuild in rebuilds if rebuild.archive for one in rebuild.inputs}):
             yield starting.ReadArchives(archived_topics)
-        if plan.continuations:
+        if plan.seeds.continuations:
             yield starting.PublishContinuedRows()
         has_news = plan.notes or any(change.is_edit or change.action == "skip" for change in plan.changes)
         if pauses or waiting.names or has_news or self._deployment.is_altering:
             yield starting.InstructServices(waiting.names)
-        if inexact_refills := [refill for refill in plan.refills if not refill.is_exact]:
+        if inexact_refills := [refill for refill in plan.rows.refills if not refill.is_exact]:
             yield starting.ConfirmRefills(inexact_refills)
-        if self._settings.storage.url and (plan.recipes or plan.refills):
+        if self._settings.storage.url and (plan.seeds.tables or plan.rows.refills):
             yield starting.NoteLastErasure()
         if self._options.survey is not None:
             yield starting.ContinueBackups(self._options.survey)
@@ -70,17 +72,17 @@ class _Sequence:
         rebuilt = self._select("paused", "archive", "log")
         if rebuilt.names:
             yield from self._replace_rows(rebuilt)
-        if saved_views := [view for view in self._catalog.views if view.name in plan.saved_views]:
+        if saved_views := [view for view in self._catalog.views if view.name in plan.rows.saved_views]:
             yield finishing.SaveRows(saved_views, rebuilt.names)
         if rebuilt.names:
             yield finishing.RecordCompletion(rebuilt)
         views = self._catalog.select_views(self._settings.worker.pipelines)
-        if other_views := [view for view in views if view.name not in plan.saved_views]:
+        if other_views := [view for view in views if view.name not in plan.rows.saved_views]:
             yield finishing.CheckSavedRows(other_views)
         if plan.changes or plan.notes:
             yield finishing.ResolveRemovedAlerts({change.action for change in plan.changes}, bool(plan.notes))
         yield finishing.CleanUp()
-        if self._removes_tables or (plan.dropped_topics and self._settings.storage.url):
+        if self._removes_tables or (self._alterations.dropped_topics and self._settings.storage.url):
             yield finishing.DeleteUnusedFiles()
 
     def _select(self, *statuses: Status) -> Rebuilt:
@@ -88,13 +90,13 @@ class _Sequence:
 
     def _store_rows(self) -> Steps:
         plan = self._plan
-        if plan.refills:
-            yield starting.RefillTables(plan.refills)
-        if restored_tables := [recipe.step.table for recipe in plan.recipes if recipe.restored]:
+        if plan.rows.refills:
+            yield starting.RefillTables(plan.rows.refills)
+        if restored_tables := [self._catalog.tables[name] for name in plan.seeds.restored_tables]:
             yield starting.ResetRetentions({table.name: table.retention_ms for table in restored_tables})
-        if plan.recipes:
+        if plan.seeds.tables:
             yield starting.StoreSeeds()
-        if kept_copies := [change for change in plan.copies if change.new_copy is None]:
+        if kept_copies := [change for change in self._alterations.copies if change.new_copy is None]:
             from fluvial.operations.apply.steps.copies import KeepCopy  # loads all formats
 
             yield from map(KeepCopy, kept_copies)
@@ -111,17 +113,17 @@ class _Sequence:
         suspensions, deletions, fillings = self._list_copy_steps()
         yield starting.PauseServices()
         yield from suspensions
-        yield from map(altering.ValidateRows, plan.tables_to_validate)
-        yield altering.DiscardFormerState(rewritten_topics, plan.lost_topics, plan.dropped_topics, plan.dropped_tables)
+        yield from map(altering.ValidateRows, self._alterations.tables_to_validate)
+        yield altering.DiscardFormerState(rewritten_topics, self._alterations)
         yield from deletions
         # This precedes the alterations, because CQL files may alter the tables too.
         replaced_topics = [*rewritten_topics, *(result.result_topic for result in results)]
-        yield altering.CreateWhatIsMissing(replaced_topics, names, plan.undone_tables, plan.unchanged)
-        for view in (view for view in paused.views if view.name in plan.restored_rows):
-            yield altering.PublishFrozenRows(view, plan.restored_rows[view.name])
+        yield altering.CreateWhatIsMissing(replaced_topics, names, self._undone_tables, plan.unchanged)
+        for view in (view for view in paused.views if view.name in plan.rows.restored):
+            yield altering.PublishFrozenRows(view, plan.rows.restored[view.name])
         held_names = self._list_held(paused.views)
-        if (altered_names := [name for name in names if name not in held_names]) or plan.dropped_tables:
-            yield altering.AlterTables(altered_names, plan.dropped_tables)
+        if (altered_names := [name for name in names if name not in held_names]) or self._alterations.dropped_tables:
+            yield altering.AlterTables(altered_names, self._alterations.dropped_tables)
         yield from fillings
         yield altering.RecordAlterations([unit.name for unit in paused.units])
 
@@ -134,7 +136,7 @@ class _Sequence:
 
     def _replace_rows(self, rebuilt: Rebuilt) -> Steps:
         # Pipelines read their own rows, so they need their sink at the same time. After a loss, all tables need marks.
-        needs_all_tables = self._catalog.engine.pipelines or rebuilt.tables or self._plan.refills
+        needs_all_tables = self._catalog.engine.pipelines or rebuilt.tables or self._plan.rows.refills
         yield finishing.WaitForWorkers(rebuilt, [] if needs_all_tables else [view.name for view in rebuilt.views])
         if held_views := self._list_held(rebuilt.views):
             yield finishing.EndFormerViews()

@@ -70,7 +70,7 @@ class StoreSeeds(Step[Run]):
         specs = topic_specs(run.catalog, settings.kafka, settings.worker.group)
         create_missing_topics(run.admin, specs)  # they may be lost
         with lease_files(settings):
-            if run.plan.continuations and run.plan.replayed_views is None:
+            if run.plan.seeds.continuations and run.plan.seeds.replayed_views is None:
                 run.plan = add_present_views(settings, run.catalog, run.plan, run.report)
             run.deployment = store_seeds(settings, run.catalog, run.plan, run.report)
 
@@ -108,7 +108,7 @@ class PublishContinuedRows(Step[Run]):
     """Publishes the rows of the views that continue a stored state, in their new generation."""
 
     def run(self, run: Run) -> None:
-        views = [continuation.view for continuation in run.plan.continuations.values()]
+        views = [continuation.view for continuation in run.plan.seeds.continuations.values()]
         logs = read_logs(run.settings, [view.result_topic for view in views])
         new_names = [view.name for view in views if not any(logs[view.result_topic].end_offsets)]
         with run.open_rows("write") as rows:

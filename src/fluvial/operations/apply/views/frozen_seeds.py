@@ -31,15 +31,16 @@ ReadLog = Callable[[TablePartition, int, ObserveUpdate], object]
 
 
 class FrozenSeeds:
-    """The frozen states with which the views of a recipe begin. Blocking; all methods may raise a `ChangeError`."""
+    """The frozen states with which some views begin. Blocking; all methods may raise a `ChangeError`."""
 
-    def __init__(self, inputs: TableInputs, expired: ExpiredEvents, read_log: ReadLog) -> None:
+    def __init__(
+        self, inputs: TableInputs, views: Sequence[PlannedView], expired: ExpiredEvents, read_log: ReadLog
+    ) -> None:
         self._recipe = inputs.recipe
         self._workspace = inputs.former.workspace
         self._memory_mb = inputs.settings.worker.view_memory_mb
         self._expired = expired
         self._read_log = read_log
-        views = inputs.recipe.views
         stateful_nodes = {
             (stateful.part.name, stateful.digest): stateful
             for view in views

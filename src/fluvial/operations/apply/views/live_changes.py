@@ -14,8 +14,8 @@ def can_reload(plan: ChangePlan, catalog: Catalog) -> bool:
     # A loss of the shuffle topic rebuilds its views. Otherwise, its checkpoints only go because its last view has left.
     if not any(SHUFFLE in view.topics for view in catalog.views if view.name in changed_names):
         read_topics.discard(catalog.shuffle_topic)
-    has_lost_topics = not read_topics.isdisjoint(plan.lost_topics)
-    return changed_names <= sql_names and not (plan.copies or may_change_rules or has_lost_topics)
+    has_lost_topics = not read_topics.isdisjoint(plan.alterations.lost_topics)
+    return changed_names <= sql_names and not (plan.alterations.copies or may_change_rules or has_lost_topics)
 
 
 def list_live_former_views(plan: ChangePlan, catalog: Catalog) -> tuple[str, ...]:
@@ -25,5 +25,5 @@ def list_live_former_views(plan: ChangePlan, catalog: Catalog) -> tuple[str, ...
     return tuple(
         view.name
         for view in held_views
-        if view.original.shuffle_topic not in (*view.topics.values(), *plan.lost_topics)
+        if view.original.shuffle_topic not in (*view.topics.values(), *plan.alterations.lost_topics)
     )

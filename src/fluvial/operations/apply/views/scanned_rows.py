@@ -74,7 +74,7 @@ class ScannedRows:
     def describe_input(self, reader: PlannedView, tables: Sequence[ExpiredEvents]) -> ExpiredInput:
         """Return what a view gets instead of the expired events."""
         continued = self._running.continued[reader.name] if self._running else ()
-        return ExpiredInput(reader, tables, self._settings.clients.now_ms(), self._plan.histories, continued)
+        return ExpiredInput(reader, tables, self._settings.clients.now_ms(), self._plan.seeds.histories, continued)
 
     def list_views(self, reader: PlannedView, expired: ExpiredInput, place: str) -> list[PlannedView]:
         """Return the views in a place of which a reader takes any rows from their tables."""

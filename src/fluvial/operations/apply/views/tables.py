@@ -16,7 +16,7 @@ from fluvial.deployment.changes.views.edits.declarations import rename_columns, 
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerTable
 from fluvial.deployment.changes.views.routed_inputs import choose_inputs_class
 from fluvial.deployment.changes.views.routed_rows import choose_rows_class
-from fluvial.deployment.changes.views.table_changes import LogFate, TableRecipe
+from fluvial.deployment.changes.views.table_changes import LogFate, TableRecipe, TableSeeds
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.changes.views.table_rows import TableRows
 from fluvial.deployment.provision.table_subjects import list_endangered_columns
@@ -191,7 +191,7 @@ class TablePlanner:
         """Return whether workers just continue it, and some views begin with its rows rather than their own."""
         return not self._is_recorded() and not any(map(self._inputs.choose_forks, views))
 
-    def plan_recipe(self, views: Sequence[PlannedView], continued_topics: Collection[str]) -> TableRecipe | None:
+    def plan_seeds(self, views: Sequence[PlannedView], continued_topics: Collection[str]) -> TableSeeds | None:
         """Return how to make the seeds of the table and of some views; None if they all begin with the first record."""
         is_recorded = self._is_recorded()
         if not (views or is_recorded) or not (self._keeps_rows or self._is_routed):
@@ -201,13 +201,14 @@ class TablePlanner:
         has_first_state = has_first_state or (self._is_routed and (is_recorded or self._last.differs_from_log))
         if not (has_first_state or self.redistributes or has_edited_records or any(self._former.log.first_offsets)):
             return None
-        alters_rows = self._counts.changes_rows or self._has_lost_files
-        return replace(
-            self._inputs.recipe,
-            views=tuple(views),
+        cut = self._new_copy.cut if self._new_copy else None
+        return TableSeeds(
+            replace(self._inputs.recipe, keeps_rows=self._keeps_rows),
+            tuple(views),
             is_recorded=is_recorded,
-            alters_rows=alters_rows,
-            keeps_rows=self._keeps_rows,
+            alters_rows=self._counts.changes_rows or self._has_lost_files,
+            kept_until_ms=cut.deleted_until if cut and not self._last.keeps_below else None,
+            replayed=self._replayed,
         )
 
     def plan_input(self) -> RebuildInput:
@@ -418,18 +419,15 @@ class TablePlanner:
         needs_log = recipe.rereads or self._is_named or (converts and self._edit.may_admit_records)
         has_undone_rows = self._restored is not None and bool(self._restored.revived_ms) and not self._former.is_undone
         rereads = self._fate == "same" and (needs_log or has_undone_rows)
-        cut = self._new_copy.cut if self._new_copy else None
         recipe = replace(
             recipe,
             log=self._fate,
             rereads=rereads,
             converts=converts,
             redistributes=bool(self._moves) or (recipe.is_rebuilt and last.combines_partitions and not self._is_routed),
-            kept_until_ms=cut.deleted_until if cut and not last.keeps_below else None,
             accepts_losses=self._options.incomplete,
             forgets_gaps=self.forgets_gaps,
             restored=self._restored,
-            replayed=self._replayed,
         )
         inputs = self._open_inputs(recipe)
         if converts and self._fate == "same" and inputs.find_lacks().complete_after:

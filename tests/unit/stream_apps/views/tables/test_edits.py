@@ -299,7 +299,7 @@ def test_erasure_under_a_former_name_still_removes_rows():
     deployment.edit("CREATE TABLE t (id INT, customer TEXT) WITH (renamed_from = {'customer': 'buyer'})")
     mark = ErasureMark.of("buyer", ["a"])
     part = BatchSlice(np.zeros(0, np.int64), 0, 0, 0, 0, first_record=0, last_record=0, erasure=mark, refreshes={})
-    list(apply_slices(deployment.partition.table, mock.Mock(batch=mock.Mock(unpacked=None)), [part]))
+    list(apply_slices(deployment.partition.table, mock.MagicMock(batch=mock.Mock(unpacked=None)), [part]))
     assert deployment.read() == [{"id": 2, "customer": "b"}]
 
 
