@@ -182,6 +182,8 @@ def load_own_snapshot(settings: Settings, catalog: Catalog, names: Collection[st
     # An interrupted undo must end with the snapshot that the user has chosen.
     if begun_ids := {one.unpublished_state for one in rebuilds} - {"", PRESENT_STATE}:
         snapshots = [snapshot for snapshot in snapshots if snapshot.summary.id in begun_ids]
+    else:
+        snapshots = [snapshot for snapshot in snapshots if not survey.writes.revives_any(snapshot)]
     chosen = choose_snapshot(settings, catalog, survey, snapshots, {})
     if chosen is not None:
         chosen.loader.exclude(lambda view: () if view.name in names else ["it does not need a snapshot"])
