@@ -269,6 +269,23 @@ def test_alerts_follow_from_the_new_windows_and_not_from_old_rows(site: Site) ->
 
 
 @pytest.mark.trial
+def test_apply_lets_pipelines_go_on_after_a_gap(site: Site) -> None:
+    site.produce(range(20))
+    site.run()
+    site.produce(range(20, 47))
+    site.delete_before(site.end_offsets())
+    site.produce(range(47, 120))
+    site.close_windows(200)
+    assert "`fluvial plan`" in site.run("run", "--until-caught-up", code=1).err
+
+    assert "before it had processed them" in site.run("apply", "--yes").out
+    site.run()
+    assert site.plan() == {}
+    starts = {(row["window_start"] - START) // MINUTE for row in site.rows("fine")}
+    assert starts >= {0, 5, 10, *range(50, 120, 5)}
+
+
+@pytest.mark.trial
 def test_old_and_new_windows_meet_without_overlap_where_the_log_begins(site: Site) -> None:
     site.declare(minutes=15)
     site.produce(range(47))
