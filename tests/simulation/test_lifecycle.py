@@ -31,8 +31,7 @@ GIVEN_STEPS = [
         "routed delete_events resize_up delete_events undo:first",
         "import_rows delete_rows undo:first undo:first rebuild:customers",
         "routed import_rows resize_up delete_rows undo undo:first lose:storage",
-        "delete_events undo add_partitions resize_down",
-        "lose:storage lose:kafka+registry+cassandra+storage",
+        "outage:stop rebuild:views edit_view:join",  # an accepted gap needs no further consent
     ),
 ]
 

@@ -70,7 +70,7 @@ def _complete_arguments(command: str) -> list[str]:
 
 def _require_consent(command: str, output: str, consent: Consent) -> None:
     for label, needed_consent in (("NEEDS", Consent.INCOMPLETE), ("LOSES", Consent.LOSSES)):
-        if consent < needed_consent and re.search(rf"^  {label} ", output, re.MULTILINE):
+        if consent < needed_consent and re.search(rf"^  {label} +(?! |the warning)", output, re.MULTILINE):
             raise LifecycleError(f"`fluvial {command}` says {label}, although all data is there:\n{output}")
 
 

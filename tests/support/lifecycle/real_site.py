@@ -17,17 +17,18 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import NewPartitions
 
 from fluvial.base.transport.admin import KafkaAdmin, admin_client, count_partitions
+from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.operations.audit.views.reference import Row, list_rows
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
-from support.deployment import drop_keyspace, librdkafka_config
 from support.forked import start_process
 from support.horizons import set_horizon
 from support.lifecycle.running import ROUTED_TASKS, SequenceRun, declare_first
 from support.lifecycle.sites import TABLES, Kill, LifecycleError, Outcome
 from support.programs import FLUVIAL
+from support.servers import drop_keyspace
 from support.settings import configured
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until

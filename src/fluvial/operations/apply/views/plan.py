@@ -285,9 +285,13 @@ class ViewPlanner:
         if is_declared_complete:
             losses += [f"the warning that it lacks {loss.description}" for loss in frozen_losses]
             frozen_losses = []
-        needs = dict.fromkeys(_NEEDS[loss.kind] for loss in input_losses)
-        losses += [loss.description for loss in input_losses if loss.kind == "split"]
-        gaps = [loss.description for loss in input_losses if loss.kind != "split"]
+        # Asking for --incomplete again would make users accept other losses too, such as those of expired events.
+        accepted_gaps = [loss for loss in input_losses if loss.kind == "deleted" and loss in self._last.losses]
+        effects += [f"still lack {gap.description}" for gap in accepted_gaps]
+        new_losses = [loss for loss in input_losses if loss not in accepted_gaps]
+        needs = dict.fromkeys(_NEEDS[loss.kind] for loss in new_losses)
+        losses += [loss.description for loss in new_losses if loss.kind == "split"]
+        gaps = [loss.description for loss in new_losses if loss.kind != "split"]
         if self._is_new:
             effects += [f"lack {gap}" for gap in gaps]
         else:
