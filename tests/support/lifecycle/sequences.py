@@ -12,7 +12,15 @@ from support.lifecycle.steps import Step, StepSequence
 PAIRS_PER_SEQUENCE = 8
 KILLED_SHARE = 0.35
 OVERLAPPED_SHARE = 0.15
-BEGINNINGS = ((), ("routed", "identity"), ("routed",), ("identity", "faults"), ("identity",), ("routed", "faults"))
+BEGINNINGS = (
+    ("files",),
+    ("routed", "identity", "files"),
+    ("routed",),
+    ("identity", "files", "faults"),
+    ("routed", "files"),
+    ("identity",),
+    ("routed", "files", "faults"),
+)
 # After them, the backup and Kafka together have everything.
 STORAGE_LOSSES = tuple(lost for lost in LOSSES if "storage" in lost and "kafka" not in lost)
 MISTAKES = (
@@ -29,7 +37,7 @@ WITH_FEW_FAILPOINTS = ("backup", "erase", "delete_events", "delete_rows", "impor
 
 
 def generate_sequences(seed: int) -> list[StepSequence]:
-    """Return the pieces of a tour, and then for each operation a restore and an undo that return to before it.
+    """Return the pieces of a tour, and then for each operation an undo and a restore that return to before it.
 
     The first two pieces have all operations.
     """
@@ -37,11 +45,20 @@ def generate_sequences(seed: int) -> list[StepSequence]:
     drawer = _StepDrawer(rng)
     tour = _draw_tour(list(OPERATIONS), rng)
     starts = range(0, len(tour) - 1, PAIRS_PER_SEQUENCE)
-    step_lists = [[drawer.draw(name) for name in tour[start : start + PAIRS_PER_SEQUENCE + 1]] for start in starts]
-    for name, mistake, lost in zip(OPERATIONS, cycle(MISTAKES), cycle(STORAGE_LOSSES)):
-        step_lists.append([drawer.draw(name), drawer.disturb(Step("lose", lost))])
-        step_lists.append([mistake, drawer.draw(name), drawer.disturb(Step("undo", "first"))])
-    return [StepSequence(traits, tuple(steps)) for steps, traits in zip(step_lists, cycle(BEGINNINGS))]
+    pieces = [[drawer.draw(name) for name in tour[start : start + PAIRS_PER_SEQUENCE + 1]] for start in starts]
+    undos = [
+        [mistake, drawer.draw(name), drawer.disturb(Step("undo", "first"))]
+        for name, mistake in zip(OPERATIONS, cycle(MISTAKES))
+    ]
+    restores = [
+        [drawer.draw(name), drawer.disturb(Step("lose", lost))] for name, lost in zip(OPERATIONS, cycle(STORAGE_LOSSES))
+    ]
+    # Without files, a restore would not need the backup.
+    with_files = [traits for traits in BEGINNINGS if "files" in traits]
+    return [
+        StepSequence(traits, tuple(steps))
+        for steps, traits in (*zip(pieces + undos, cycle(BEGINNINGS)), *zip(restores, cycle(with_files)))
+    ]
 
 
 def _draw_tour(names: Sequence[str], rng: random.Random) -> list[str]:

@@ -119,6 +119,7 @@ class SimulatedSite(CommandLineDeployment):
     async def operate(self) -> None:
         if "files" in self._sequence_run.sequence.traits:
             self._patch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
+            self._patch.setattr("fluvial.stream_apps.checkpoints.segments.MOVED_BYTES", 1)
         await self.run_with_lease("init", self._finish_init)
         try:
             await blocking.run_blocking(partial(self._sequence_run.take_steps, self))
