@@ -3,21 +3,25 @@
 ``pytest tests/simulation/test_lifecycle.py -k given --steps "backup resize_down lose:storage"`` runs any sequence.
 """
 
+from dataclasses import replace
 from itertools import pairwise, product
 
 import pytest
 
 from support.lifecycle.operations import OPERATIONS, VARIANTS
+from support.lifecycle.planted_bugs import PLANTED_BUGS
 from support.lifecycle.running import SequenceRun
 from support.lifecycle.sequences import STORAGE_LOSSES, generate_sequences, shrink
 from support.lifecycle.simulated_site import simulate
 from support.lifecycle.steps import parse_sequence
-from support.seeds import mark_as_trials
+from support.seeds import choose_for_ci, mark_as_trials
 
 pytestmark = pytest.mark.extended
 
 FIXED_SEEDS = (1,)
 SEED_COST = 1_000
+# The first two have all operations. The others are an undo after a resize, and a restore after an erasure.
+CI_SEQUENCES = (0, 1, 37, 58)
 # In the notation of `support.lifecycle.steps`. Each begins after an expiry and a backup.
 GIVEN_STEPS = [
     "routed redrive:early",
@@ -31,7 +35,7 @@ GIVEN_STEPS = [
         "routed delete_events resize_up delete_events undo:first",
         "import_rows delete_rows undo:first undo:first rebuild:customers",
         "routed import_rows resize_up delete_rows undo undo:first lose:storage",
-        "outage:stop rebuild:views edit_view:join",  # an accepted gap needs no further consent
+        "routed outage:stop rebuild:views redrive",  # an accepted gap needs no further consent
     ),
 ]
 
@@ -41,6 +45,42 @@ def test_given_steps_keep_the_views_equal_to_sql(steps, seed):
 
     print(*log, sep="\n")
     assert failure is None, failure
+
+
+@pytest.mark.parametrize("number", choose_for_ci(range(len(generate_sequences(0))), *CI_SEQUENCES))
+def test_generated_sequence_keeps_the_views_equal_to_sql(number, seed):
+    run = SequenceRun(generate_sequences(seed)[number], seed)
+
+    failure, _ = simulate(run)
+
+    assert failure is None, explain_failure(run)
+
+
+@pytest.mark.trial
+@pytest.mark.parametrize("bug", PLANTED_BUGS)
+def test_planted_bug_is_detected(bug, monkeypatch):
+    plant, sequence, symptom = PLANTED_BUGS[bug]
+    plant(monkeypatch)
+
+    failure, _ = simulate(SequenceRun(parse_sequence(sequence), FIXED_SEEDS[0]))
+
+    assert symptom in failure
+
+
+def explain_failure(run):
+    """Print the log of the shortest sequence that still fails, and return the command that repeats it."""
+    results = {}
+
+    def fails(sequence):
+        attempt = SequenceRun(sequence, run.seed)
+        results[sequence] = failure, _ = simulate(attempt)
+        return failure is not None and attempt.begun_steps == len(sequence.steps)
+
+    shortest = shrink(replace(run.sequence, steps=run.sequence.steps[: run.begun_steps]), fails)
+    failure, log = results.get(shortest) or simulate(run)
+    print(*log, sep="\n")
+    command = f"pytest tests/simulation/test_lifecycle.py -k given --steps '{shortest}' --seed {run.seed}"
+    return f"{run.sequence}\nfails, and so does\n{command}\n{failure}"
 
 
 def test_generated_sequences_have_all_pairs_and_variants(seed):

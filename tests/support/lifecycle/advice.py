@@ -7,7 +7,7 @@ from enum import IntEnum
 
 from support.lifecycle.sites import Kill, LifecycleError, Site
 
-MAX_ATTEMPTS = 4
+MAX_ATTEMPTS = 5
 _COMMANDS_THAT_ASK = ("apply", "storage restore", "erase", "sql", "dead-letters redrive")
 # They would only show a passing fault of a server, so the operator tries again instead.
 _DIAGNOSES = ("status", "doctor", "init --rights show")
@@ -29,7 +29,7 @@ class Consent(IntEnum):
 
 
 class Operator:
-    """Runs the commands of one step. The first attempt of the first one may be killed."""
+    """Runs the commands of one step. The first one that is not refused may be killed."""
 
     def __init__(self, site: Site, send_traffic: Callable[[], None], kill: Kill | None = None) -> None:
         self._site = site
@@ -48,8 +48,9 @@ class Operator:
         waiting = [command]
         for _ in range(MAX_ATTEMPTS):
             command = waiting.pop(0)
-            kill, self._kill = self._kill, None
-            outcome = self._site.run_fluvial(_complete_arguments(command), kill, self._send_traffic)
+            outcome = self._site.run_fluvial(_complete_arguments(command), self._kill, self._send_traffic)
+            if not outcome.exit_code:
+                self._kill = None
             self.output += outcome.output
             _require_consent(command, outcome.output, consent)
             if outcome.exit_code is None:

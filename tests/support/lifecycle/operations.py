@@ -233,7 +233,7 @@ def outage(life: Lifecycle, operator: Operator, variant: str) -> None:
 
 def _repair_gap(life: Lifecycle, advice: str) -> None:
     table = re.search(r"Table (\w+) lacks", advice)[1]
-    command = re.search(r"published again, `fluvial ([^`]+)`", advice)[1].replace("TABLE", table)
+    command = re.search(r"published again, `fluvial ([^`]+)`", advice)[1].replace("NAME", table)
     _run_undoable(life, Operator(life.site, life.producer.send_traffic), command, Consent.LOSSES, life.model.copy())
     planner = Operator(life.site, life.producer.send_traffic)
     planner.run("plan")

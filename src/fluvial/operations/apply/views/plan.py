@@ -285,8 +285,7 @@ class ViewPlanner:
         if is_declared_complete:
             losses += [f"the warning that it lacks {loss.description}" for loss in frozen_losses]
             frozen_losses = []
-        # Asking for --incomplete again would make users accept other losses too, such as those of expired events.
-        accepted_gaps = [loss for loss in input_losses if loss.kind == "deleted" and loss in self._last.losses]
+        accepted_gaps = self._list_accepted_gaps(self._last, tables)
         effects += [f"still lack {gap.description}" for gap in accepted_gaps]
         new_losses = [loss for loss in input_losses if loss not in accepted_gaps]
         needs = dict.fromkeys(_NEEDS[loss.kind] for loss in new_losses)
@@ -370,7 +369,8 @@ class ViewPlanner:
 
         known_losses = [loss for loss in continuation.rebuild.losses if loss.kind != "former" and is_lasting(loss)]
         losses = filter(is_lasting, dict.fromkeys([*gaps, *self._find_earlier_losses()]))
-        new_losses = [loss for loss in losses if loss not in known_losses]
+        accepted_gaps = self._list_accepted_gaps(continuation.rebuild, tables)
+        new_losses = [loss for loss in losses if loss not in (*known_losses, *accepted_gaps)]
         change = Change(
             self.view.name,
             "rebuild",
@@ -463,6 +463,11 @@ class ViewPlanner:
             yield from table.find_losses(self.view)
         copier_gaps = read_copier_gaps(self._sources.settings.kafka, [self.view])
         yield from (gap for gap in copier_gaps if gap.topic not in damage.repaired_copies)
+
+    def _list_accepted_gaps(self, rebuild: Rebuild, tables: "Sequence[TablePlanner]") -> list[AcceptedLoss]:
+        """Return the gaps that it lacks already. Another --incomplete would accept other losses too."""
+        topics = {loss.topic for loss in rebuild.losses if loss.kind == "deleted"}
+        return [gap for table in tables for gap in table.list_former_gaps(self.view) if gap.topic in topics]
 
     def _find_earlier_losses(self) -> Iterator[AcceptedLoss]:
         """Yield the losses of its tables that only the record of rebuilds still shows."""

@@ -187,6 +187,12 @@ class TablePlanner:
                 "lost", self._topic, f"records of {self._topic} that Kafka has deleted, with times until {until}"
             )
 
+    def list_former_gaps(self, view: PlannedView) -> list[AcceptedLoss]:
+        """Return the whole records among `find_losses`, unless this change adds to them."""
+        if not self._keeps_rows or self._inputs.skipped_records:
+            return []
+        return [AcceptedLoss("deleted", self._topic, lack) for lack in self._inputs.find_lacks(view).describe(())]
+
     def is_intact_for(self, views: Sequence[PlannedView]) -> bool:
         """Return whether workers just continue it, and some views begin with its rows rather than their own."""
         return not self._is_recorded() and not any(map(self._inputs.choose_forks, views))
