@@ -57,6 +57,7 @@ class Operator:
                 waiting.insert(0, command)
             elif outcome.exit_code:
                 waiting[:0] = _read_remedy(command, outcome.output, consent)
+                self._site.wait_for_servers()
             else:
                 waiting[:0] = _NEXT_COMMAND.findall(outcome.output)
             if not waiting:

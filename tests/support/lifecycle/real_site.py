@@ -118,6 +118,9 @@ class RealSite:
         if differences := list(find_differences()):
             raise LifecycleError("; ".join(differences))
 
+    def wait_for_servers(self) -> None:
+        """Do nothing: they have no faults."""
+
     def wait_until_stored(self) -> None:
         """Do nothing: each step ends with a run that stores all records."""
 

@@ -249,6 +249,10 @@ class SimulatedSite(CommandLineDeployment):
         blocking.wait_for(self._wait_until_none(find_differences))
         self._has_lost_system = False
 
+    def wait_for_servers(self) -> None:
+        replicas = self.cassandra.replicas
+        blocking.wait_for(self._wait_until_none(lambda: ["a node is down" for one in replicas if not one.up]))
+
     def wait_until_stored(self) -> None:
         blocking.wait_for(self._wait_until_none(self.list_unrouted))
         tables = self.deployment.catalog.tables.values()

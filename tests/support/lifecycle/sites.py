@@ -58,6 +58,9 @@ class Site(Protocol):
     def wait_for_views(self, find_differences: Callable[[], Iterable[str]]) -> None:
         """Raise `LifecycleError` unless the services work until there are no differences."""
 
+    def wait_for_servers(self) -> None:
+        """Return when no server is down."""
+
     def wait_until_stored(self) -> None:
         """Return when checkpoints and the storage have all records."""
 
