@@ -2,21 +2,30 @@
 
 import random
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
+from fluvial.base.diagnostics import failpoints
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.dead_letters.counting import OpenLetterCounter
+from fluvial.testing.loop import ProcessKilled, current_process
 from support.lifecycle.advice import Operator
 from support.lifecycle.comparison import require_equal_views
 from support.lifecycle.model import Model, Status
 from support.lifecycle.producer import BUSY_CUSTOMER, MAX_CENTS, Producer
 from support.lifecycle.running import SequenceRun, declare_first
 from support.lifecycle.simulated_site import simulate
-from support.lifecycle.sites import SQL_FILE, Kill
+from support.lifecycle.sites import SQL_FILE
 from support.lifecycle.steps import parse_sequence
 
 pytestmark = pytest.mark.extended
+
+
+def kill_after_seed(failpoint):
+    if failpoint == "apply.after-seed":
+        current_process().kill()
+        raise ProcessKilled(failpoint)
 
 
 class InterruptedEdit(SequenceRun):
@@ -37,7 +46,9 @@ class InterruptedEdit(SequenceRun):
 
         def interrupt_edit():
             (site.folder / SQL_FILE).write_text(relaxed.write_sql())
-            assert site.run_fluvial(["apply", "--yes"], Kill(1, 0), producer.send_traffic).exit_code is None
+            with mock.patch.object(failpoints, "hit", kill_after_seed):
+                assert site.run_fluvial(["apply", "--yes"], None, producer.send_traffic).exit_code is None
+            assert count_open_letters() == 0
 
         producer.send_small_orders([BUSY_CUSTOMER])
         refuse_order()
