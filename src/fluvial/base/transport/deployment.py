@@ -338,6 +338,10 @@ class DeploymentRecord:
         """Return itself with some rebuilds added or replaced."""
         return replace(self, rebuilds={**self.rebuilds, **rebuilds})
 
+    def without_offsets(self) -> "DeploymentRecord":
+        """Return itself with only the generations of its rebuilds, for stages that do not begin at the recorded offsets."""
+        return replace(self, rebuilds={name: one.as_removed() for name, one in self.rebuilds.items()})
+
     def generation(self, pipeline: str) -> int:
         """Return the generation of a pipeline's rows, late events and alerts, and of the copies that it reads."""
         return self.worker_generation + self.raised_by(pipeline)

@@ -117,15 +117,13 @@ class ContinuedViews:
             self._source.rows.letters.clear()
         follow_tables(self._settler, {place: target.table for place, target in self._targets.items()})
         self._erasures.drop_frozen_rows()
-        deployment = self._plan.deployment
         logs = read_logs(self._settings, list(self._plans))
         factory = StageFactory(
             self._settings.worker,
             self._plans,
             {topic: Decoder(self._catalog.schema_of(topic), registry) for topic in self._plans},
             {topic: len(log.end_offsets) for topic, log in logs.items()},
-            # The recorded offsets are not known yet.
-            replace(deployment, rebuilds={name: one.as_removed() for name, one in deployment.rebuilds.items()}),
+            self._plan.deployment.without_offsets(),
         )
         for topic, log in logs.items():
             settled = [stage for stage in self._settler.stages.values() if stage.plan.topic == topic]

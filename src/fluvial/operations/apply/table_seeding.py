@@ -285,8 +285,7 @@ class TableSeeding:
             {},
             {topic: Decoder(catalog.schema_of(topic), inputs.registry)},
             {topic: self._partition_count},
-            # The recorded offsets are not known yet.
-            replace(deployment, rebuilds={name: one.as_removed() for name, one in deployment.rebuilds.items()}),
+            deployment.without_offsets(),
             skipped_by_views=self._rows.erased_offsets,
         )
         self._frozen = FrozenSeeds(inputs, seeds.views, self.expired, self._read_again)

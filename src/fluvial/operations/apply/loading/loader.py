@@ -145,9 +145,7 @@ class StateLoader:
         division = replace(division, version_base=version_base)
         self._catalog = self._catalog.with_division(division)
         self.views = {view.name: view for view in self._catalog.views if view.name in self.views}
-        # The recorded offsets are those of the former topics.
-        rebuilds = {name: one.as_removed() for name, one in self._deployment.rebuilds.items()}
-        self._deployment = replace(self._deployment, rebuilds=rebuilds, division=division)
+        self._deployment = replace(self._deployment.without_offsets(), division=division)
         mover = StateMover(self._open_factory(partition_counts))
         self._begin_settling(mover.move(settler.stages, dict.fromkeys(self.tables, ())))
         self.is_divided = True

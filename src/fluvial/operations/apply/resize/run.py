@@ -180,5 +180,5 @@ def _build_new_factory(
         plans,
         {topic: Decoder(divided.schema_of(topic), registry) for topic in plans},
         dict.fromkeys(plans, divided.division.tasks),
-        replace(deployment, rebuilds={**deployment.rebuilds, **raised}, division=divided.division),
+        replace(deployment.with_rebuilds(raised), division=divided.division),
     )
