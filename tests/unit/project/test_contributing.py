@@ -47,7 +47,8 @@ def test_named_paths_exist():
 
 
 def test_classes_and_methods_of_the_design_page_exist():
-    sources = [path.read_text(encoding="utf-8") for path in (ROOT / "stream_apps").rglob("*.py")]
+    folders = [ROOT / "stream_apps", ROOT / "src/fluvial/operations/apply"]
+    sources = [path.read_text(encoding="utf-8") for folder in folders for path in folder.rglob("*.py")]
     names = re.findall(r"`([A-Z][a-z]\w+)(?:\.(\w+))?`", DESIGN)
     assert ("ViewGraph", "process") in names
     for class_name, method in names:
