@@ -25,7 +25,9 @@ CI_SEQUENCES = (0, 1, 37, 58)
 # In the notation of `support.lifecycle.steps`. Each begins after an expiry and a backup.
 GIVEN_STEPS = [
     "routed redrive:early",
+    "routed files resize_down edit_view:totals lose:storage",  # only the list has the totals of the edited view
     *mark_as_trials(
+        "routed files resize_up edit_view:totals lose:storage",
         "edit_table:check undo redrive",
         "redrive!1 undo undo redrive",
         "routed edit_table:check undo redrive:early rebuild:orders",

@@ -20,12 +20,12 @@ from fluvial.deployment.changes.views.edits.declarations import (
     find_edit,
     rename_words,
 )
+from fluvial.deployment.changes.views.replayed_tables import Removals, ReplayedPartition
 from fluvial.deployment.provision.table_subjects import read_table_schemas
 from fluvial.deployment.snapshots.model import RestoredTable
 from fluvial.errors import LostFileError, StorageUnavailableError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.components import select_component
-from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_AT
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.checkpoints.reading import (
@@ -35,9 +35,7 @@ from fluvial.stream_apps.checkpoints.reading import (
     read_snapshots,
     read_topic,
 )
-from fluvial.stream_apps.checkpoints.snapshots import with_prefix
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.plans import TopicPlan
@@ -48,7 +46,6 @@ from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds, list_needed_seeds
-from fluvial.stream_apps.worker.shared_state import SOURCE, SOURCE_HISTORY
 
 Snapshot = Mapping[str, Any]
 
@@ -69,6 +66,13 @@ class FormerPartition:
     def history(self) -> TableHistory:
         """Which records and columns it has."""
         return TableHistory.from_json(self.component["history"])
+
+
+@dataclass(frozen=True, slots=True)
+class OvertakenPartition(FormerPartition):
+    """A stored partition, and the ``removals`` that bring its frozen states to the end of a replay."""
+
+    removals: Removals
 
 
 class FormerCheckpoints:
@@ -138,6 +142,7 @@ class FormerTable:
         origin_log: the table's own topic. Unless it is routed, that is its ``log``.
         restored: the rows that take the place of the present ones.
         is_undone: whether these return it to a snapshot.
+        overtaken: the stored states that `prefer_replayed` has replaced, by partition.
     """
 
     def __init__(
@@ -156,8 +161,7 @@ class FormerTable:
         self._plan = plan
         self._registry = registry
         self.restored = restored
-        # The stored states that `prefer_replayed` has replaced, by partition.
-        self._overtaken: dict[int, Mapping[str, Any]] = {}
+        self.overtaken: dict[int, OvertakenPartition] = {}
         self.is_undone = restored is not None and restored.rebuild is not None
         self.snapshots = {} if restored else checkpoints.load_component(plan.topic, step.name)
         # After the checkpoints, so that none of them covers more than the log has.
@@ -181,7 +185,7 @@ class FormerTable:
                 if listed is not None and listed.progress > (component["generation"], component["next_offset"]):
                     self.snapshots[number] = listed.as_checkpoint()
 
-    def prefer_replayed(self, partitions: Sequence[ListedTable]) -> None:
+    def prefer_replayed(self, partitions: Sequence[ReplayedPartition]) -> None:
         """Replace the states that the in-flight records of a snapshot continue.
 
         Call it before anything but `prefer_newer_lists`.
@@ -189,12 +193,15 @@ class FormerTable:
         components = dict(zip(self.snapshots, self.own_components, strict=True))
         logs = {(self.snapshots[number].get("topic_id"), one["generation"]) for number, one in components.items()}
         for replayed in partitions:
-            generation, next_offset = replayed.progress
-            stored_offset = components.get(replayed.partition, {}).get("next_offset", -1)
-            if logs == {(replayed.topic_id, generation)} and stored_offset < next_offset:
-                self.snapshots[replayed.partition] = replayed.as_checkpoint()
-                if replayed.partition in components:
-                    self._overtaken[replayed.partition] = components[replayed.partition]
+            table = replayed.table
+            generation, next_offset = table.progress
+            stored_offset = components.get(table.partition, {}).get("next_offset", -1)
+            if logs == {(table.topic_id, generation)} and stored_offset < next_offset:
+                self.snapshots[table.partition] = table.as_checkpoint()
+                if stored_offset >= replayed.first_offset:
+                    removals = [(update, offset) for update, offset in replayed.removals if offset >= stored_offset]
+                    stored = components[table.partition]
+                    self.overtaken[table.partition] = OvertakenPartition(table.partition, stored, removals)
 
     @property
     def last_rebuild(self) -> TableRebuild:
@@ -345,21 +352,12 @@ class FormerTable:
                 raised_by = component.get("generation", 0) - stored.place.generation
                 if (number, name) not in seen and raised_by >= self._checkpoints.deployment.raised_by(name):
                     seen.add((number, name))
-                    yield number, name, self._add_fork(number, component)
+                    yield number, name, component
 
     def load_components(self, name: str) -> dict[int, Mapping[str, Any]]:
         """Return the states of one step with their arrays, by partition."""
         snapshots = self._checkpoints.load_component(self._plan.topic, name)
-        return {number: self._add_fork(number, snapshot["components"][name]) for number, snapshot in snapshots.items()}
-
-    def _add_fork(self, number: int, component: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Give a view the table that it has shared, if a replay has overtaken both. Its frozen states catch up from there."""
-        table = self._overtaken.get(number)
-        has_shared_table = FROZEN_AT in component and SOURCE_HISTORY not in component
-        if table is None or not has_shared_table or component["next_offset"] != table["next_offset"]:
-            return component
-        arrays = {**component.get("arrays", {}), **with_prefix(SOURCE, table["arrays"])}
-        return {**component, SOURCE_HISTORY: table["history"], "arrays": arrays}
+        return {number: snapshot["components"][name] for number, snapshot in snapshots.items()}
 
     def find_read_offset(self, number: int) -> int:
         """Return how far any view or pipeline has read a partition. The dead letters before that are published."""

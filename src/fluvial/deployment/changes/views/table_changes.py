@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from fluvial.deployment.changes.views.replayed_tables import ReplayedPartition
 from fluvial.deployment.snapshots.model import RestoredTable
-from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TableStep
 
@@ -60,5 +60,5 @@ class TableSeeds:
     is_recorded: bool
     alters_rows: bool
     kept_until_ms: int | None
-    replayed: Sequence[ListedTable]
+    replayed: Sequence[ReplayedPartition]
     keeps_ids: bool = False

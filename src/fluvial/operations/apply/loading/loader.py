@@ -14,6 +14,7 @@ from fluvial.base.formats.avro.schema import DatumWriter, SchemaSource, StaticSc
 from fluvial.base.formats.division import Division
 from fluvial.base.transport.admin import partitions_of
 from fluvial.base.transport.erased import ErasedOffsets
+from fluvial.deployment.changes.views.replayed_tables import ReplayedPartition
 from fluvial.deployment.snapshots.in_flight import InFlightRecords
 from fluvial.deployment.snapshots.model import SavedCheckpoint
 from fluvial.errors import MoveError
@@ -23,7 +24,7 @@ from fluvial.operations.apply.moving.cuts import cut_in_flight
 from fluvial.operations.apply.moving.mover import StateMover
 from fluvial.operations.apply.moving.settling import Settler, Stages
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.table_lists import ListedTable, with_segments
+from fluvial.stream_apps.checkpoints.table_lists import with_segments
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.log.bounds import Log
 from fluvial.stream_apps.plan.graph import Catalog
@@ -34,9 +35,12 @@ from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from fluvial.stream_apps.views.deployment.table_starter import TableStarter
 from fluvial.stream_apps.views.messages.marks import ErasureMark
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
+from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.worker.encoding import TopicEncoders
+from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.stage_factory import StageFactory
 
 # No registry gets so far.
@@ -80,7 +84,7 @@ class StateLoader:
         views: those that can continue, with the plans of that state.
         obstacles: why each of the others cannot. The text follows "because".
         former_tables: the declarations of that state, for the tables that have been edited since, by name.
-        tables: after `load`, the partitions of their tables at the ends of the in-flight records, by name.
+        tables: after `load`, the partitions of their tables, by name.
         is_divided: whether `divide` has moved the stages, so that they are no longer those of the ``tables``.
         later_erasures: the marks that its views have yet to get, by table.
     """
@@ -97,7 +101,7 @@ class StateLoader:
         self.views = {view.name: view for view in views}
         self.obstacles: dict[str, str] = {}
         self.former_tables: dict[str, SqlTable] = {}
-        self.tables = defaultdict[str, list[ListedTable]](list)
+        self.tables = defaultdict[str, list[ReplayedPartition]](list)
         self.is_divided = False
         self.later_erasures: dict[str, list[ErasureMark]] = {}
         self.rows = rows
@@ -123,9 +127,13 @@ class StateLoader:
         factory = replace(self._open_factory(counts), skipped_by_views=erased_offsets)
         stages = restore_stages(factory, {place: self._open_state(state) for place, state in stored.states.items()})
         self._begin_settling(stages)
+        replays = [_TableReplay(stage) for stage in stages.values() if stage.plan.tables]
         for records in cut_in_flight(stages, in_flight.batches):
             self.settler.replay(records)
-        self._collect_tables(stored.logs)
+        for replay in replays:
+            partition = replay.finish(stored.logs[replay.stage.plan.topic])
+            self.tables[partition.table.name].append(partition)
+            self._require_shared_table(replay.stage)
 
     def divide(self, division: Division, partition_counts: Mapping[str, int]) -> None:
         """Move the loaded stages into the topics of a division, unless they are of these.
@@ -185,18 +193,36 @@ class StateLoader:
         writers = TopicEncoders(encoders, DatumWriter(load_schema("fluvial.DeadLetter"), 0))
         self.settler = Settler(stages, writers, self.rows.add_output)
 
-    def _collect_tables(self, logs: Mapping[str, Log]) -> None:
-        for (topic, number), stage in self.settler.stages.items():
-            if not stage.plan.tables:
-                continue
-            stage.join_views()
-            state = stage.state() | {"topic_id": logs[topic].topic_id, "partitions": len(logs[topic].end_offsets)}
-            for table in SavedCheckpoint(topic, number, "checkpoint", state).list_tables():
-                self.tables[table.name].append(table)
-            for view in stage.operators_of(ViewOperator):
-                if not view.shares:
-                    self.views.pop(view.name, None)
-                    self.obstacles[view.name] = "it had other rows than its table"
+    def _require_shared_table(self, stage: PartitionStage) -> None:
+        for view in stage.operators_of(ViewOperator):
+            if not view.shares:
+                self.views.pop(view.name, None)
+                self.obstacles[view.name] = "it had other rows than its table"
+
+
+class _TableReplay:
+    """Observes the table of a stage, until `finish`."""
+
+    def __init__(self, stage: PartitionStage) -> None:
+        self.stage = stage
+        [branch] = (branch for branch in stage.branches if isinstance(branch.head, TableOperator))
+        self._first_offset = branch.next_offset
+        self._removals: list[tuple[TableUpdate, int]] = []
+        [self._operator] = stage.operators_of(TableOperator)
+        self._operator.observe = self._keep_removal
+
+    def _keep_removal(self, update: TableUpdate, offset: int) -> None:
+        if update.erased is not None or update.before_expiry is not None:
+            self._removals.append((replace(update, changes=None, store_changes=None), offset))
+
+    def finish(self, log: Log) -> ReplayedPartition:
+        """Return the table's present state."""
+        stage = self.stage
+        self._operator.observe = None
+        stage.join_views()
+        state = stage.state() | {"topic_id": log.topic_id, "partitions": len(log.end_offsets)}
+        [table] = SavedCheckpoint(stage.plan.topic, stage.partition, "checkpoint", state).list_tables()
+        return ReplayedPartition(table, self._first_offset, self._removals)
 
 
 def select_plans(catalog: Catalog, views: Iterable[PlannedView]) -> dict[str, TopicPlan]:

@@ -109,7 +109,7 @@ def _reads_expiry_marks(inputs: TableInputs) -> bool:
 
 def _compare_horizons(loader: "StateLoader", inputs: TableInputs) -> list[tuple[ListedTable, int]]:
     """Return the loaded partitions of a table, each with the milliseconds by which its stored rows have a later horizon."""
-    loaded = loader.tables[inputs.recipe.step.table.name]
+    loaded = [partition.table for partition in loader.tables[inputs.recipe.step.table.name]]
     loaded_horizons = [TableHistory.from_json(one.component["history"]).horizon_ms for one in loaded]
     horizons = [one.history.horizon_ms for one in inputs.former.partitions]
     if loader.is_divided:  # each task has got the latest one

@@ -40,6 +40,7 @@ class FrozenSource:
 
     Attributes:
         adaptation: None if the state is of an equal node, and lacks no column.
+        is_overtaken: a replay has continued its table, and the state follows with `OvertakenPartition.removals`.
     """
 
     partition: int
@@ -49,6 +50,7 @@ class FrozenSource:
     complete_from: int | None
     began_late: bool
     stored_digest: str
+    is_overtaken: bool
     stored: StoredState | None = None
     adaptation: Adaptation | None = None
 
@@ -209,20 +211,27 @@ class ExpiredEvents:
         return has_same_rules and has_same_key
 
     def _list_candidates(self) -> Iterator[FrozenSource]:
+        for number, name, component in self._list_holders():
+            if FROZEN_AT not in component:
+                continue
+            is_overtaken = self._is_overtaken(component, number)
+            if is_overtaken or self._can_reach_horizon(component, number):
+                yield from _list_states(number, name, component, is_overtaken=is_overtaken)
+
+    def _list_holders(self) -> Iterator[tuple[int, str, Component]]:
+        """Yield the partition, name and state of everything that may have frozen states."""
+        former = self._former
         table = self._recipe.step.name
-        of_table = ((one.number, table, one.component) for one in self._former.partitions)
-        of_views = (one for one in self._former.list_components() if one[1] != table)
-        for number, name, component in (*of_table, *of_views):
-            if FROZEN_AT in component and self._can_reach_horizon(component, number):
-                for digest, complete_from in component[FROZEN_NODES].items():
-                    began_late = digest in component.get(LATE_NODES, ())
-                    horizon_ms = component[FROZEN_AT]
-                    stored = None
-                    if text := component.get(FROZEN_CONTENTS, {}).get(digest):
-                        lacking_before = component[FROZEN_LACKS].get(digest, ())
-                        stored = StoredState(FrozenContents.from_json(text), lacking_before, horizon_ms, complete_from)
-                    offset = component["next_offset"]
-                    yield FrozenSource(number, name, horizon_ms, offset, complete_from, began_late, digest, stored)
+        yield from ((one.number, table, one.component) for one in (*former.partitions, *former.overtaken.values()))
+        # The present views have divided their events otherwise than rows that are restored from other tasks.
+        if not (former.restored and former.has_other_topic):
+            yield from (one for one in former.list_components() if one[1] != table)
+
+    def _is_overtaken(self, component: Component, number: int) -> bool:
+        table = self._former.overtaken.get(number)
+        if table is None or SOURCE_HISTORY in component or (self._recipe.converts and table.removals):
+            return False
+        return (component["next_offset"], component[FROZEN_AT]) == (table.next_offset, table.history.horizon_ms)
 
     def _can_reach_horizon(self, component: Component, number: int) -> bool:
         """A view that is behind has a fork of the table. With the log, that gives the events which have expired since."""
@@ -240,7 +249,8 @@ class ExpiredEvents:
     def _load_intact(self, source: FrozenSource) -> Component | None:
         """Return None if its checkpoint or one of the state's files is lost."""
         if source.name == self._recipe.step.name:
-            component = self._former.partitions[source.partition].component
+            partitions = self._former.overtaken if source.is_overtaken else self._former.partitions
+            component = partitions[source.partition].component
         else:
             component = self._load_components(source.name).get(source.partition, {})
         if component.get(FROZEN_AT) != source.horizon_ms:
@@ -251,3 +261,15 @@ class ExpiredEvents:
         except LostFileError:
             return None
         return component
+
+
+def _list_states(number: int, name: str, component: Component, *, is_overtaken: bool) -> Iterator[FrozenSource]:
+    horizon_ms = component[FROZEN_AT]
+    offset = component["next_offset"]
+    for digest, complete_from in component[FROZEN_NODES].items():
+        began_late = digest in component.get(LATE_NODES, ())
+        stored = None
+        if text := component.get(FROZEN_CONTENTS, {}).get(digest):
+            lacking_before = component[FROZEN_LACKS].get(digest, ())
+            stored = StoredState(FrozenContents.from_json(text), lacking_before, horizon_ms, complete_from)
+        yield FrozenSource(number, name, horizon_ms, offset, complete_from, began_late, digest, is_overtaken, stored)

@@ -38,6 +38,7 @@ class FrozenSeeds:
     ) -> None:
         self._recipe = inputs.recipe
         self._workspace = inputs.former.workspace
+        self._overtaken = inputs.former.overtaken
         self._memory_mb = inputs.settings.worker.view_memory_mb
         self._expired = expired
         self._read_log = read_log
@@ -63,7 +64,10 @@ class FrozenSeeds:
             state.restore(arrays)
         else:
             adapt_state(state, source.adaptation, arrays, self._workspace)
-        if source.horizon_ms < former.history.horizon_ms:
+        if source.is_overtaken:
+            for update, offset in self._overtaken[former.number].removals:
+                self._apply_update([state], source.next_offset, update, offset)
+        elif source.horizon_ms < former.history.horizon_ms:
             table.restore(part_of(SOURCE, component["arrays"]))
             fork = TablePartition(table, component["next_offset"])
             self._read_log(fork, former.next_offset, partial(self._apply_update, [state], fork.next_offset))
