@@ -7,6 +7,7 @@ import pytest
 
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.gaps import MissingOffsetsError
+from fluvial.base.transport.messages import PlainRecord
 from fluvial.deployment.snapshots.capture import load_checkpoints
 from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.deployment.snapshots.model import list_stored_files
@@ -134,8 +135,23 @@ class RestoredShop(ExpiringShop):
         await self._run_apply(PlanOptions())
         await self._lose_storage_after_resize()
 
-    async def _lose_storage_after_edit_of_views(self):
-        self._selects = {name: select.replace("SELECT", "SELECT 1 AS one,") for name, select in self._selects.items()}
+    async def _lose_storage_after_expiry_in_flight(self):
+        """Events expire between the checkpoints of the backup and its end. One view continues it, and the others follow."""
+        await self._order(RETENTION_SECONDS - STEP_SECONDS)
+        await self._stop_services()
+        await asyncio.sleep(2 * STEP_SECONDS)
+        mark = PlainRecord(-1, 0, None, None, [(expiry_marks.RETENTION_HEADER, b"%d" % (1_000 * RETENTION_SECONDS))])
+        for partition in range(len(self.kafka.topics["orders"])):
+            self.kafka.append("orders", partition, [mark])
+        await self.run_command("backup", self._back_up)
+        self._may_serve.set()
+        await self._lose_storage_after_edit_of_views(unchanged_view="odd")
+
+    async def _lose_storage_after_edit_of_views(self, unchanged_view=None):
+        self._selects = {
+            name: select if name == unchanged_view else select.replace("SELECT", "SELECT 1 AS one,")
+            for name, select in self._selects.items()
+        }
         self._install(declare(TABLES + declare_views(self._selects, OPTIONS)))
         await self._run_apply(PlanOptions())
         await self._lose_storage_after_resize()
@@ -255,14 +271,18 @@ TOTALS = {
 }
 
 
-def test_edited_views_get_their_frozen_totals_in_fewer_tasks(monkeypatch):
-    monkeypatch.setattr(RestoredShop, "parallelism", 3)
+@pytest.mark.parametrize(
+    ("loss", "tasks", "continued_views"),
+    [("lose_storage_after_edit_of_views", 3, []), ("lose_storage_after_expiry_in_flight", None, ["odd"])],
+)
+def test_edited_views_get_their_frozen_totals_in_other_tasks(loss, tasks, continued_views, monkeypatch):
+    monkeypatch.setattr(RestoredShop, "parallelism", tasks)
     monkeypatch.setattr(expiry_marks, "STEPS_PER_RETENTION", RETENTION_SECONDS // STEP_SECONDS)
     monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
     monkeypatch.setattr("fluvial.stream_apps.checkpoints.segments.MOVED_BYTES", 1)
-    deployment = RestoredShop(1, "lose_storage_after_edit_of_views", TOTALS)
+    deployment = RestoredShop(1, loss, TOTALS)
     deployment.run()
     print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")
 
     assert deployment._list_failures() == []
-    assert [plan.seeds.continuations for plan in deployment.restore_plans] == [{}]
+    assert list(deployment.restore_plans[0].seeds.continuations) == continued_views

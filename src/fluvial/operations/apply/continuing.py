@@ -89,9 +89,8 @@ class ContinuedViews:
             self._targets[topic, number] = target
             stage = self._settler.stages[topic, number]
             if target.table.history.horizon_ms != stage.operators_of(TableOperator)[0].table.history.horizon_ms:
-                if not self._source.is_divided and can_read_on(
-                    inputs, self._source.tables[table.name][number].table, log
-                ):
+                replayed = self._source.tables[table.name]
+                if not self._source.is_divided and can_read_on(inputs, replayed[number].table, log):
                     asyncio.run(self._read_log(stage, target.next_offset))
                     continue
                 if not all(table.name in reader.gaps for reader in readers):
