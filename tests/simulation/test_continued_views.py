@@ -20,6 +20,7 @@ from fluvial.operations.backups.restore import open_own_storage
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.table_lists import read_list
 from fluvial.stream_apps.views.messages import expiry_marks
+from fluvial.stream_apps.views.messages.marks import mark_record
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.stream_apps.views.storage import segments
@@ -140,11 +141,13 @@ class RestoredShop(ExpiringShop):
         await self._order(RETENTION_SECONDS - STEP_SECONDS)
         await self._stop_services()
         await asyncio.sleep(2 * STEP_SECONDS)
-        mark = PlainRecord(-1, 0, None, None, [(expiry_marks.RETENTION_HEADER, b"%d" % (1_000 * RETENTION_SECONDS))])
+        plan = self.catalog.plans()["orders"]
         for partition in range(len(self.kafka.topics["orders"])):
-            self.kafka.append("orders", partition, [mark])
+            mark = mark_record(plan, partition, expiry_marks.RETENTION_HEADER, b"%d" % (1_000 * RETENTION_SECONDS))
+            self.kafka.append("orders", partition, [PlainRecord(-1, 0, mark.key, mark.value, mark.headers)])
         await self.run_command("backup", self._back_up)
         self._may_serve.set()
+        await self._send_traffic()
         await self._lose_storage_after_edit_of_views(unchanged_view="odd")
 
     async def _lose_storage_after_edit_of_views(self, unchanged_view=None):

@@ -28,6 +28,7 @@ GIVEN_STEPS = [
     "routed files resize_down edit_view:totals lose:storage",  # only the list has the totals of the edited view
     *mark_as_trials(
         "routed files resize_up edit_view:totals lose:storage",
+        "files edit_table:check edit_view:totals lose:storage",
         "edit_table:check undo redrive",
         "redrive!1 undo undo redrive",
         "routed edit_table:check undo redrive:early rebuild:orders",

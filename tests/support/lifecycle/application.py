@@ -36,7 +36,7 @@ class Declarations:
             LISTING_VIEW: f"SELECT customer, placed::DATE AS day, string_agg(id::VARCHAR, ' ' ORDER BY id) AS ids, "
             f"count(*) AS {count}{maximum} FROM orders GROUP BY ALL",
             "by_customer": f"SELECT customer, sum({count})::BIGINT AS n FROM {LISTING_VIEW} GROUP BY ALL",
-            # No rebuild could compute it.
+            # It joins frozen totals with a changing table.
             "by_region": f"SELECT region, (sum({cents}) + {self.join_offset})::BIGINT AS spent "
             "FROM orders JOIN customers USING (customer) GROUP BY ALL",
         }

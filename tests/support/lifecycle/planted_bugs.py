@@ -1,8 +1,7 @@
 """Bugs that the lifecycle test must detect, each with a sequence that shows it and a part of the failure."""
 
 from fluvial.deployment.changes.views.routed_inputs import RoutedInputs
-from fluvial.errors import MoveError
-from fluvial.operations.apply.loading.loader import StateLoader
+from fluvial.operations.apply.moving.partials import PartialMerge
 from fluvial.operations.apply.views.dead_letters import LetterSettlement
 
 
@@ -14,11 +13,8 @@ def leave_letters_open(monkeypatch):
     monkeypatch.setattr(LetterSettlement, "store", lambda *_: None)
 
 
-def refuse_other_tasks(monkeypatch):
-    def divide(*_):
-        raise MoveError("it had other tasks", hint="resize first")
-
-    monkeypatch.setattr(StateLoader, "divide", divide)
+def forget_totals_of_ended_tasks(monkeypatch):
+    monkeypatch.setattr(PartialMerge, "add", lambda *_: None)
 
 
 PLANTED_BUGS = {
@@ -28,5 +24,9 @@ PLANTED_BUGS = {
         "differs from SQL",
     ),
     "dead letters stay open": (leave_letters_open, "edit_table:check undo redrive", "differs from SQL"),
-    "snapshot needs its tasks": (refuse_other_tasks, "files resize_down lose:storage", "although all data is there"),
+    "totals are not merged": (
+        forget_totals_of_ended_tasks,
+        "files resize_down edit_view:totals lose:storage",
+        "differs from SQL",
+    ),
 }

@@ -37,9 +37,9 @@ WITH_FEW_FAILPOINTS = ("backup", "erase", "delete_events", "delete_rows", "impor
 
 
 def generate_sequences(seed: int) -> list[StepSequence]:
-    """Return the pieces of a tour, and then for each operation an undo and a restore that return to before it.
+    """Return the pieces of a tour, and then for each operation an undo and two restores that return to before it.
 
-    The first two pieces have all operations.
+    The first two pieces have all operations. The second restore also has to repeat an edit, in other tasks.
     """
     rng = random.Random(f"sequences {seed}")
     drawer = _StepDrawer(rng)
@@ -52,6 +52,10 @@ def generate_sequences(seed: int) -> list[StepSequence]:
     ]
     restores = [
         [drawer.draw(name), drawer.disturb(Step("lose", lost))] for name, lost in zip(OPERATIONS, cycle(STORAGE_LOSSES))
+    ]
+    restores += [
+        [drawer.draw(name), drawer.draw("edit_view"), Step(resize, ""), drawer.disturb(Step("lose", "storage"))]
+        for name, resize in zip(OPERATIONS, cycle(("resize_down", "resize_down", "resize_up")))
     ]
     # Without files, a restore would not need the backup.
     with_files = [traits for traits in BEGINNINGS if "files" in traits]

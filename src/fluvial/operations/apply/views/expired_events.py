@@ -206,7 +206,9 @@ class ExpiredEvents:
         """Return whether the same events count, under the same record keys."""
         former = self._former
         stateful = self._recipe.step
-        has_same_rules = not self._recipe.converts or former.edit.keeps_events
+        # A restore repeats the edits since its snapshot at once. One by one, new checks have left the frozen states as they were.
+        keeps_events = former.edit.keeps_keys_and_times if former.restored else former.edit.keeps_events
+        has_same_rules = not self._recipe.converts or keeps_events
         has_same_key = former.record_key in ("", stateful.describe()["record key"])
         return has_same_rules and has_same_key
 

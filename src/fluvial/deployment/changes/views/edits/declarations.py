@@ -103,9 +103,13 @@ class TableEdit:
     @property
     def keeps_events(self) -> bool:
         """Whether the same events count, at the same times. Names and defaults have no influence on that."""
-        has_same_checks = _list_conditions(self._renamed) == _list_conditions(self.declared)
+        return self.keeps_keys_and_times and _list_conditions(self._renamed) == _list_conditions(self.declared)
+
+    @property
+    def keeps_keys_and_times(self) -> bool:
+        """Whether at most its checks let other events count."""
         has_same_digits = all(old.time_digits == new.time_digits for old, new in self.column_pairs)
-        return self.is_known and has_same_checks and has_same_digits and not self.changes_keys
+        return self.is_known and has_same_digits and not self.changes_keys
 
     @cached_property
     def _renamed(self) -> SqlTable:
