@@ -13,7 +13,7 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.publisher import Publisher
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import COMPATIBILITY, Registry
 from fluvial.deployment.changes import ChangeError, UnfinishedError
 from fluvial.deployment.provision.lease import hold_command_lease
 from fluvial.operations.apply.planning.plan import plan_changes
@@ -144,6 +144,30 @@ def test_edits_can_be_undone_and_overtaken_and_interrupted(cluster_settings, tmp
         editor.replace(check, "")
         editor.run("apply")
         assert editor.read("t") == [{"id": 1, "cents": -5}]
+
+
+@pytest.mark.trial
+def test_reused_name_and_wider_type_can_be_undone(cluster_settings, tmp_path):
+    first = "CREATE TABLE t (id INT NOT NULL, a VARCHAR, b INT NOT NULL, c INT);"
+    cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
+    with deployed_views(cluster, tmp_path, first) as views:
+        editor = Editor(views)
+        editor.publish(t=[{"id": 1, "a": "dropped", "b": 1, "c": 1}])
+        views.catch_up()
+        editor.replace("a VARCHAR, b INT NOT NULL, c INT)", "a INT NOT NULL, c INT) WITH (renamed_from = {'a': 'b'})")
+        assert editor.list_losses() == {"t": ["the values of column a in 1 of its 1 stored row"]}
+        snapshot = re.search(r"--snapshot (\S+)", editor.run("apply", "--yes").out)[1]
+        editor.replace("c INT", "c BIGINT")
+        editor.run("apply")
+        editor.publish(t=[{"id": 2, "a": 2, "c": 7}, {"id": 3, "a": 3, "c": 2**40}])
+        assert [(row["a"], row["c"]) for row in editor.read("t")] == [(1, 1), (2, 7), (3, 2**40)]
+        with Registry(views.settings.registry) as registry:
+            assert registry.compatibility(f"{views.catalog.tables['t'].topic}-value") == COMPATIBILITY
+
+        plan = editor.run("storage", "restore", "--snapshot", snapshot, "--yes").out
+
+        assert "keep the later values of a as b" in plan
+        assert editor.read("t") == [{"id": 1, "a": "dropped", "b": 1, "c": 1}, {"id": 2, "a": None, "b": 2, "c": 7}]
 
 
 @pytest.mark.trial

@@ -86,7 +86,7 @@ class EditedTable:
     def edit(self) -> Loss:
         """Make one edit, and return what it has removed or altered."""
         edits = [self._add, self._drop, self._rename, self._retype, self._set_default, self._add_check, self._require]
-        edits += [self._drop, *[self._add_again] * 4]
+        edits += [self._drop, *[self._add_again] * 4, *[self._rename_to_dropped] * 3]
         while (loss := self._random.choice(edits)(self._random.choice(self.columns))) is None:
             continue
         return loss
@@ -130,11 +130,19 @@ class EditedTable:
         self._alter(f"DROP COLUMN {column.name}")
         return loss
 
-    def _rename(self, column: Column) -> Loss:
-        column.former_names.append(column.name)
-        column.name = next(self._names)
-        self._alter(f"RENAME COLUMN {column.former_names[-1]} TO {column.name}")
+    def _rename(self, column: Column, name: str = "") -> Loss:
+        column.former_names.insert(0, column.name)
+        column.name = name or next(self._names)
+        self._alter(f"RENAME COLUMN {column.former_names[0]} TO {column.name}")
         return Loss()
+
+    def _rename_to_dropped(self, column: Column) -> Loss | None:
+        """The other column was dropped before, or is dropped in the same edit."""
+        other = self._random.choice(self.columns)
+        loss = Loss() if self._dropped_columns else self._drop(other) if other is not column else None
+        if loss is not None:
+            self._rename(column, self._dropped_columns.pop().name)
+        return loss
 
     def _retype(self, column: Column) -> Loss | None:
         new_type = TYPES[column.type][0]

@@ -5,10 +5,9 @@ columns of the record key are decoded, without any constraint. The key that the 
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from fractions import Fraction
 from typing import Any
-from uuid import UUID
 
 import numpy as np
 import pyarrow as pa
@@ -63,7 +62,7 @@ class TaskChooser:
         if self.tasks == 1 or not self._names or not len(records):
             return np.zeros(len(records), np.int64)
         if self._decoder is None:
-            self._decoder = Decoder(self._schema, _FormerNames(schemas, self._names))
+            self._decoder = Decoder(self._schema, schemas)
         events = self._decoder.decode(records)
         columns = dict(events.columns)
         for column in self._columns:
@@ -87,25 +86,6 @@ class TaskChooser:
     def _hash(self, columns: Mapping[str, Column]) -> I64:
         keys = self._rules.record_keys(columns) if self._rules else record_keys(columns, self._names)
         return partition_for(keys, self.tasks)
-
-
-@dataclass(frozen=True, slots=True)
-class _FormerNames:
-    """Gives the schemas of newer writers the names that this reader still has for some columns."""
-
-    schemas: SchemaSource
-    names: list[str]
-
-    def by_id(self, schema_id: int | UUID) -> Any:
-        schema = self.schemas.by_id(schema_id)
-        if not isinstance(schema, dict) or SQL_TABLE not in schema:
-            return schema
-        absent_names = set(self.names) - {field["name"] for field in schema["fields"]}
-        fields = [
-            field | {"name": min(absent_names.intersection(field.get("aliases", ())), default=field["name"])}
-            for field in schema["fields"]
-        ]
-        return schema | {"fields": fields}
 
 
 def _as_decoded(values: pa.Array, column: SqlColumn) -> Column:

@@ -17,6 +17,8 @@ class Declarations:
     cents_limit: int | None = 900
     added_columns: int = 0
     cents_names: tuple[str, ...] = ("cents",)
+    #: That of a column which no view reads. None if another column has taken its name.
+    fee_type: str | None = "INTEGER"
     count_names: tuple[str, ...] = ("n",)
     totals_offset: int = 0
     join_offset: int = 0
@@ -63,6 +65,7 @@ class Declarations:
     def _write_orders(self) -> str:
         cents = self.cents_names[-1]
         columns = ["id BIGINT NOT NULL", "customer VARCHAR NOT NULL", "placed TIMESTAMPTZ NOT NULL", f"{cents} BIGINT"]
+        columns += [f"fee {self.fee_type} DEFAULT 7"] if self.fee_type else []
         columns += [f"note_{number} VARCHAR DEFAULT 'none'" for number in range(self.added_columns)]
         if self.cents_limit is not None:
             columns.append(f"CHECK ({cents} < {self.cents_limit})")

@@ -77,7 +77,10 @@ def edit_view(life: Lifecycle, operator: Operator, variant: str) -> None:
 
 def edit_table(life: Lifecycle, operator: Operator, variant: str) -> None:
     declared = life.model.declarations
-    if variant == "column":
+    if variant == "widen" and declared.fee_type:
+        _apply(life, operator, replace(declared, fee_type="BIGINT" if declared.fee_type == "INTEGER" else "DOUBLE"))
+        return
+    if variant != "check":
         _apply(life, operator, replace(declared, added_columns=declared.added_columns + 1))
         return
     stored_orders = life.model.list_stored_orders()
@@ -90,8 +93,17 @@ def edit_table(life: Lifecycle, operator: Operator, variant: str) -> None:
 
 
 def rename(life: Lifecycle, operator: Operator, variant: str) -> None:
+    """The variants with "reuse" drop another column, and take its name."""
     declared = life.model.declarations
-    if variant == "table":
+    if variant == "table_reuse" and declared.fee_type:
+        renamed = replace(declared, cents_names=(*declared.cents_names, "fee"), fee_type=None)
+        _apply(life, operator, renamed, Consent.LOSSES)
+        return
+    if variant == "view_reuse" and "most" not in declared.count_names:
+        renamed = replace(declared, count_names=(*declared.count_names, "most"), has_daily_maximum=False)
+        _apply(life, operator, renamed, Consent.LOSSES)
+        return
+    if variant.startswith("table"):
         renamed = replace(declared, cents_names=(*declared.cents_names, f"cents_{len(declared.cents_names)}"))
     else:
         renamed = replace(declared, count_names=(*declared.count_names, f"n_{len(declared.count_names)}"))
@@ -332,8 +344,8 @@ def _run_mistake(life: Lifecycle, operator: Operator, command: str, saved: Model
 #: The first variant is the default.
 VARIANTS: dict[Operation, tuple[str, ...]] = {
     edit_view: ("join", "totals", "drop_column", "drop"),
-    edit_table: ("check", "column"),
-    rename: ("table", "view"),
+    edit_table: ("check", "column", "widen"),
+    rename: ("table", "view", "table_reuse", "view_reuse"),
     rebuild: ("views", "orders", "customers"),
     resize_up: ("",),
     resize_down: ("",),

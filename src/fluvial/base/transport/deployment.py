@@ -29,6 +29,8 @@ DIVIDED_FORMAT = 4
 CLEARED_FORMAT = 5
 # Of a record with undone writes. A reader that ignored their headers would bring their records back in a rebuild.
 UNDONE_WRITES_FORMAT = 6
+# Of a record in which a renamed column reuses a name. A reader that took it for a new column would lose its values.
+REPLACED_NAME_FORMAT = 7
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 # In place of the id of a snapshot: a view continues the checkpoints that it had when its rebuild began.
 PRESENT_STATE = "present"
@@ -129,7 +131,8 @@ class RecordedEdit:
         end_offsets: by partition.
         columns: the former definitions of the edited columns, by their names after the edit.
         checks: the columns that each former check reads, by its condition.
-        cleared_columns: those that it has added under the names of dropped ones. Earlier records have no value for them.
+        cleared_columns: the names that it takes from other columns. Earlier records have such a column only under the names in
+            ``columns``, if any.
         generation: if there are any, that of the table after the edit. Rows of lower ones still have the dropped values.
     """
 
@@ -418,6 +421,9 @@ def encode_deployment(deployment: DeploymentRecord) -> bytes:
     statements = (statement for one in stored["rebuilds"].values() for statement in one.get("undone_deletions", ()))
     if not all(map(str.isalnum, statements)):  # the id of marks is a hexadecimal number, that of records a time
         stored["format"] = UNDONE_WRITES_FORMAT
+    edits = (edit for rebuild in stored["rebuilds"].values() for edit in rebuild.get("edits", ()))
+    if any(edit["columns"].keys() & edit.get("cleared_columns", ()) for edit in edits):
+        stored["format"] = REPLACED_NAME_FORMAT
     return json.dumps(stored, separators=(",", ":")).encode()
 
 

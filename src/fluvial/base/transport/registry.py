@@ -240,12 +240,28 @@ class Registry:
         what = f"subject {subject}"
         try:
             latest = self._request(what, self._client.get_latest_version, subject)
-            is_compatible = self._request(what, self._client.test_compatibility_all_versions, subject, _wire(schema))
         except SchemaRegistryError as e:
             if e.error_code == _SUBJECT_NOT_FOUND:
                 return None
             raise self._unavailable(what, e) from e
-        return self.by_id(latest.schema_id), bool(is_compatible)
+        is_compatible = self._test(subject, self._client.test_compatibility_all_versions, _wire(schema))
+        return self.by_id(latest.schema_id), is_compatible
+
+    def can_follow(self, subject: str, schema: Mapping[str, Any], version: int) -> bool:
+        """Return whether a schema is compatible with one version of a subject.
+
+        Raises:
+            RegistryUnavailableError: see `by_id`.
+        """
+        return self._test(subject, self._client.test_compatibility, _wire(schema), version)
+
+    def _test(self, subject: str, call: Callable[..., Any], *arguments: Any) -> bool:
+        try:
+            return bool(self._request(f"subject {subject}", call, subject, *arguments))
+        except SchemaRegistryError as e:
+            if e.http_status_code == 422:  # as for a version that has both the name and an alias of a field
+                return False
+            raise self._unavailable(f"subject {subject}", e) from e
 
     def read_versions(self, subject: str) -> Iterator[tuple[int, Any]]:
         """Yield the number and the schema of each version of a subject, the newest first. The subject may be missing.

@@ -3,13 +3,14 @@
 All functions block, and raise a `RegistryUnavailableError` if the registry does not answer.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
 from fluvial.base.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, TAKES_TIME_OF_RECEIPT
 from fluvial.base.formats.avro.tables import TableRules
-from fluvial.base.transport.registry import Registry
+from fluvial.base.transport.registry import COMPATIBILITY, Registry
+from fluvial.errors import SchemaError
 from fluvial.stream_apps.views.tables.widening import keeps_all_values
 
 # An attribute that only makes a schema differ from its earlier version. Some registries ignore a different ``doc``.
@@ -37,11 +38,56 @@ def is_latest(registry: Registry, subject: str, schema: Mapping[str, Any]) -> bo
 def register_as_latest(registry: Registry, subject: str, schema: Mapping[str, Any]) -> None:
     """Register the schema of a table, also if an edit is undone. Raises a `SchemaError` if it is incompatible."""
     if registry.registered_id(subject, schema) is None:
-        registry.register(subject, schema)
+        _register(registry, subject, schema)
     elif not is_latest(registry, subject, schema):
         # A registry makes no new version of a schema that it knows, and old records still need the old version.
         version, _ = next(registry.read_versions(subject))
-        registry.register(subject, {**schema, _REPEATED_AFTER: version})
+        _register(registry, subject, {**schema, _REPEATED_AFTER: version})
+
+
+def _register(registry: Registry, subject: str, schema: Mapping[str, Any]) -> None:
+    try:
+        registry.register(subject, schema)
+    except SchemaError:
+        if not _can_read_own_fields(registry, subject, schema):
+            raise
+        level = registry.compatibility(subject) or COMPATIBILITY
+        registry.set_compatibility(subject, "NONE")
+        try:
+            registry.register(subject, schema)
+        finally:
+            registry.set_compatibility(subject, level)
+
+
+def compare_table_schema(registry: Registry, subject: str, schema: Mapping[str, Any]) -> tuple[Any, bool] | None:
+    """Like `Registry.compare_with_latest`, but a renamed column need not read a dropped one whose name it has."""
+    comparison = registry.compare_with_latest(subject, schema)
+    if comparison is None or comparison[1]:
+        return comparison
+    return comparison[0], _can_read_own_fields(registry, subject, schema)
+
+
+def _can_read_own_fields(registry: Registry, subject: str, schema: Mapping[str, Any]) -> bool:
+    """Return whether a schema with renamed columns can read each version, if these have the names that they had then."""
+    if not any("aliases" in field for field in schema["fields"]):
+        return False
+    fields = schema["fields"]
+    for version, registered in registry.read_versions(subject):
+        if isinstance(registered, dict) and SQL_TABLE in registered:
+            written_names = {field["name"] for field in registered["fields"]}
+            fields = [_drop_later_names(field, written_names) for field in fields]
+        if not any(
+            registry.can_follow(subject, {**schema, "fields": one}, version) for one in (fields, schema["fields"])
+        ):
+            return False
+    return True
+
+
+def _drop_later_names(field: Mapping[str, Any], written_names: Collection[str]) -> Mapping[str, Any]:
+    """Return a field without the names that it has got since a version. That has the column under its oldest name."""
+    names = [field["name"], *field.get("aliases", ())]
+    oldest = max((number for number, name in enumerate(names) if name in written_names), default=0)
+    return {**field, "name": names[oldest], "aliases": names[oldest + 1 :]} if oldest else field
 
 
 def list_later_versions(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[int]:
@@ -56,7 +102,7 @@ def list_later_versions(registry: Registry, subject: str, schema: Mapping[str, A
 
 def withdraw_incompatible_versions(registry: Registry, subject: str, schema: Mapping[str, Any]) -> None:
     """Let a table return to an earlier schema that cannot read the later ones. They would also prevent all further edits."""
-    _, is_compatible = registry.compare_with_latest(subject, schema) or (None, True)
+    _, is_compatible = compare_table_schema(registry, subject, schema) or (None, True)
     for version in [] if is_compatible else list_later_versions(registry, subject, schema):
         registry.withdraw_version(subject, version)
 
@@ -70,6 +116,12 @@ def list_dropped_names(schemas: Iterable[Mapping[str, Any]]) -> set[str]:
         dropped_names |= set() if newer_names is None else names - newer_names
         newer_names = names
     return dropped_names
+
+
+def was_other_column(name: str, own_names: Collection[str], schemas: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether a table has ever had a column of some name, other than the one with ``own_names``."""
+    fields = (field for schema in schemas for field in schema["fields"] if field["name"] == name)
+    return any(set(own_names).isdisjoint(field.get("aliases", ())) for field in fields)
 
 
 def list_reused_columns(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[str]:
@@ -91,11 +143,53 @@ def list_endangered_columns(registry: Registry, subject: str, schema: Mapping[st
     former = TableRules.of(next(read_table_schemas(registry, subject), {}))
     if former is None:
         return []
-    newly_required = set(rules.not_null) - set(former.not_null)
-    return [
-        name
-        for name, sql_type in former.types.items()
-        if name not in rules.types
-        or name in newly_required
-        or not keeps_all_values(sql_type.name, rules.types[name].name)
-    ]
+    return _list_endangered(former, rules, {})
+
+
+def list_unfitting_columns(
+    registry: Registry, subject: str, schema: Mapping[str, Any], new_names: Mapping[str, str]
+) -> list[str]:
+    """Like `list_endangered_columns`, for an undo. That keeps the columns that it renames back to ``new_names``."""
+    rules = TableRules.of(schema)
+    later = TableRules.of(next(read_table_schemas(registry, subject), {})) if rules else None
+    if rules is None or later is None:
+        return []
+    return _list_endangered(later, rules, _match_names(later, rules) | dict(new_names))
+
+
+def list_unreadable_columns(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[str]:
+    """Return the columns for which an earlier schema of a table may refuse the records of later versions."""
+    rules = TableRules.of(schema)
+    assert rules is not None
+    later_versions = list_later_versions(registry, subject, schema)
+    unreadable_names = set[str]()
+    for version, registered in registry.read_versions(subject):
+        if version not in later_versions:
+            break
+        if not isinstance(registered, dict) or (later := TableRules.of(registered)) is None:
+            return list(rules.types)  # only the registry can compare the schema of a producer
+        new_names = _match_names(later, rules)
+        unreadable_names |= {new_names.get(name, name) for name in _list_endangered(later, rules, new_names)}
+        unreadable_names |= (
+            set(rules.not_null) - rules.defaults.keys() - {new_names.get(one, one) for one in later.types}
+        )
+    return [name for name in rules.types if name in unreadable_names]
+
+
+def _match_names(later: TableRules, rules: TableRules) -> dict[str, str]:
+    """Return the columns that read the fields of another schema by an alias in either, by the names of these fields."""
+    by_own_alias = {name: rules.new_names[name] for name in later.types if name in rules.new_names}
+    former_names = ((name, rules.new_names.get(former, former)) for former, name in later.new_names.items())
+    return {
+        name: former for name, former in former_names if name not in rules.types and former in rules.types
+    } | by_own_alias
+
+
+def _list_endangered(former: TableRules, rules: TableRules, new_names: Mapping[str, str]) -> list[str]:
+    def is_endangered(name: str) -> bool:
+        new_name = new_names.get(name, name)
+        if new_name not in rules.types or (new_name in rules.not_null and name not in former.not_null):
+            return True
+        return not keeps_all_values(former.types[name].name, rules.types[new_name].name)
+
+    return list(filter(is_endangered, former.types))

@@ -48,7 +48,8 @@ MAX_LOOPS = 16
     SKIP_SPAN,
     SKIP_ENUM,
     SKIP,
-) = range(32)
+    DOUBLE_AS_LONG,
+) = range(33)
 
 (
     OK,
@@ -64,7 +65,8 @@ MAX_LOOPS = 16
     BAD_BLOCK_SIZE,
     NULL_VALUE,
     SCHEMA_MISMATCH,
-) = range(13)
+    NO_INTEGER,
+) = range(14)
 
 NO_VALUE, NO_MAGIC, TOO_SHORT = -1, -2, -3
 FRAME = 5
@@ -420,6 +422,17 @@ def decode(buffer, start, length, entry, code, constants_at, extra_items, loops_
                     failed = -at
                     break
                 doubles[a, row] = np.float64(value)
+            elif op == DOUBLE_AS_LONG:
+                width = code[pc + 2]
+                if end - at < width:
+                    failed = TRUNCATED
+                    break
+                exact = _double(buffer, at) if width == 8 else _float(buffer, at)
+                if not (-(2.0**63) <= exact < 2.0**63 and exact == np.floor(exact)):
+                    failed = NO_INTEGER
+                    break
+                longs[a, row] = np.int64(exact)
+                at += width
             elif op == FIXED:
                 if end - at < code[pc + 2]:
                     failed = TRUNCATED

@@ -5,7 +5,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fluvial.base.formats.avro import decode_kernel as kernel
-from fluvial.base.formats.avro.schema import AvroField, AvroType, ColumnLayout, ColumnSpec, min_width, same_name
+from fluvial.base.formats.avro.schema import (
+    NUMBERS,
+    AvroField,
+    AvroType,
+    ColumnLayout,
+    ColumnSpec,
+    min_width,
+    same_name,
+)
 from fluvial.errors import SchemaError
 
 # The stage that dead letters name for errors of these programs.
@@ -18,6 +26,7 @@ _PROMOTIONS = {
     "string": frozenset({"string", "bytes"}),
     "bytes": frozenset({"string", "bytes"}),
 }
+_FLOAT_BYTES = {"float": 4, "double": 8}
 
 
 def matches(writer: AvroType, reader: AvroType) -> bool:
@@ -28,6 +37,10 @@ def matches(writer: AvroType, reader: AvroType) -> bool:
     if writer.kind in {"array", "map"}:
         return writer.kind == reader.kind
     return reader.kind in _PROMOTIONS.get(writer.kind, {writer.kind})
+
+
+def _are_plain_numbers(*shapes: AvroType) -> bool:
+    return all(shape.kind in NUMBERS and not shape.annotation for shape in shapes)
 
 
 @dataclass(slots=True)
@@ -44,6 +57,8 @@ class DecodeProgram:
     default_items: int = 0
     uses_text_constants: bool = False
     _field: str = ""
+    # Whether the field is a column in two schemas of a table. After the undo of a widening, the values that fit still count.
+    _may_narrow: bool = False
     _start: int = 0
     _loops: int = 0
 
@@ -121,6 +136,7 @@ class DecodeProgram:
             i = by_name.get(f.name, by_alias.get(f.name, -1))
             if i in missing:
                 missing.discard(i)
+                self._may_narrow = f.has_sql_type and reader.fields[i].has_sql_type
                 self._read(f.shape, reader.fields[i].shape, self.layout.columns[i])
             else:
                 self._skip(f.shape)
@@ -159,6 +175,8 @@ class DecodeProgram:
             self._nested(writer, column)
         elif matches(writer, column.item) or writer.annotation == column.item.annotation == "decimal":
             self._scalar(writer, column)
+        elif self._may_narrow and _are_plain_numbers(writer, column.item):
+            self._narrow(writer, column)
         else:
             self._emit(kernel.FAIL, kernel.SCHEMA_MISMATCH)
 
@@ -192,6 +210,13 @@ class DecodeProgram:
                 self._emit(kernel.FIXED, slot, writer.size)
             case "enum":
                 self._emit_enum(kernel.ENUM, slot, writer, column.item)
+
+    def _narrow(self, writer: AvroType, column: ColumnSpec) -> None:
+        """Read a number of a wider type. The rules of the table check its range."""
+        if writer.kind in _FLOAT_BYTES and column.kind == "long":
+            self._emit(kernel.DOUBLE_AS_LONG, column.slot, _FLOAT_BYTES[writer.kind])
+        else:
+            self._scalar(writer, column)
 
     def _emit_enum(self, op: int, slot: int, writer: AvroType, reader: AvroType) -> None:
         entries: list[int] = []
@@ -330,4 +355,5 @@ _ERRORS = {
     kernel.BAD_BLOCK_SIZE: ("BadBlockSize", "a block whose size does not match its items"),
     kernel.NULL_VALUE: ("NullValue", "null where the reader's field is not nullable"),
     kernel.SCHEMA_MISMATCH: ("SchemaMismatch", "the writer's type cannot be read as the reader's"),
+    kernel.NO_INTEGER: ("InvalidField", "the value is no integer"),
 }

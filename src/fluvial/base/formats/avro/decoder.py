@@ -27,7 +27,7 @@ from fluvial.base.formats.avro.schema import (
 from fluvial.base.formats.avro.table_decoding import TableBatch
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.formats.avro.transcoder import Transcoder, columnar_schema
-from fluvial.base.formats.avro.writer_aliases import list_field_names
+from fluvial.base.formats.avro.writer_aliases import hide_dropped_fields, list_field_names
 from fluvial.base.formats.columnar.columns import read_only
 from fluvial.base.formats.columnar.records import (
     I64,
@@ -181,7 +181,7 @@ class Decoder:
         schemas = {}
         for i in new:
             try:
-                schemas[i] = writer_schema(self._schemas.by_id(i))
+                schemas[i] = writer_schema(hide_dropped_fields(self._schemas.by_id(i), self._reader_schema))
             except UnknownSchemaError as e:
                 unknown[i] = ("UnknownSchema", str(e))
             except SchemaError as e:

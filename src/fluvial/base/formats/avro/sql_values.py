@@ -33,6 +33,7 @@ _PROMOTED = {
     "string": ("enum",),
     "bytes": ("fixed",),
 }
+MAX_FLOAT = float(np.finfo(np.float32).max)
 
 
 def unit_ns(logical_type: str) -> int | None:
@@ -163,6 +164,8 @@ def adapt_value(value: Any, writer: AvroType, sql_type: SqlType) -> Any:
     if value is None:
         return None
     writer = writer.without_null()
+    if writer.kind in ("float", "double") and not sql_type.logical and sql_type.carrier in ("int", "long", "float"):
+        return _narrow_float(value, sql_type)
     is_readable = writer.kind in (sql_type.carrier, *_PROMOTED.get(sql_type.carrier, ()))
     if not is_readable or (writer.annotation == "decimal") != sql_type.is_decimal:
         raise ValueError(writer.kind)
@@ -182,6 +185,16 @@ def adapt_value(value: Any, writer: AvroType, sql_type: SqlType) -> Any:
     if sql_type.bounds is not None and not sql_type.bounds[0] <= value <= sql_type.bounds[1]:
         raise ValueError(value)
     return value
+
+
+def _narrow_float(value: float, sql_type: SqlType) -> float:
+    if sql_type.bounds is None:
+        if MAX_FLOAT < abs(value) < float("inf"):
+            raise ValueError(value)
+        return value
+    if not (value.is_integer() and sql_type.bounds[0] <= value <= sql_type.bounds[1]):
+        raise ValueError(value)
+    return int(value)
 
 
 def _rescale(stored: bytes, further_digits: int) -> bytes:

@@ -10,10 +10,20 @@ import numpy as np
 from fluvial.base.formats.avro.decode_program import STAGE
 from fluvial.base.formats.avro.schema import AvroType
 from fluvial.base.formats.avro.sql_types import MICROS, RECORD_TIME, TOMBSTONE, SqlType
-from fluvial.base.formats.avro.sql_values import adapt_value, column_of, is_stored_alike, unit_ns
+from fluvial.base.formats.avro.sql_values import MAX_FLOAT, adapt_value, column_of, is_stored_alike, unit_ns
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.formats.columnar.columns import concat_columns, longs, take_or_null, values_of
-from fluvial.base.formats.columnar.records import I64, Column, EventColumns, Mask, RecordColumns, RowError, Spans, take
+from fluvial.base.formats.columnar.records import (
+    I64,
+    Column,
+    Doubles,
+    EventColumns,
+    Mask,
+    RecordColumns,
+    RowError,
+    Spans,
+    take,
+)
 from fluvial.base.formats.record_batches import TICK_HEADER, null_value_longs
 
 
@@ -43,6 +53,8 @@ class TableBatch:
                 continue
             if unit_ns(sql_type.logical):
                 self._convert_unit(name, shape, is_written)
+            elif (shape.kind, sql_type.carrier) == ("double", "float"):
+                self._reject_large_floats(name, is_written)
             elif (sql_type.members or sql_type.is_decimal) and not is_stored_alike(shape, sql_type):
                 self._convert_values(name, shape, sql_type, is_written)
 
@@ -84,6 +96,12 @@ class TableBatch:
         values[is_written], rest = np.divmod(values[is_written], own_ns // written_ns)
         if is_time:
             values_of(self._columns, MICROS)[is_written] = rest * written_ns // 1_000
+
+    def _reject_large_floats(self, name: str, is_written: Mask) -> None:
+        column = self._columns[name]
+        assert isinstance(column, Doubles)
+        is_large = column.valid & np.isfinite(column.values) & (np.abs(column.values) > MAX_FLOAT)
+        self._reject_misfits(np.flatnonzero(is_large & is_written & self._is_ok), name)
 
     def _convert_values(self, name: str, writer: AvroType, sql_type: SqlType, is_written: Mask) -> None:
         column = self._columns[name]

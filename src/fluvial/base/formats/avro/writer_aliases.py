@@ -5,6 +5,9 @@ from typing import Any
 
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
 
+# No column begins with two underscores.
+_DROPPED_PREFIX = "__dropped_"
+
 
 def list_field_names(schema: Mapping[str, Any]) -> frozenset[str]:
     """Return the names and aliases of the fields of a record."""
@@ -14,16 +17,35 @@ def list_field_names(schema: Mapping[str, Any]) -> frozenset[str]:
 def apply_writer_aliases(schema: Any, read_names: Collection[str]) -> Any:
     """Return a writer's schema in which the fields that nobody reads have those of their aliases that somebody does.
 
-    The schema of a table stays as it is: what its earlier names mean follows from the edits of the table.
+    That includes the schemas of a table: after the undo of a rename, producers still write the later name.
     """
     if isinstance(schema, list):
         return [apply_writer_aliases(member, read_names) for member in schema]
-    if not isinstance(schema, dict) or SQL_TABLE in schema:
+    if not isinstance(schema, dict):
         return schema
     parts = {key: apply_writer_aliases(schema[key], read_names) for key in ("type", "items", "values") if key in schema}
     if isinstance(schema.get("fields"), list):
         parts["fields"] = _rename_fields(apply_writer_aliases(schema["fields"], read_names), read_names)
     return schema | parts
+
+
+def hide_dropped_fields(writer: Any, reader: Mapping[str, Any]) -> Any:
+    """Return a former schema of a table without the names of the dropped columns that renamed ones have taken.
+
+    If it has several names of one column, it is older than that rename. So the column is the field with the oldest name.
+    """
+    if not isinstance(writer, dict) or SQL_TABLE not in writer:
+        return writer
+    written_names = {field["name"] for field in writer["fields"]}
+    dropped_names = set[str]()
+    for field in reader["fields"]:
+        names = [name for name in (field["name"], *field.get("aliases", ())) if name in written_names]
+        dropped_names.update(names[:-1])
+    fields = [
+        field | {"name": _DROPPED_PREFIX + field["name"]} if field["name"] in dropped_names else field
+        for field in writer["fields"]
+    ]
+    return writer | {"fields": fields}
 
 
 def _rename_fields(fields: list[Any], read_names: Collection[str]) -> list[Any]:

@@ -18,8 +18,8 @@ from fluvial.deployment.changes.views.edits.declarations import (
     TableEdit,
     find_cleared_columns,
     find_edit,
-    rename_words,
 )
+from fluvial.deployment.changes.views.edits.undone_renames import UndoneRenames
 from fluvial.deployment.changes.views.replayed_tables import Removals, ReplayedPartition
 from fluvial.deployment.provision.table_subjects import read_table_schemas
 from fluvial.deployment.snapshots.model import RestoredTable
@@ -209,7 +209,15 @@ class FormerTable:
         last = self._checkpoints.deployment.table_rebuild(self.step.name)
         if self.restored is None or self.restored.rebuild is None:
             return last
-        return replace(self.restored.rebuild, earlier_digests=(*last.earlier_digests, last.digest))
+        edits = (*self.restored.rebuild.edits, *self.undone_renames.edits)
+        return replace(self.restored.rebuild, earlier_digests=(*last.earlier_digests, last.digest), edits=edits)
+
+    @cached_property
+    def undone_renames(self) -> UndoneRenames:
+        """The renames that this change takes back."""
+        edits = self._checkpoints.deployment.table_rebuild(self.step.name).edits
+        restored_edits = self.restored.rebuild.edits if self.restored and self.restored.rebuild else edits
+        return UndoneRenames(self.step.table, restored_edits, edits, self.origin_log.end_offsets)
 
     @property
     def undone_statements(self) -> list[str]:
@@ -292,13 +300,14 @@ class FormerTable:
             schemas = iter(())
         edit = find_edit(self.step.table, schemas, self.own_components, self.description)
         generations = [component["generation"] for component in self.own_components]
-        missed_edits = [one for one in self.last_rebuild.edits if generations and one.generation > max(generations)]
-        return find_cleared_columns(edit, () if self.is_undone else read_schemas(), missed_edits)
+        edits = self.last_rebuild.edits
+        missed_edits = [one for one in edits if generations and one.generation > max(generations)]
+        return find_cleared_columns(edit, () if self.is_undone else read_schemas(), missed_edits, edits)
 
     @property
     def record_key(self) -> str:
         """The record key in `description`, with the present names of its columns; empty if it is not known."""
-        return rename_words(self.description.get("record key", ""), self.step.table.new_names)
+        return self.edit.describe_key(self.description.get("record key", ""))
 
     @cached_property
     def partitions(self) -> list[FormerPartition]:

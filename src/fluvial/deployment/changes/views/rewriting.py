@@ -85,7 +85,8 @@ def copy_versions(source: StoredTable, target: StoredTable, cleared_names: Colle
     conversion = RowConversion.between(source, target, cleared_names)
     declared = target.declared
     copy_truncation(source, writer)
-    for rows in read_versions(source, declared):
+    has_dropped_key = not set(source.declared.primary_key).isdisjoint(cleared_names)
+    for rows in source.scan() if has_dropped_key else read_versions(source, declared):
         if declared.version or declared.has_change_data:  # an older version may still arrive, and must not count
             writer.add(conversion.convert(rows).delete_invalid())
         else:

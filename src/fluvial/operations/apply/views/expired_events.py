@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cache, cached_property, partial
 
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.views.edits.declarations import ABSENT_SUFFIX
+from fluvial.deployment.changes.views.edits.earlier_names import ABSENT_SUFFIX
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.errors import LostFileError
 from fluvial.operations.apply.views.adaptations import Adaptation, StoredState, can_lack, plan_adaptation
@@ -171,8 +171,8 @@ class ExpiredEvents:
             return None
         # The state has the new names if an interrupted run has made it.
         renames = self._former.edit.new_names.items()
-        former_names = {new: old for old, new in renames if old in source.stored.contents.field_types}
-        former_names |= {name: name + ABSENT_SUFFIX for name in self._list_dropped_fields(source)}
+        former_names = {name: name + ABSENT_SUFFIX for name in self._list_dropped_fields(source)}
+        former_names |= {new: old for old, new in renames if old in source.stored.contents.field_types}
         adaptation = plan_adaptation(stateful, source.stored, former_names)
         if adaptation is None or (
             adaptation.lacks and not (self._is_own(stateful, source) and can_lack(stateful, adaptation))

@@ -19,7 +19,12 @@ from fluvial.deployment.changes.views.removals import list_components
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views, read_copier_gaps
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.deployment.provision.retention import find_short_retentions
-from fluvial.deployment.provision.table_subjects import is_latest, list_later_versions
+from fluvial.deployment.provision.table_subjects import (
+    compare_table_schema,
+    is_latest,
+    list_later_versions,
+    list_unreadable_columns,
+)
 from fluvial.deployment.provision.topics import required_retentions
 from fluvial.operations.apply.loading.states import UNFINISHED
 from fluvial.operations.apply.planning.changes import Change, PlanOptions, table_effects
@@ -511,7 +516,7 @@ def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[
         subject = f"{table.topic}-value"
         if table.source or SQL_TABLE not in schema or is_latest(sources.registry, subject, schema):
             continue
-        if (comparison := sources.registry.compare_with_latest(subject, schema)) is None:
+        if (comparison := compare_table_schema(sources.registry, subject, schema)) is None:
             yield Change(table.name, "add", 0, effects=(f"create the topic {table.topic}",))
             continue
         registered, is_compatible = comparison
@@ -530,8 +535,9 @@ def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[
         is_undone = table.name in options.restored and options.restored[table.name].rebuild is not None
         if needs and is_undone and (versions := list_later_versions(sources.registry, subject, schema)):
             withdrawal = f"soft-delete the later versions of subject {subject}: {', '.join(map(str, sorted(versions)))}"
-            loss = "the records of these versions that its columns cannot read; they become dead letters"
-            change = replace(change, effects=(withdrawal,), losses=(loss,), needs=())
+            columns = list_unreadable_columns(sources.registry, subject, schema)
+            loss = f"the records of these versions that have no fitting value of {', '.join(columns)}; they become dead letters"
+            change = replace(change, effects=(withdrawal,), losses=(loss,) if columns else (), needs=())
         yield change
 
 

@@ -12,14 +12,14 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.compare import describe_changes
 from fluvial.deployment.changes.rebuilds import EARLIER_DIGESTS
 from fluvial.deployment.changes.views.edits.counts import EditCounts
-from fluvial.deployment.changes.views.edits.declarations import rename_columns, rename_words
+from fluvial.deployment.changes.views.edits.declarations import rename_columns
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerTable
 from fluvial.deployment.changes.views.routed_inputs import choose_inputs_class
 from fluvial.deployment.changes.views.routed_rows import choose_rows_class
 from fluvial.deployment.changes.views.table_changes import LogFate, TableRecipe, TableSeeds
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.changes.views.table_rows import TableRows
-from fluvial.deployment.provision.table_subjects import list_endangered_columns
+from fluvial.deployment.provision.table_subjects import list_unfitting_columns
 from fluvial.errors import LostFileError
 from fluvial.operations.apply.planning.changes import Change, PlanOptions
 from fluvial.operations.apply.planning.copies import NewCopy, PlanSources
@@ -368,7 +368,7 @@ class TablePlanner:
         schema = self._sources.catalog.schema_of(self._topic)
         comparison = self._sources.registry.compare_with_latest(f"{self._topic}-value", schema)
         rules = comparison[0].get(SQL_TABLE) if comparison else None
-        return rename_words(f"({', '.join(rules['record_key'])})", self._table.new_names) if rules else None
+        return self._edit.describe_key(f"({', '.join(rules['record_key'])})") if rules else None
 
     def _find_reasons(self) -> Iterator[str]:
         former = self._former
@@ -483,6 +483,8 @@ class TablePlanner:
             yield f"convert {rows}" if self._counts.changes_rows else f"keep {rows}"
             if self._edit_reasons and self._edit.may_admit_records:
                 yield "still lack the records that its former declaration has dropped, where only stored rows are left"
+        for later_name, name in self._former.undone_renames.new_names.items():
+            yield f"keep the later values of {later_name} as {name}"
         for write in self._restored.undone_writes if self._restored else ():
             yield f"take back {write.describe()}"
         if self._counts.new_rows:
@@ -530,11 +532,15 @@ class TablePlanner:
             )
         if self._former.is_undone:
             schema = self._sources.catalog.schema_of(self._topic)
-            if columns := list_endangered_columns(self._sources.registry, f"{self._topic}-value", schema):
+            new_names = self._former.undone_renames.new_names
+            if columns := list_unfitting_columns(self._sources.registry, f"{self._topic}-value", schema, new_names):
                 yield (
                     f"any values of {', '.join(columns)} in later records that do not fit the restored declaration",
                     "",
                 )
+            for name in sorted(new_names.keys() & {column.name for column in self._table.columns}):
+                loss = f"the values of {new_names[name]} that producers still write as {name} from now on"
+                yield f"{loss}, because that name is another column again. Stop them first", ""
         if self._fate == "truncated" and self.has_rows and not self._table.identity:
             yield "any records that were published since at the offsets of lost ones, because it has no identity", ""
         elif (

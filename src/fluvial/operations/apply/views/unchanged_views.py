@@ -54,6 +54,9 @@ class PresentStates:
                 yield f"its state does not fit {topic} any more"
         for table in tables:
             yield from _find_table_obstacles(table)
+            read_names = view.fields_of(table.step.table.name)
+            for name in sorted(table.inputs.former.edit.cleared_names.intersection(read_names)):
+                yield f"its state has the values of the dropped column {name}"
         yield from find_state_failures(view, self._deployed)
         if view.name not in self._interrupted_names:
             # One run begins either with the checkpoints, or with the seeds of an interrupted run.

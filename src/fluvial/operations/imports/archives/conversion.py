@@ -20,7 +20,7 @@ from fluvial.base.formats.columnar.records import Column, EventColumns, Mask, Re
 from fluvial.base.formats.record_batches import header_value
 from fluvial.base.transport.deployment import RecordedEdit
 from fluvial.base.transport.erased import select_records
-from fluvial.deployment.changes.views.edits.declarations import ABSENT_SUFFIX
+from fluvial.deployment.changes.views.edits.earlier_names import ABSENT_SUFFIX
 from fluvial.deployment.changes.views.edits.replay import EditReplay
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
@@ -77,7 +77,9 @@ class _PeriodReader:
         self._former_decoder = Decoder(table_schema(former), schemas)
         self._former_encoder = Encoder(table_schema(former), _INTERMEDIATE_ID)
         # Avro's records have no names in them, so this schema reads the same bytes.
-        columns = tuple(replace(column, name=column.name.removesuffix(ABSENT_SUFFIX)) for column in former.columns)
+        columns = tuple(
+            replace(column, name=column.name.removesuffix(ABSENT_SUFFIX), former_names=()) for column in former.columns
+        )
         intermediate_schema = table_schema(replace(table, columns=columns, checks=()))
         self._decoder = Decoder(table_schema(table), StaticSchemas({_INTERMEDIATE_ID: intermediate_schema}))
 

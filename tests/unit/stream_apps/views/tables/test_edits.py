@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from decimal import Decimal
 from types import SimpleNamespace
 from unittest import mock
 
@@ -14,6 +15,7 @@ from fluvial.base.transport.deployment import DeploymentRecord, TableRebuild, de
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views.edits.declarations import find_cleared_columns, find_edit
+from fluvial.deployment.changes.views.edits.undone_renames import UndoneRenames
 from fluvial.deployment.changes.views.former_tables import FormerPartition
 from fluvial.deployment.changes.views.table_changes import TableRecipe
 from fluvial.deployment.changes.views.table_inputs import TableInputs
@@ -50,6 +52,7 @@ class Deployment:
         self.partition = TablePartition(open_table(self.step.table, workspace(), 0), 0)
 
     def _declare(self, sql):
+        self.sql = sql
         self.catalog = Catalog([Declaration.from_sql(sql)])
         self.step = TableStep(self.catalog.tables["t"])
         self.schema = self.schemas[len(self.schemas) + 1] = self.catalog.schema_of("t")
@@ -82,6 +85,20 @@ class Deployment:
         assert inputs.find_lacks().describe() == []
         return rows.add_differences(rows.count_conversion(), [self.partition.table])
 
+    def take_snapshot(self):
+        self.store()
+        return self.sql, self.partition.table.state(), self.partition.next_offset, self.rebuild
+
+    def undo(self, snapshot):
+        sql, state, next_offset, rebuild = snapshot
+        self._declare(sql)
+        table = open_table(self.step.table, workspace(), 0)
+        table.restore(state)
+        self.partition = TablePartition(table, next_offset)
+        renames = UndoneRenames(self.step.table, rebuild.edits, self.rebuild.edits, [len(self.values)])
+        self.rebuild = replace(rebuild, edits=(*rebuild.edits, *renames.edits))
+        self.store()
+
     def read(self):
         names = [column.name for column in self.step.table.columns]
         rows = [row for part in self.partition.table.scan() for row in part.select(names).to_pylist()]
@@ -97,7 +114,7 @@ class Deployment:
         }
         registered = list(self.schemas.values())[-2::-1]
         edit = find_edit(self.step.table, registered, [component], stored_step.describe())
-        edit = find_cleared_columns(edit, registered, ())
+        edit = find_cleared_columns(edit, registered, (), self.rebuild.edits)
 
         def open_unedited(_):
             unedited = open_table(edit.former, workspace(), 0)
@@ -190,6 +207,99 @@ def test_new_column_does_not_get_the_values_of_a_renamed_one(source):
     deployment.edit("CREATE TABLE t (id INT, remark VARCHAR) WITH (renamed_from = {'remark': 'note'})")
     deployment.edit("CREATE TABLE t (id INT, remark VARCHAR, note VARCHAR)", source)
     assert deployment.read() == [{"id": 1, "remark": "old", "note": None}]
+
+
+@pytest.mark.parametrize("key", ["PRIMARY KEY", "NOT NULL"])
+@pytest.mark.parametrize("source", ["files", "log"])
+@pytest.mark.parametrize("is_dropped_first", [False, True])
+def test_renamed_column_takes_the_name_of_a_dropped_one(key, source, is_dropped_first):
+    deployment = Deployment(f"CREATE TABLE t (id INT {key}, a VARCHAR CHECK (a <> ''))")
+    deployment.publish([{"id": 1, "a": "first"}])
+    deployment.edit(f"CREATE TABLE t (id INT {key}, a VARCHAR CHECK (a <> ''), b INT)")
+    deployment.publish([{"id": 2, "a": "second", "b": 2}, {"id": 3, "a": "third"}])
+    deployment.store()
+    if is_dropped_first:
+        deployment.edit(f"CREATE TABLE t (id INT {key}, b INT)")
+    renamed = f"CREATE TABLE t (id INT {key}, a INT) WITH (renamed_from = {{'a': 'b'}})"
+
+    counts = deployment.edit(renamed, source)
+    deployment.values += encode_table_rows([{"id": 4, "a": "stale", "b": 4}], deployment.schemas[2], 2).values.tolist()
+    deployment.publish([{"id": 5, "a": 5}])
+    deployment.store()
+
+    assert (counts.dropped_values.total(), counts.changes_rows) == (0 if is_dropped_first else 3, False)
+    assert [row["a"] for row in deployment.read()] == [None, 2, None, 4, 5]
+    assert b'"format":7' in encode_deployment(DeploymentRecord(rebuilds={"table:t": deployment.rebuild}))
+    deployment.edit(renamed, "log")
+    assert [row["a"] for row in deployment.read()] == [None, 2, None, 4, 5]
+
+
+@pytest.mark.parametrize("kind", ["PRIMARY KEY", "NOT NULL"])
+@pytest.mark.parametrize("seed", [*range(3), *mark_as_trials(*range(3, 40))])
+def test_random_renames_and_undos_keep_all_values(kind, seed):
+    """Each value names its column, which has the same number under all names."""
+    chance = random.Random(seed)
+    columns = {number: [name] for number, name in enumerate("abcd")}
+    numbers_by_row = []
+
+    def write_sql():
+        renames = {names[0]: names[1:] for names in columns.values() if names[1:]}
+        definitions = ", ".join(f"{names[0]} INT" for names in columns.values())
+        return f"CREATE TABLE t (id INT {kind}, {definitions}) WITH (renamed_from = {renames})"
+
+    def publish():
+        deployment.publish([{"id": len(numbers_by_row)} | {names[0]: number for number, names in columns.items()}])
+        numbers_by_row.append(set(columns))
+
+    deployment = Deployment(write_sql())
+    snapshots = []
+    for _ in range(7):
+        publish()
+        snapshots.append((deployment.take_snapshot(), columns))
+        if len(snapshots) > 2 and chance.random() < 0.4:
+            snapshot, columns = chance.choice(snapshots[:-1])
+            deployment.undo(snapshot)
+        else:
+            columns = draw_rename(columns, chance)
+            deployment.edit(write_sql(), chance.choice(["files", "log"]))
+        publish()
+        deployment.store()
+        expected = [
+            {"id": row} | {names[0]: number if number in numbers else None for number, names in columns.items()}
+            for row, numbers in enumerate(numbers_by_row)
+        ]
+        assert deployment.read() == expected, write_sql()
+
+
+def draw_rename(columns, chance):
+    """Rename a column to any name. If another one has that name, it is dropped. The option may forget former names."""
+    number = chance.choice(list(columns))
+    name = chance.choice([name for name in "abcdefg" if name != columns[number][0]])
+    others = {other: names[: chance.choice([1, 9])] for other, names in columns.items() if names[0] != name}
+    renamed = {other: [one for one in names if one != name] for other, names in others.items()}
+    return renamed | {number: [name, *(one for one in others[number] if one != name)]}
+
+
+@pytest.mark.parametrize(
+    ("narrow", "wide", "values", "expected"),
+    [
+        ("INTEGER", "BIGINT", [7, 2**31, None], [7, None]),
+        ("TINYINT", "FLOAT", [7.0, 7.5, 300.0], [7]),
+        ("BIGINT", "DOUBLE", [-7.0, 7.5, 1e19, float("nan")], [-7]),
+        ("FLOAT", "DOUBLE", [0.5, 1e300], [0.5]),
+        ("DECIMAL(4,1)", "DECIMAL(9,1)", ["1.5", "12345.6"], [Decimal("1.5")]),
+        ("STRUCT(x INTEGER)", "STRUCT(x DOUBLE)", [{"x": 7.0}, {"x": 7.5}], [{"x": 7}]),
+    ],
+)
+def test_undo_of_a_widening_keeps_the_values_that_fit(narrow, wide, values, expected):
+    deployment = Deployment(f"CREATE TABLE t (id INT, a {narrow})")
+    snapshot = deployment.take_snapshot()
+    deployment.edit(f"CREATE TABLE t (id INT, a {wide})")
+    deployment.publish([{"id": number, "a": value} for number, value in enumerate(values)])
+
+    deployment.undo(snapshot)
+
+    assert [row["a"] for row in deployment.read()] == expected
 
 
 def test_log_restores_the_digits_that_an_earlier_type_has_lost():

@@ -71,9 +71,16 @@ class RowConversion:
         former_names = {column.name for column in source.declared.columns}
         added = [column for column in target.declared.columns if former_names.isdisjoint(column.names)]
         filled_names = {column.name for column in added if column.default and not has_always_stored(source, column)}
-        filled_names |= {one.name for one in target.declared.columns if one.default and one.name in cleared_names}
+        filled_names |= {
+            one.name for one in target.declared.columns if one.default and set(one.names) <= set(cleared_names)
+        }
         new_names = target.declared.new_names
-        required_names = {new_names.get(one.name, one.name) for one in source.declared.columns if not one.is_nullable}
+        kept_names = {column.name for column in target.declared.columns if not set(column.names) <= set(cleared_names)}
+        required_names = {
+            new_names.get(one.name, one.name)
+            for one in source.declared.columns
+            if not one.is_nullable and not (one.name in cleared_names and one.name in kept_names)
+        }
         added_names = {column.name for column in added}
         return cls(source.history.types, target, added_names, filled_names, required_names, cleared_names)
 
@@ -106,8 +113,7 @@ class RowConversion:
         candidates = []
         is_altered = np.zeros(len(rows), np.bool_)
         # Rows have several of its names if it was first renamed without `renamed_from`.
-        names = () if column.name in self.cleared_names else column.names
-        for name in (name for name in names if name in rows.schema.names):
+        for name in (name for name in column.names if name in rows.schema.names and name not in self.cleared_names):
             values = rows[name]
             if not keeps_all_values(self.former_types[name], column.type):
                 values, is_cast_inexact = cast_values(values, self.former_types[name], column.type)

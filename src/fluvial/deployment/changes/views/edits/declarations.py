@@ -11,15 +11,14 @@ from fluvial.base.formats.avro.schema import SchemaSource
 from fluvial.base.formats.avro.sql_types import SQL_DEFAULT, SQL_TYPE, TableCheck, parse_sql_type
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.transport.deployment import RecordedEdit
-from fluvial.deployment.provision.table_subjects import list_dropped_names
+from fluvial.deployment.changes.views.edits.earlier_names import ABSENT_SUFFIX, has_taken_name, trace_names
+from fluvial.deployment.provision.table_subjects import list_dropped_names, was_other_column
 from fluvial.stream_apps.declare.sql.definitions import ColumnDefault, SqlColumn, SqlTable
 from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.views.tables.completeness import was_absent
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
 from fluvial.stream_apps.views.tables.widening import can_widen, find_type_conflicts, keeps_all_values
 
-# No record or state has a field with this ending. So a column whose name gets it finds no old values.
-ABSENT_SUFFIX = "__absent"
 _TEXT_OR_WORD = re.compile(r"'[^']*'|\w+")
 
 
@@ -29,8 +28,9 @@ class TableEdit:
 
     Attributes:
         is_known: False if the former one lacks some of its rules.
-        cleared_names: the columns whose stored values are those of a dropped column. They get their default, or null.
-        reused_names: those of them that this very edit adds. The others were added after the restored rows.
+        cleared_names: the names of its columns under which the stored values are those of a dropped column. A column without
+            any other name gets its default, or null.
+        reused_names: those of them that this very edit takes. The others were taken after the restored rows.
     """
 
     former: SqlTable
@@ -42,8 +42,27 @@ class TableEdit:
     @cached_property
     def column_pairs(self) -> list[tuple[SqlColumn, SqlColumn]]:
         """The former and the new definition of each column that stays."""
-        declared = {name: column for column in self.declared.columns for name in column.names}
+        former_names = {column.name for column in self.former.columns}
+        declared = {}
+        for column in self.declared.columns:
+            names = [name for name in self._list_own_names(column) or column.names if name in former_names]
+            if names:  # with several, it takes the name of a column that is dropped now
+                declared[names[-1]] = column
         return [(column, declared[column.name]) for column in self.former.columns if column.name in declared]
+
+    def _list_own_names(self, column: SqlColumn) -> list[str]:
+        return [name for name in column.names if name not in self.cleared_names]
+
+    @property
+    def replaced_names(self) -> set[str]:
+        """The `cleared_names` of the columns that have values under another name."""
+        kept_columns = filter(self._list_own_names, self.declared.columns)
+        return {name for column in kept_columns for name in column.names} & self.cleared_names
+
+    def describe_key(self, record_key: str) -> str:
+        """Return a former record key with the present names of its columns."""
+        dropped = {name: f"the dropped {name}" for name in self.replaced_names}
+        return rename_words(record_key, self.declared.new_names | dropped)
 
     @property
     def new_names(self) -> dict[str, str]:
@@ -113,19 +132,26 @@ class TableEdit:
 
     @cached_property
     def _renamed(self) -> SqlTable:
-        return rename_columns(self.former, self.new_names)
+        dropped = {name: name + ABSENT_SUFFIX for name in self.replaced_names}
+        return rename_columns(self.former, self.new_names | dropped)
 
     def convert_history(self, history: TableHistory, schemas: SchemaSource) -> TableHistory:
         """Return the history of stored rows after their conversion."""
         new_names = self.declared.new_names
         had_default = {new.name for old, new in self.column_pairs if old.default}
         with_new_default = [one for one in self.declared.columns if one.default and one.name not in had_default]
+        with_cleared_name = [one for one in self.declared.columns if not self.cleared_names.isdisjoint(one.names)]
+
+        def is_settled(column: SqlColumn, period: Period) -> bool:
+            own_names = self._list_own_names(column)
+            return not own_names or was_absent(own_names, period, schemas)
 
         def convert_period(period: Period) -> Period:
-            columns = {new_names.get(name, name) for name in period.columns}
+            columns = {new_names.get(name, name) for name in period.columns if name not in self.replaced_names}
             # Their value in these rows is settled now: the default of a new column, or else null.
             columns.update(column.name for column in with_new_default if was_absent(column.names, period, schemas))
-            return replace(period, columns=tuple(sorted(columns | self.cleared_names)))
+            columns.update(column.name for column in with_cleared_name if is_settled(column, period))
+            return replace(period, columns=tuple(sorted(columns)))
 
         types = {new_names.get(name, name): sql_type for name, sql_type in history.types.items()}
         types |= {column.name: column.type for column in self.declared.columns}
@@ -160,23 +186,42 @@ def find_edit(
 
 
 def find_cleared_columns(
-    edit: TableEdit, schemas: Iterable[Mapping[str, Any]], missed_edits: Iterable[RecordedEdit]
+    edit: TableEdit,
+    schemas: Iterable[Mapping[str, Any]],
+    missed_edits: Sequence[RecordedEdit],
+    recorded_edits: Sequence[RecordedEdit],
 ) -> TableEdit:
     """Return an edit with the columns that have the names of dropped ones.
 
     Only the registered ``schemas``, the newest first, show a drop: workers may store a new column before it is applied, and a
-    rebuild leaves a dropped one only in the log. ``missed_edits`` are those that are newer than the stored rows.
+    rebuild leaves a dropped one only in the log. ``missed_edits`` are the ``recorded_edits`` after the stored rows.
     """
-    missed_names = {name for missed in missed_edits for name in missed.cleared_columns}
-    cleared_names = {column.name for column in edit.declared.columns if not missed_names.isdisjoint(column.names)}
+    cleared_names = {name for column in edit.declared.columns for name in _list_missed_names(column, missed_edits)}
     reused_names = set[str]()
     # With `renamed_from`, the user asks for the values of a dropped column.
     added_names = {column.name for column in edit.added_columns if not column.former_names}
-    if added_names and (versions := list(schemas)):
+    versions = list(schemas) if added_names or edit.new_names else []
+    if added_names and versions:
         dropped_names = added_names & list_dropped_names(versions)
         cleared_names |= dropped_names
         reused_names = dropped_names - {field["name"] for field in versions[0]["fields"]}
-    return replace(edit, cleared_names=frozenset(cleared_names), reused_names=frozenset(reused_names))
+    former_names = {column.name for column in edit.former.columns}
+    for old, new in edit.column_pairs:
+        other_names = set(new.names) - set(old.names)
+        # An interrupted run or a restore repeats the edit, but the records since then have the column under its new name.
+        if old.name == new.name or has_taken_name(new.names, old.name, recorded_edits):
+            continue
+        if other_names & former_names or (new.name in other_names and was_other_column(new.name, old.names, versions)):
+            reused_names |= {new.name} | (other_names & former_names)
+    return replace(edit, cleared_names=frozenset(cleared_names | reused_names), reused_names=frozenset(reused_names))
+
+
+def _list_missed_names(column: SqlColumn, missed_edits: Sequence[RecordedEdit]) -> set[str]:
+    """Return the names of a column that were those of others before some edits."""
+    earlier_names = column.names
+    for edit in reversed(missed_edits):
+        earlier_names = trace_names(earlier_names, edit)
+    return set(column.names) - set(earlier_names)
 
 
 def rename_columns(table: SqlTable, new_names: Mapping[str, str]) -> SqlTable:

@@ -4,7 +4,7 @@ Under the present declaration alone, an old record would get today's default. An
 row, the version before it would count again. A new column would get the values of a dropped one with its name.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -15,7 +15,8 @@ from fluvial.base.formats.avro.sql_types import TableCheck
 from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.base.transport.deployment import RecordedEdit
 from fluvial.deployment.changes.views.edits.conversion import RowConversion, find_violations, unite_masks
-from fluvial.deployment.changes.views.edits.declarations import ABSENT_SUFFIX, TableEdit, rename_columns
+from fluvial.deployment.changes.views.edits.declarations import TableEdit, rename_columns
+from fluvial.deployment.changes.views.edits.earlier_names import ABSENT_SUFFIX, find_definition, trace_names
 from fluvial.stream_apps.declare.sql.definitions import ColumnDefault, SqlColumn, SqlTable
 from fluvial.stream_apps.plan.views.nodes import ID
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
@@ -31,13 +32,19 @@ from fluvial.stream_apps.worker.validation import Rejection
 
 def record_edit(edit: TableEdit, end_offsets: Sequence[int], generation: int) -> RecordedEdit:
     """Return what it takes to get the former declaration from the new one. ``generation`` is the table's afterwards."""
-    columns = {new.name: _encode_column(old) for old, new in edit.column_pairs if old != new}
-    checks = {check.condition: list(check.columns) for check in edit.former.checks}
+    columns = {new.name: encode_column(old) for old, new in edit.column_pairs if old != new}
+    checks = encode_checks(edit.former)
     cleared_columns = sorted(edit.reused_names)
     return RecordedEdit(list(end_offsets), columns, checks, cleared_columns, generation if cleared_columns else 0)
 
 
-def _encode_column(column: SqlColumn) -> dict[str, Any]:
+def encode_checks(table: SqlTable) -> dict[str, list[str]]:
+    """Return `RecordedEdit.checks`."""
+    return {check.condition: list(check.columns) for check in table.checks}
+
+
+def encode_column(column: SqlColumn) -> dict[str, Any]:
+    """Return a value of `RecordedEdit.columns`."""
     default = column.default
     return {
         "names": list(column.names),
@@ -48,28 +55,37 @@ def _encode_column(column: SqlColumn) -> dict[str, Any]:
     }
 
 
-def _undo_edit(table: SqlTable, edit: RecordedEdit, absent_names: Collection[str]) -> SqlTable:
+def _undo_edit(table: SqlTable, edit: RecordedEdit, later_names: Mapping[str, tuple[str, ...]]) -> SqlTable:
     """Return a table with its present columns and keys, but with the types, defaults and constraints before an edit.
 
-    ``absent_names`` are columns that did not exist yet. What the edit says about their names concerns other columns.
+    ``later_names`` are those of each column just after it. What the edit says about other names concerns other columns.
     """
-    columns = tuple(
-        replace(column, is_nullable=True, former_names=())
-        if column.name in absent_names
-        else undo_column_edit(column, edit)
-        for column in table.columns
-    )
-    names = {name for column in columns if column.name not in absent_names for name in column.names}
+    columns = []
+    checked_names = set[str]()
+    for column in table.columns:
+        names = trace_names(later_names[column.name], edit)
+        former = find_definition(later_names[column.name], edit)
+        definition = _redefine(column, former) if names else replace(column, is_nullable=True)
+        columns.append(replace(definition, former_names=tuple(name for name in names if name != column.name)))
+        checked_names.update(names)
     checks = [TableCheck(condition, tuple(read_names)) for condition, read_names in edit.checks.items()]
-    return replace(table, columns=columns, checks=tuple(check for check in checks if names.issuperset(check.columns)))
+    return replace(
+        table, columns=tuple(columns), checks=tuple(one for one in checks if checked_names.issuperset(one.columns))
+    )
 
 
 def undo_column_edit(column: SqlColumn, edit: RecordedEdit) -> SqlColumn:
     """Return a column with its present name, as it was declared before an edit."""
-    former = next((edit.columns[name] for name in column.names if name in edit.columns), None)
+    former = find_definition(column.names, edit)
     if former is None:
         return column
     names = tuple(dict.fromkeys([*column.names, *former["names"]]))
+    return replace(_redefine(column, former), former_names=names[1:])
+
+
+def _redefine(column: SqlColumn, former: Mapping[str, Any] | None) -> SqlColumn:
+    if former is None:
+        return column
     # Producers may have sent wider values already. But a default only fits its own type.
     keeps_type = not former["default"] and keeps_all_values(former["type"], column.type)
     return replace(
@@ -78,7 +94,6 @@ def undo_column_edit(column: SqlColumn, edit: RecordedEdit) -> SqlColumn:
         is_nullable=former["is_nullable"],
         default=former["default"] and ColumnDefault(**former["default"]),
         time_digits=former["time_digits"],
-        former_names=names[1:],
     )
 
 
@@ -90,23 +105,27 @@ class EditReplay:
         # The declaration before each edit, and the offsets of the events that each removes.
         self._former_tables: list[SqlTable] = []
         self._removed_offsets = [np.zeros(0, np.int64) for _ in edits]
-        # For each edit, the columns that have since taken the name of a dropped one.
-        self._absent_names: list[set[str]] = []
-        table, absent_names = declared, set[str]()
+        # The names under which the records before each edit have each column.
+        self._record_names: list[dict[str, tuple[str, ...]]] = []
+        table = declared
+        names = {column.name: column.names for column in declared.columns}
         for edit in reversed(edits):
-            cleared = (column for column in table.columns if not set(column.names).isdisjoint(edit.cleared_columns))
-            absent_names = absent_names | {column.name for column in cleared}
-            table = _undo_edit(table, edit, absent_names)
+            table = _undo_edit(table, edit, names)
+            names = {name: trace_names(later_names, edit) for name, later_names in names.items()}
             self._former_tables.insert(0, table)
-            self._absent_names.insert(0, absent_names)
+            self._record_names.insert(0, names)
+
+    def _hide_names(self, edit_number: int) -> dict[str, str]:
+        """Return other names for the columns whose present ones meant something else before an edit."""
+        record_names = self._record_names[edit_number]
+        return {name: name + ABSENT_SUFFIX for name, names in record_names.items() if names[:1] != (name,)}
 
     def declare_for_decoding(self, edit_number: int) -> SqlTable:
         """Return the declaration with which to decode the records just before an edit. It has no constraints."""
-        table = self._former_tables[edit_number]
-        renamed = rename_columns(table, {name: name + ABSENT_SUFFIX for name in self._absent_names[edit_number]})
+        renamed = rename_columns(self._former_tables[edit_number], self._hide_names(edit_number))
         columns = tuple(
-            replace(column, name=renamed_column.name, is_nullable=True)
-            for column, renamed_column in zip(table.columns, renamed.columns, strict=True)
+            replace(column, is_nullable=True, former_names=tuple(name for name in names if name != column.name))
+            for column, names in zip(renamed.columns, self._record_names[edit_number].values(), strict=True)
         )
         return replace(renamed, columns=columns, checks=())
 
@@ -114,7 +133,7 @@ class EditReplay:
         """See `ReadEvents`. A record that an edit has made invalid still replaces earlier versions, and has repetitions."""
         decoded = open_table(self.declare_for_decoding(edit_number), self._workspace, table.partition)
         records, offsets = read_as_declared(decoded, flow, rows)
-        records = records.rename_columns({name + ABSENT_SUFFIX: name for name in self._absent_names[edit_number]})
+        records = records.rename_columns({hidden: name for name, hidden in self._hide_names(edit_number).items()})
         types = {column.name: column.type for column in self._former_tables[edit_number].columns}
         converted = RowConversion(types, table).convert(records)
         is_invalid = converted.is_invalid

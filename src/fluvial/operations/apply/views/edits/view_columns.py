@@ -1,5 +1,6 @@
 """Carries the frozen rows of a view over to renamed columns, new types and other time buckets. Only its table has them."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Self
@@ -25,6 +26,9 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
 from fluvial.stream_apps.views.storage.changes import with_columns
 
+# It appears in plans, which say what such a column loses.
+_REPLACED_SUFFIX = " (the former one)"
+
 
 @dataclass(frozen=True)
 class ViewEdit:
@@ -46,15 +50,21 @@ class ViewEdit:
         """The names of the columns that this edit renames, by their former names."""
         former_columns = dict(self.former.columns)
         new_names = resolve_renames(self.view.declared.renames, [column.name for column in self.view.columns])
-        return {old: new for old, new in new_names.items() if old in former_columns and new not in former_columns}
+        return {old: new for old, new in new_names.items() if old in former_columns and self._is_oldest(old, new_names)}
+
+    def _is_oldest(self, name: str, new_names: Mapping[str, str]) -> bool:
+        """Return whether the table has none of the names that a column had before this one."""
+        names = [old for old, new in new_names.items() if new == new_names[name] and old in dict(self.former.columns)]
+        return name == names[-1]
 
     @cached_property
     def renamed(self) -> ViewLayout:
-        """The former layout with the new names."""
+        """The former layout with the new names. A dropped column whose name another one takes gets a suffix."""
         former = self.former
 
         def rename(name: str) -> str:
-            return self.new_names.get(name, name)
+            is_replaced = name in self.new_names.values()
+            return name + _REPLACED_SUFFIX if is_replaced else self.new_names.get(name, name)
 
         return replace(
             former,
