@@ -47,7 +47,7 @@ DECLARATION = Declaration((HOURS, NEWEST), alerts=AlertRule("high", "hours", Thr
 """
 # Services, and commands that write, manage servers, or read another system's topic. `plot` draws what `query` prints, and
 # `compare` and `promote` need a side table, which is erased like any other. `storage` prints no rows, and
-# test_erased_tables.py searches its files.
+# test_erased_tables.py searches its files. For views, tests/simulation/test_compare.py asks `compare` after an erasure.
 NOT_ASKED = {
     "alerts notify", "api", "apply", "archive", "compare", "compile", "copier", "demo", "down", "erase", "feed", "gateway",
     "import", "infer", "init", "keys add", "keys list", "keys revoke", "lookups delete", "lookups load", "lookups set",

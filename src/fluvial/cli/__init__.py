@@ -52,6 +52,7 @@ COMMAND_FILES = (
     "cluster",
     "init",
     "change",
+    "compare",
     "explain",
     "import_",
     "infer",
@@ -71,7 +72,7 @@ COMMAND_FILES = (
 
 SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Start here": ("demo", "infer", "up", "import", "sql", "run", "status", "down"),
-    "Change views": ("explain", "plan", "apply"),
+    "Change views": ("explain", "plan", "compare", "apply"),
     "Send events": ("gateway", "push", "feed", "simulate"),
     "Read results": ("api", "query", "plot", "tables", "series", "alerts"),
     "Check and correct": ("doctor", "audit", "ledger", "dead-letters", "erase", "storage"),
@@ -86,7 +87,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
         "copier",
         "archive",
     ),
-    "Only for Python pipelines, not for SQL views": ("lookups", "replay", "compare", "promote"),
+    "Only for Python pipelines, not for SQL views": ("lookups", "replay", "promote"),
 }
 
 NOTHING: "Servers" = ()
@@ -105,7 +106,7 @@ NEEDS: "dict[str, Needs]" = {
     "apply": ALL,
     "archive": lambda given: EVENTS if given["decoded"] else KAFKA,
     "audit": lambda given: ALL if given["recompute"] else EVENTS,
-    "compare": CASSANDRA,
+    "compare": lambda given: CASSANDRA if given.get("suffix") else ALL,
     "compile": NOTHING,
     "config": NOTHING,
     "copier": EVENTS,
@@ -214,7 +215,7 @@ def main(arguments: list[str] | None = None) -> None:
         own_process.started_ns = time.time_ns()
         hanging_call_listeners.append(schedule_exit)
     name = arguments[0] if arguments else own_command
-    if name in ("worker", "run", "copier", "sink", "plan", "apply", "erase", "storage"):
+    if name in ("worker", "run", "copier", "sink", "plan", "compare", "apply", "erase", "storage"):
         from fluvial.services.memory import reuse_batch_memory
 
         reuse_batch_memory()  # before the check of the servers starts threads

@@ -1,11 +1,13 @@
 """What the engine of pipelines adds to the command line."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import typer
 
 from fluvial.base.facets import Facet
+from fluvial.errors import PipelineError
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.plan.graph import Catalog
@@ -16,6 +18,19 @@ if TYPE_CHECKING:
 EXTENDED_GROUPS = ("alerts",)
 
 
+@dataclass(frozen=True, slots=True)
+class SideTableRequest:
+    """The arguments of `fluvial compare` for a pipeline."""
+
+    table: str
+    suffix: str
+    start: str | None
+    end: str | None
+    limit: int
+    as_json: bool
+    drop: bool
+
+
 class CommandsFacet(Facet):
     """See `Facet`."""
 
@@ -23,6 +38,10 @@ class CommandsFacet(Facet):
 
     def register(self, app: typer.Typer) -> None:
         """Add the commands that only serve pipelines."""
+
+    def compare_side_table(self, request: SideTableRequest) -> bool:
+        """Print how a side table differs from the table of its pipeline, and return whether they are equal."""
+        raise PipelineError("only pipelines have side tables", hint="to compare a view, leave out the suffix")
 
     def describe_readers(
         self, catalog: "Catalog", pipelines: "Sequence[PipelineOutline]", topic: str

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 # The name of the command that runs.
 CURRENT_COMMAND: ContextVar[str] = ContextVar("command", default="")
 # These do the work of absent services, and show their own progress. The services' routine messages would bury that.
-_QUIET_COMMANDS = frozenset({"up", "apply", "import", "sql", "erase", "storage"})
+_QUIET_COMMANDS = frozenset({"up", "apply", "compare", "import", "sql", "erase", "storage"})
 
 
 def register(app: typer.Typer) -> None:

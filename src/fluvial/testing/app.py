@@ -94,6 +94,8 @@ class SimulatedApp:
     # A simulated restore takes no time, so no stop interrupts it.
     should_stop = False
 
+    describe_commit: Callable[[TP, int], str] | None = None
+
     def __init__(
         self,
         process: Process,
@@ -399,12 +401,17 @@ class SimulatedApp:
         offsets = {tp: prefix.committable for tp, prefix in self.prefixes.items()}
         revisions = dict.fromkeys(offsets, self.revision)
         notes = {tp: encode_notes(collect_notes(self, tp), MAX_METADATA_BYTES) for tp in offsets}
+        descriptions = {}
+        if self.describe_commit is not None and self._group.descriptions is not None:
+            descriptions = {tp: self.describe_commit(tp, MAX_METADATA_BYTES - len(notes[tp])) for tp in offsets}
         generation = self.generation
         await asyncio.sleep(self._kafka.latency())
         with contextlib.suppress(NotAMemberError):
             self._group.commit(self._member_id, generation, offsets)
             self._group.revisions |= revisions
             self._group.notes |= notes
+            if self._group.descriptions is not None:
+                self._group.descriptions |= descriptions
 
     # --- agents and timers
 

@@ -263,6 +263,8 @@ class Group:
     revisions: dict[TP, int] = field(default_factory=dict)
     #: The encoded notes that were committed with them.
     notes: dict[TP, str] = field(default_factory=dict)
+    #: The rest of their metadata. Members only commit it if this is not None, because few runs need it.
+    descriptions: dict[TP, str] | None = None
     generation: int = 0
     rebalancing_since: float | None = None
     fenced: set[str] = field(default_factory=set)

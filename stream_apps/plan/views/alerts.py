@@ -33,14 +33,19 @@ def plan_alert(
             alert.location.refuse(f"column {name} is {builder.types[column]}", "use numbers as value and bound")
         return f"coalesce({column}::DOUBLE, 'nan')"
 
-    # As in the keys of all alerts. No text is escaped as %00, so that can stand for null.
-    parts = [f"coalesce(replace(replace({columns[name]}::VARCHAR, '%', '%25'), ',', '%2C'), '%00')" for name in key]
-    key_text = " || ',' || ".join(parts) or "''"
+    key_text = write_alert_key([columns[name] for name in key])
     time_ms = f"coalesce(try(epoch_ms({columns[time]})), 0)" if time else "NULL::BIGINT"
-    expressions = [_shorten(key_text), time_ms, as_double(alert.value), as_double(alert.bound)]
+    expressions = [key_text, time_ms, as_double(alert.value), as_double(alert.bound)]
     node, alert_columns = builder.compute(result.node, list(map(parse_expression, expressions)))
     builder.labels[alert_columns[0]] = f"the key of the alert ({', '.join(key)})"
     return exchange(node, alert_columns[:1]), alert_columns
+
+
+def write_alert_key(columns: Sequence[str]) -> str:
+    """Return SQL for the key of an alert, from that of its columns."""
+    # As in the keys of all alerts. No text is escaped as %00, so that can stand for null.
+    parts = [f"coalesce(replace(replace({column}::VARCHAR, '%', '%25'), ',', '%2C'), '%00')" for column in columns]
+    return _shorten(" || ',' || ".join(parts) or "''")
 
 
 def _shorten(text: str) -> str:

@@ -218,8 +218,11 @@ class SimulatedConsumer:
         partitions = [TP(place.topic, place.partition) for place in places]
         revisions = self._brokers.group(self._group).revisions
         notes = self._brokers.group(self._group).notes
+        descriptions = self._brokers.group(self._group).descriptions or {}
         metadata = {
-            tp: add_revision(append_notes("", notes.get(tp, "")), revisions.get(tp, 0)).rstrip("\0")
+            tp: add_revision(append_notes(descriptions.get(tp, ""), notes.get(tp, "")), revisions.get(tp, 0)).rstrip(
+                "\0"
+            )
             for tp in partitions
         }
         return [TopicPartition(*tp, offsets.get(tp, OFFSET_INVALID), metadata[tp]) for tp in partitions]

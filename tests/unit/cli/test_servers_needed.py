@@ -32,7 +32,7 @@ ARGUMENTS = {
     "alerts check": ["--correct"],
     "archive": ["iot.readings", "--to", "archive", "--decoded"],
     "audit": ["--recompute"],
-    "compare": ["sensor_minute", "side"],
+    "compare": ["room_day"],
     "dead-letters discard": ["--reason", "known"],
     "dead-letters show": ["iot.readings", "0:0"],
     "feed": ["wikimedia"],

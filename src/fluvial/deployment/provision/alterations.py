@@ -39,6 +39,10 @@ class TableChange:
         """Whether an existing table has to change."""
         return bool(self.added or self.dropped or self.replaced_because)
 
+    def keeps_column(self, name: str) -> bool:
+        """Return whether the present rows stay, with their values of a declared column."""
+        return name not in self.added and not self.is_missing and not self.replaced_because
+
 
 def compare_table(
     session: CqlSession, keyspace: str, stored: TableSpec | None, spec: TableSpec, generation: int

@@ -74,6 +74,40 @@ from fluvial.stream_apps.worker.stage_factory import StageFactory
 log = logging.getLogger(__name__)
 
 
+class SeedWriter:
+    """Stores seeds for the workers. Unless it ``changes_servers``, nothing else is written either, such as dead letters."""
+
+    changes_servers = True
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+
+    def write(
+        self, number: int, shape: TopicShape, stages: Iterable[PartitionStage], rows: Mapping[str, State] = {}
+    ) -> dict[str, list[int]]:
+        """Store the partitions of a topic one by one, the first with the ``rows`` of some views. Return each step's offsets."""
+        settings = self._settings
+        store = open_checkpoints_for_writing(settings)
+        store.segments.copies_foreign_files = True  # the user may delete their folder once a restore has ended
+        offsets: dict[str, list[int]] = {}
+
+        async def write() -> None:
+            # A checkpoint takes several round trips, each of which would linger.
+            async with open_publisher(settings.kafka, linger_ms=1) as publisher:
+                for stage in stages:
+                    stage.join_views()
+                    place = StateId(seed_name(stage.plan.topic, number), stage.partition, settings.worker.generation)
+                    state = stage.state() | {"topic_id": shape.id, "partitions": shape.partitions}
+                    for name, arrays in rows.items() if stage.partition == 0 else ():
+                        state["components"][name]["arrays"] |= arrays
+                    await store.write(publisher, place, stage.next_offset, state)
+                    for branch in stage.branches:
+                        offsets.setdefault(branch.head.name, []).append(branch.next_offset)
+
+        asyncio.run(write())
+        return offsets
+
+
 def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress) -> DeploymentRecord:
     """Store the seeds of a plan, and return its record with them. Blocking; the caller must hold a lease of the files.
 
@@ -81,15 +115,22 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
         ChangeError: records were deleted since the plan was made, or an edit would alter new ones.
         FluvialError: Kafka, the store or the archive fails.
     """
-    recorded = read_deployment(settings)
     if any(table.recipe.is_rebuilt for table in plan.seeds.tables):
         settle_late_letters(settings, catalog)  # those of an interrupted command
+    return make_seeds(settings, catalog, plan, report, SeedWriter(settings))
+
+
+def make_seeds(
+    settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress, writer: SeedWriter
+) -> DeploymentRecord:
+    """Like `store_seeds`, with any writer."""
+    recorded = read_deployment(settings)
     # No other run has used this number, so no worker has read a seed that is written here.
     number = max(
         [settings.clients.now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.inputs)]
     )
     with open_registry(settings.registry) as registry:
-        seeding = _PlanSeeding(settings, catalog, plan, recorded, registry, report)
+        seeding = _PlanSeeding(settings, catalog, plan, recorded, registry, report, writer)
         if (running := seeding.choose_running_views()) is not None:
             try:
                 return seeding.store(number, running)
@@ -109,6 +150,7 @@ class _PlanSeeding:
     recorded: DeploymentRecord
     registry: Registry
     report: ReportProgress
+    writer: SeedWriter
 
     @property
     def _new_views(self) -> list[PlannedView]:
@@ -140,8 +182,9 @@ class _PlanSeeding:
             step = recipe.step
             topic = step.table.task_topic
             generation = plan.deployment.generation(step.name)
+            settles_letters = recipe.is_rebuilt and self.writer.changes_servers
             letters = (
-                LetterSettlement(self.settings, self.registry, step.table, generation) if recipe.is_rebuilt else None
+                LetterSettlement(self.settings, self.registry, step.table, generation) if settles_letters else None
             )
             if running is not None and topic in running.topics:  # the frozen states must be of the same moment
                 checkpoints = running.checkpoints
@@ -159,7 +202,7 @@ class _PlanSeeding:
             )
             seeding = TableSeeding(catalog, plan.deployment, seeds, inputs, running, scanned, self.report)
             seeding.watched = letters.watched if letters else None
-            for name, seeded in seeding.store(number).items():
+            for name, seeded in seeding.store(number, self.writer).items():
                 tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].inputs)
                 rebuilds[name] = replace(rebuilds[name], inputs=tables)
             if letters is not None:
@@ -191,7 +234,7 @@ class _PlanSeeding:
         inputs: dict[str, list[RebuildInput]] = {name: [] for name in self.plan.seeds.continuations}
         for topic_log, stages in continued.make_seeds(self.registry):
             shape = TopicShape(topic_log.topic_id, len(stages))
-            offsets = _write_seeds(self.settings, number, shape, stages, continued.collect_rows(stages[0].plan.topic))
+            offsets = self.writer.write(number, shape, stages, continued.collect_rows(stages[0].plan.topic))
             for name in inputs.keys() & offsets.keys():
                 inputs[name].append(
                     RebuildInput(stages[0].plan.topic, tuple(offsets[name]), topic_log.end_offsets, number)
@@ -237,7 +280,7 @@ class _PlanSeeding:
             return stage
 
         shape = TopicShape(logs[topic].topic_id, len(offsets))
-        _write_seeds(self.settings, number, shape, map(begin_views, range(len(offsets))))
+        self.writer.write(number, shape, map(begin_views, range(len(offsets))))
         return dict.fromkeys(views, RebuildInput(topic, offsets, logs[topic].end_offsets, number))
 
 
@@ -290,13 +333,13 @@ class TableSeeding:
         )
         self._frozen = FrozenSeeds(inputs, seeds.views, self.expired, self._read_again)
 
-    def store(self, number: int) -> dict[str, RebuildInput]:
+    def store(self, number: int, writer: SeedWriter) -> dict[str, RebuildInput]:
         """Store the seeds under a number. Return the input of each rebuild that begins with them."""
         recipe = self._recipe
         has_new_gap = self._inputs.skipped_records and not recipe.accepts_losses
         if has_new_gap or (not recipe.is_rebuilt and self._inputs.find_obstacle()):
             raise ChangeError(f"Kafka has deleted records of {self._topic} since the plan was made", hint=APPLY_HINT)
-        partitions = self._rows.fill_all(self._listen)
+        partitions = self._rows.fill_all(partial(self._listen, writer))
         if isinstance(self._rows, RoutedRows) and recipe.is_rebuilt:
             partitions = self._hand_over(self._rows, partitions)
         elif recipe.redistributes or recipe.log != "same":
@@ -311,7 +354,7 @@ class TableSeeding:
         forks = {view.name: self._inputs.choose_forks(view) for view in self._seeds.views}
         shape = TopicShape("" if self._gets_new_log else self._former.log.topic_id, self._partition_count)
         stages = (self._begin_views(partition, forks) for partition in partitions)
-        offsets = _write_seeds(self._settings, number, shape, stages)
+        offsets = writer.write(number, shape, stages)
         self._report(ProgressUpdate.finished(self._step.name, "the workers can begin with its rows"))
         names = [*forks, *([self._step.name] if self._seeds.is_recorded else [])]
         ends = self._former.log.end_offsets
@@ -336,7 +379,9 @@ class TableSeeding:
 
     # --- the rows
 
-    def _listen(self, former: FormerPartition) -> LogListener:
+    def _listen(self, writer: SeedWriter, former: FormerPartition) -> LogListener:
+        if not writer.changes_servers:
+            return LogListener(self._frozen.observe(former))
         read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
         if self._former.is_undone:  # the undone declaration may have accepted them
             read_offset = former.next_offset
@@ -523,28 +568,3 @@ class TableSeeding:
             if branch.head is not table_operator:
                 branch.head.share(lender)
                 branch.next_offset = start.offset
-
-
-def _write_seeds(
-    settings: Settings, number: int, shape: TopicShape, stages: Iterable[PartitionStage], rows: Mapping[str, State] = {}
-) -> dict[str, list[int]]:
-    """Store the partitions of a topic one by one, the first with the ``rows`` of some views. Return the offsets of each step."""
-    store = open_checkpoints_for_writing(settings)
-    store.segments.copies_foreign_files = True  # the user may delete their folder once a restore has ended
-    offsets: dict[str, list[int]] = {}
-
-    async def write() -> None:
-        # A checkpoint takes several round trips, each of which would linger.
-        async with open_publisher(settings.kafka, linger_ms=1) as publisher:
-            for stage in stages:
-                stage.join_views()
-                place = StateId(seed_name(stage.plan.topic, number), stage.partition, settings.worker.generation)
-                state = stage.state() | {"topic_id": shape.id, "partitions": shape.partitions}
-                for name, arrays in rows.items() if stage.partition == 0 else ():
-                    state["components"][name]["arrays"] |= arrays
-                await store.write(publisher, place, stage.next_offset, state)
-                for branch in stage.branches:
-                    offsets.setdefault(branch.head.name, []).append(branch.next_offset)
-
-    asyncio.run(write())
-    return offsets

@@ -1,4 +1,4 @@
-"""``fluvial replay``, ``fluvial compare`` and ``fluvial promote``."""
+"""``fluvial replay``, ``fluvial promote``, and the part of ``fluvial compare`` for side tables."""
 
 import json
 from datetime import UTC, datetime
@@ -9,6 +9,7 @@ import typer
 from fluvial.base.diagnostics.progress import ProgressMetrics
 from fluvial.base.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_duration_ms, parse_time
 from fluvial.cli.console import columns, confirm, progress
+from fluvial.cli.engine import SideTableRequest
 from fluvial.cli.options import HttpPortOption, YesOption, existing_archive, warn_without_effect
 from fluvial.cli.settings import settings_and_catalog, settings_for
 
@@ -22,8 +23,6 @@ if TYPE_CHECKING:
 # The rows are published, but no sink has written them.
 EXIT_NOT_IN_TABLE = 3
 
-EXIT_DIFFERENT = 1
-
 Table = Annotated[str, typer.Argument(help="The pipeline, e.g. sensor_minute.")]
 Suffix = Annotated[str, typer.Argument(help="The suffix of the side table, as in `fluvial replay --into`.")]
 From = Annotated[
@@ -36,7 +35,6 @@ Drop = Annotated[bool, typer.Option("--drop", help="Drop the side table afterwar
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command()(replay)
-    app.command()(compare)
     app.command()(promote)
 
 
@@ -193,37 +191,20 @@ def _with_late(events: int) -> str:
     return f", {events:,} late {'event' if events == 1 else 'events'} included" if events else ""
 
 
-def compare(
-    table: Table,
-    suffix: Suffix,
-    start: From = None,
-    end: To = None,
-    limit: Annotated[int, typer.Option(min=0, help="The number of differing rows to show.")] = 10,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
-    drop: Drop = False,
-) -> None:
-    """Compare a pipeline's table with a side table.
-
-    The exit code is 0 if they are equal and 1 if they differ.
-
-    Columns that describe a row's origin (generation, source_partition, source_offset) and rows that are not final are
-    ignored.
-
-    Example: fluvial compare sensor_minute fixed
-    """
+def compare(request: SideTableRequest) -> bool:
+    """Do the work of `fluvial compare` for a pipeline, and return whether the tables are equal."""
     from fluvial.pipelines.replay.side_tables import drop_side_table
 
     settings = settings_for({})
-    found = _compared(table, suffix, start, end)
-    if as_json:
-        typer.echo(json.dumps(_as_json(found, limit)))
+    found = _compared(request.table, request.suffix, request.start, request.end)
+    if request.as_json:
+        typer.echo(json.dumps(_as_json(found, request.limit)))
     else:
-        _show_comparison(found, limit)
-    if drop:
-        drop_side_table(settings, table, suffix)
+        _show_comparison(found, request.limit)
+    if request.drop:
+        drop_side_table(settings, request.table, request.suffix)
         typer.echo(f"Dropped table {found.side}.", err=True)
-    if not found.equal:
-        raise typer.Exit(EXIT_DIFFERENT)
+    return found.equal
 
 
 def promote(

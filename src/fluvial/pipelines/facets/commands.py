@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
-from fluvial.cli.engine import CommandsFacet
+from fluvial.cli.engine import CommandsFacet, SideTableRequest
 from fluvial.pipelines.commands import alerts, lookups, replay
 
 if TYPE_CHECKING:
@@ -20,6 +20,9 @@ class PipelineCommands(CommandsFacet):
         lookups.register(app)
         replay.register(app)
         alerts.register()
+
+    def compare_side_table(self, request: SideTableRequest) -> bool:
+        return replay.compare(request)
 
     def describe_readers(
         self, catalog: "Catalog", pipelines: "Sequence[PipelineOutline]", topic: str

@@ -84,6 +84,15 @@ class ContinuedRows:
         if len(entries):
             self._entries[view_name].append(Segment(self._workspace, serialize_rows(entries)))
 
+    def collect(self, view: PlannedView) -> None:
+        """Keep what a view computes from now on, also if it has no rows yet."""
+        self._entries.setdefault(view.name, [])
+
+    def read_cells(self, view: PlannedView) -> Iterator[pa.Table]:
+        """Yield the present rows of a view after `collect`, in parts."""
+        self._merge_changes(view)
+        return self._read_entries(view)
+
     def add_output(self, stage: PartitionStage, output: StageOutput) -> None:
         """Keep what a stage has computed."""
         self.letters[stage.plan.topic] += [*output.dead, *output.failures]

@@ -207,8 +207,7 @@ class ExpiredInput:
 
     def keeps_frozen_rows(self, table: TableChange) -> bool:
         """Return whether they stay in the view's table, and can be told from the others."""
-        has_column = self.frozen_rows is not None and self.frozen_rows.column not in table.added
-        return has_column and not table.is_missing and not table.replaced_because
+        return self.frozen_rows is not None and table.keeps_column(self.frozen_rows.column)
 
     # --- descriptions
 

@@ -167,6 +167,13 @@ class ViewReference:
         columns = f"* REPLACE ({texts})" if texts else "*"
         return self._connection.sql(f"SELECT {columns} FROM {quote_name(view_name)}").to_arrow_table()  # noqa: S608 -- quoted
 
+    def store_view(self, view_name: str) -> None:
+        """Compute a view once, so that its readers do not compute it again. Raises errors like `compute`."""
+        self.check_limits(view_name)
+        stored = quote_name(f"__rows_{view_name}")
+        self._execute(f"CREATE TEMP TABLE {stored} AS FROM {quote_name(view_name)}")
+        self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(view_name)} AS FROM {stored}")
+
     def sort_table(self, table: SqlTable, direction: Literal["ASC", "DESC"]) -> None:
         """Let views read a table in another order. SQL leaves ties open, so rows that change then have no single right value."""
         rows = f"FROM ({self._selects[table.name]}) ORDER BY ALL {direction}"
