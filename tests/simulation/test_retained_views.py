@@ -10,9 +10,9 @@ pytestmark = pytest.mark.extended
 
 # An operation takes as long as most simulated runs, so the fixed seeds share them. Together they have each kind of view.
 FIXED_OPERATIONS = {
-    0: ["add reader", "add aggregate", "restore"],
-    1: ["add column", "rebuild"],
-    2: ["resize", "add reader"],
+    0: ["add reader", "add aggregate", "rename", "restore"],
+    1: ["add column", "rename", "rebuild"],
+    2: ["rename", "resize", "add reader"],
 }
 FIXED_SEEDS = tuple(FIXED_OPERATIONS)
 SEED_COST = 1_000

@@ -108,6 +108,21 @@ class UnchangedShop(ExpiringShop):
     async def _rename_columns(self):
         await self._edit_tables(", remark VARCHAR DEFAULT 'none'", "renamed_from = {'remark': 'note'}")
 
+    async def _rename_cents(self):
+        """In the table, and in all views that have such a column."""
+        option = "renamed_from = {'amount': 'cents'}"
+        tables = TABLES.replace("cents", "amount").replace("WITH (", f"WITH ({option}, ")
+        views = self.catalog.views
+        options = {view.name: f"WITH ({option})" for view in views if "cents" in view.output_by_name}
+        options["medians"] = OPTIONS["medians"].replace("(", f"({option}, ")
+        selects = {view.name: SELECTS[view.name].replace("cents", "amount") for view in views}
+        self._install(declare(tables + declare_views(selects, options)))
+        await self._apply()
+
+    async def _interrupt_rename(self):
+        self._kills_next_run = True
+        await self._rename_cents()
+
     async def _drop_columns(self):
         await self._edit_tables("")
 
@@ -158,6 +173,10 @@ class UnchangedShop(ExpiringShop):
             None,
             id="columns",
         ),
+        pytest.param(OTHER_VIEWS, ["rename_cents"], None, None, id="rename"),
+        pytest.param(
+            [*FEW_VIEWS, "medians"], ["interrupt_rename", "rebuild_views"], STORAGE_URL, 2, id="killed rename"
+        ),
         pytest.param(["balances", "medians"], ["rebuild_tables"], STORAGE_URL, 2, id="tasks"),
     ],
 )
@@ -172,5 +191,5 @@ def test_unchanged_views_equal_sql_over_expired_events(names, steps, storage_url
     print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")
 
     assert deployment._list_failures() == []
-    expected_runs = len(steps) + steps.count("interrupt_rebuild")
+    expected_runs = len(steps) + sum(step.startswith("interrupt") for step in steps)
     assert sum("balances" in names for names in deployment.continued_views) == expected_runs

@@ -8,6 +8,7 @@ from decimal import Decimal
 from itertools import count
 
 from fluvial import Declaration
+from fluvial.deployment.changes.views.edits.declarations import rename_words
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.plan.graph import Catalog
 from support.random_views import SOURCES, Grammar
@@ -135,6 +136,26 @@ def write_sql(tables, views):
 
 def plan_catalog(tables, views):
     return Catalog([Declaration.from_sql(write_sql(tables, views))])
+
+
+def rename_columns(tables, views, names):
+    """Return the declarations in which all columns with some names are renamed. Each view has k, t, n and x."""
+    new_names = {name: f"new_{name}" for name in names}
+
+    def write_option(columns):
+        return f"renamed_from = { {new_names[name]: name for name in names if name in columns} }"
+
+    renamed_tables = ""
+    for statement in tables.split(";")[:-1]:
+        option = write_option(re.findall(r"\w+", statement))
+        statement = re.sub(r"\w+", lambda word: new_names.get(word[0], word[0]), statement)
+        renamed_tables += statement.replace("WITH (", f"WITH ({option}, ") + ";"
+    renamed_views = []
+    for view in views:
+        option = write_option(("k", "t", "n", "x"))
+        options = view.options.replace("WITH (", f"WITH ({option}, ") or f"WITH ({option})"
+        renamed_views.append(DrawnView(view.name, rename_words(view.select, new_names), options))
+    return renamed_tables, renamed_views
 
 
 def add_offered_option(earlier, view):

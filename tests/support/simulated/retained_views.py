@@ -6,6 +6,7 @@ and changes arrive. Then every view must equal plain DuckDB over all records tha
 
 import asyncio
 import random
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -22,6 +23,7 @@ from fluvial.deployment.stores import watch
 from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.stream_apps.plan.views.database import WINDOW_MACROS
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
+from fluvial.stream_apps.views.storage import segments
 from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.kafka import NetworkConditions
 from fluvial.testing.memory import Deployment
@@ -38,6 +40,7 @@ from support.retained_views import (
     draw_any_views,
     draw_ordinary_views,
     plan_catalog,
+    rename_columns,
     write_sql,
 )
 from support.settings import configured
@@ -45,7 +48,9 @@ from support.simulated.command_line import SYSTEMS, CommandLineDeployment
 from support.simulated.sql_deployments import ViolationError
 from support.simulated.stored_tables import _draw_plan
 
-OPERATIONS = ("rebuild", "restore", "resize", "add column", "add aggregate", "add reader")
+OPERATIONS = ("rebuild", "restore", "resize", "add column", "add aggregate", "add reader", "rename", "restore renamed")
+# Of tables, of views, and of both.
+RENAMED_COLUMNS = (("power", "cost", "amount"), ("k", "x"), ("meter", "t", "n"))
 LOSSES = (SYSTEMS, ("storage",), ("kafka", "registry"), SYSTEMS, ("cassandra",))
 PAUSE = timedelta(days=2)
 # Late events come close to the horizon, but never lie behind it.
@@ -93,6 +98,7 @@ class RetainedViews(CommandLineDeployment):
         self._views = self._draw_views()
         # The rows of the view "buckets" that begin before this time may lack its added aggregate.
         self._added_from = None
+        self._renamed_columns = ()
         self.finished = []
         plan = replace(
             _draw_plan(seed, 1),
@@ -212,9 +218,29 @@ class RetainedViews(CommandLineDeployment):
         await self._apply(change.apply)
         assert not any("does not have the records that follow its checkpoint" in line for line in self._output)
 
+    async def _rename(self) -> None:
+        """A table in Cassandra is replaced if its key is renamed. Nothing else may be lost."""
+        self._renamed_columns = RENAMED_COLUMNS[self._seed % len(RENAMED_COLUMNS)]
+        first_line = len(self._output)
+        await self._apply(partial(change.apply, yes=True))
+        losses = re.findall(r"^  LOSES +(.*(?:\n {11}.*)*)", "\n".join(self._output[first_line:]), re.MULTILINE)
+        assert all(loss.startswith("its rows for a while") and "\n" not in loss for loss in losses), losses
+
+    async def _restore_renamed(self) -> None:
+        """The backup has the former names, unless an earlier operation has renamed the columns."""
+        await self._run(partial(storage.backup, BACKUP))
+        self._patch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)  # or the checkpoints would have all rows
+        await self._rename()
+        await self._send_further_records()
+        await self._require_equal_views()
+        await self._stop_services()
+        self._empty(("storage", "cassandra"))
+        await self._start_services()
+        await self._run(partial(storage.restore, BACKUP, None, yes=True))
+
     async def _apply(self, command) -> None:
         messages = self._encode_records(self._source.draw(self._now, MAX_DELAY, FURTHER_RECORDS))
-        self._install(Deployment(plan_catalog(self._tables, self._views)))
+        self._install(Deployment(plan_catalog(*rename_columns(self._tables, self._views, self._renamed_columns))))
         await asyncio.gather(self._run(command), *(self._send_later(message) for message in messages))
 
     def _refuse_question(self, question: str) -> None:

@@ -29,6 +29,7 @@ from fluvial.operations.apply.moving.later_tables import follow_tables
 from fluvial.operations.apply.moving.restarting import copy_views, restart_stage
 from fluvial.operations.apply.planning.changes import ChangePlan
 from fluvial.operations.apply.views.continuation import can_read_on
+from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.services.encoders import topic_encoders
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.snapshots import State
@@ -72,7 +73,8 @@ class ContinuedViews:
     def _erasures(self) -> RepeatedErasures:
         source = self._source
         now_ms = self._settings.clients.now_ms()
-        return RepeatedErasures(source.later_erasures, self._views, self._settler, source.rows, now_ms)
+        views = [continuation.stored_view for continuation in self._plan.seeds.continuations.values()]
+        return RepeatedErasures(source.later_erasures, views, self._settler, source.rows, now_ms)
 
     def add_table(self, inputs: TableInputs, partitions: Sequence[TablePartition]) -> None:
         """Take the seeds of a table. If events have expired since the snapshot, only the log has all that came before."""
@@ -118,6 +120,10 @@ class ContinuedViews:
             self._source.rows.letters.clear()
         follow_tables(self._settler, {place: target.table for place, target in self._targets.items()})
         self._erasures.drop_frozen_rows()
+        for continuation in self._plan.seeds.continuations.values():
+            former, view = continuation.stored_view, continuation.view
+            if former.layout != view.layout:
+                self._source.rows.convert(former, view, ViewEdit(view, former.layout).convert_cells)
         logs = read_logs(self._settings, list(self._plans))
         factory = StageFactory(
             self._settings.worker,

@@ -31,7 +31,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.plan.views.step import TableStep
+from fluvial.stream_apps.plan.views.step import TableStep, ViewStep
 from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from fluvial.stream_apps.views.deployment.table_starter import TableStarter
 from fluvial.stream_apps.views.messages.marks import ErasureMark
@@ -152,7 +152,7 @@ class StateLoader:
         version_base = self._catalog.division.version_base + max(one.live_offset for one in settler.stages.values())
         division = replace(division, version_base=version_base)
         self._catalog = self._catalog.with_division(division)
-        self.views = {view.name: view for view in self._catalog.views if view.name in self.views}
+        self.views = {name: view.with_division(division) for name, view in self.views.items()}
         self._deployment = replace(self._deployment.without_offsets(), division=division)
         mover = StateMover(self._open_factory(partition_counts))
         self._begin_settling(mover.move(settler.stages, dict.fromkeys(self.tables, ())))
@@ -160,6 +160,7 @@ class StateLoader:
 
     def _open_factory(self, partition_counts: Mapping[str, int]) -> StageFactory:
         plans = select_plans(self._catalog, self.views.values())
+        plans = {topic: _with_views(plan, self.views) for topic, plan in plans.items()}
         schemas = {topic: self._catalog.schema_of(topic) for topic in plans}
         for table in (replace(one, division=self._catalog.division) for one in self.former_tables.values()):
             if table.task_topic in plans:
@@ -237,6 +238,12 @@ def select_plans(catalog: Catalog, views: Iterable[PlannedView]) -> dict[str, To
         )
         for topic, plan in plans.items()
     }
+
+
+def _with_views(plan: TopicPlan, views: Mapping[str, PlannedView]) -> TopicPlan:
+    """The catalog may have other names for their columns."""
+    steps = (replace(step, view=views[step.name]) if isinstance(step, ViewStep) else step for step in plan.steps)
+    return replace(plan, steps=tuple(steps))
 
 
 def _with_table(plan: TopicPlan, table: SqlTable) -> TopicPlan:

@@ -53,7 +53,7 @@ class _PresentViews:
         self._settings = settings
         self._report = report
         self._continuations = plan.seeds.continuations
-        self._views = [continuation.view for continuation in plan.seeds.continuations.values()]
+        self._views = [continuation.stored_view for continuation in plan.seeds.continuations.values()]
         self._plans = select_plans(catalog, self._views)
         self._deployment = read_deployment(settings)
         self._rows = ContinuedRows(settings, {})

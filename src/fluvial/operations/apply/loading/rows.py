@@ -16,7 +16,7 @@ import pyarrow as pa
 from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.formats.columnar.columns import longs
 from fluvial.base.formats.columnar.records import Mask
-from fluvial.base.query.views.versions import scan_versions
+from fluvial.base.query.views.versions import VERSION, scan_versions
 from fluvial.base.transport.dead_letters import DeadLetter
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
@@ -111,13 +111,25 @@ class ContinuedRows:
 
     def drop(self, view: PlannedView, find_dropped: Callable[[pa.Table], Mask]) -> None:
         """Remove some of the present rows of a view, unless its nodes list them."""
+        self._rewrite(view, lambda entries: entries.filter(~find_dropped(entries)))
+
+    def _rewrite(self, view: PlannedView, rewrite_entries: Callable[[pa.Table], pa.Table]) -> None:
         if view.name in self._entries:
             self._merge_changes(view)
         elif view.name not in self._saved_views:
             return
-        kept_parts = (entries.filter(~find_dropped(entries)) for entries in self._read_newest(view))
+        kept_parts = map(rewrite_entries, self._read_newest(view))
         self._entries[view.name] = [Segment(self._workspace, serialize_rows(part)) for part in kept_parts if len(part)]
         self._changes[view.name].clear()
+
+    def convert(self, former: PlannedView, view: PlannedView, convert_cells: Callable[[pa.Table], pa.Table]) -> None:
+        """Give the present rows of a settled view another layout, unless its nodes list them."""
+
+        def convert_entries(entries: pa.Table) -> pa.Table:
+            cells = convert_cells(entries.select(list(former.layout.cql_types)))
+            return convert_scanned_rows(view.layout, cells.append_column(VERSION, entries[VERSION]))
+
+        self._rewrite(former, convert_entries)
 
     def _merge_changes(self, view: PlannedView) -> None:
         with open_merge(self._settings) as merge:

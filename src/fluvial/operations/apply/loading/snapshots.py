@@ -1,10 +1,11 @@
 """Chooses the views whose state a restore, an undo or the `fluvial apply` after a gap takes from a snapshot."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import PRESENT_STATE, DeploymentRecord, read_deployment
-from fluvial.deployment.changes.views.edits.declarations import find_edit
+from fluvial.deployment.changes.views.edits.declarations import TableEdit, find_edit
 from fluvial.deployment.provision.topics import topic_specs
 from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table, list_stored_files
 from fluvial.errors import FluvialError, StorageUnavailableError
@@ -13,11 +14,14 @@ from fluvial.operations.apply.loading.loader import StateLoader
 from fluvial.operations.apply.loading.rows import ContinuedRows
 from fluvial.operations.apply.loading.states import StoredStates, name_steps
 from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
+from fluvial.operations.apply.views.edits.view_columns import ViewEdit
+from fluvial.operations.apply.views.renamed_views import Renames
 from fluvial.operations.backups.restore import Survey
 from fluvial.operations.backups.undo import list_other_declarations
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -30,7 +34,9 @@ class SnapshotViews:
 
     Attributes:
         digests: those of their states, by name.
-        loader: has the views that can continue.
+        renames: those since the snapshot.
+        renamed_views: the views in which nothing else has changed, with the plans of their states, by name.
+        loader: has the views that can continue, with the names that their columns have in the snapshot.
     """
 
     def __init__(self, settings: Settings, catalog: Catalog, snapshot: Snapshot) -> None:
@@ -43,10 +49,21 @@ class SnapshotViews:
         }
         self._edited = set(list_other_declarations(snapshot, catalog))
         plan_digests = {name: with_installed_duckdb(digest) for name, digest in self.digests.items()}
-        self._catalog = catalog = catalog.with_division(snapshot.deployment.division).with_versions(plan_digests)
-        views = catalog.select_views(settings.worker.pipelines)
+        catalog = catalog.with_division(snapshot.deployment.division)
+        edits = dict(self._find_edits(catalog))
+        self.renames = self._find_renames(catalog, edits)
+        versions = (self.renames.find_version(one, [plan_digests.get(one.name, "")]) for one in catalog.newest.views)
+        self.renamed_views = {view.name: view for view in versions if view is not None}
+        self._edited -= {f"view {name}" for name in self.renamed_views}
+        plan_digests |= {name: view.digest for name, view in self.renamed_views.items()}
+        self._catalog = catalog = catalog.with_versions(plan_digests)
+        views = [
+            self.renames.undo(view) if view.name in self.renamed_views else view
+            for view in catalog.select_views(settings.worker.pipelines)
+        ]
         self.loader = StateLoader(settings, catalog, views, ContinuedRows(settings, snapshot.saved_views), "snapshot")
-        self._find_former_tables()
+        for name, edit in edits.items():
+            self.loader.former_tables[name] = _add_later_names(edit.former, self.renames.of_tables.get(name, {}))
         self.loader.exclude(self._find_obstacles)
 
     def count_partitions(self) -> dict[str, int]:
@@ -117,14 +134,27 @@ class SnapshotViews:
             loader.exclude(lambda _: [obstacle])
             loader.tables.clear()
 
-    def _find_former_tables(self) -> None:
+    def _find_edits(self, catalog: Catalog) -> Iterator[tuple[str, TableEdit]]:
         for name, partitions in self._tables.items():
-            if f"table {name}" in self._edited and name in self._catalog.tables and name in self.snapshot.schemas:
+            if f"table {name}" in self._edited and name in catalog.tables and name in self.snapshot.schemas:
                 components = [one.component for one in partitions]
                 schemas = [self.snapshot.schemas[name]]
-                edit = find_edit(self._catalog.tables[name], schemas, components, partitions[0].description)
+                edit = find_edit(catalog.tables[name], schemas, components, partitions[0].description)
                 if edit.is_known:
-                    self.loader.former_tables[name] = edit.former
+                    yield name, edit
+
+    def _find_renames(self, catalog: Catalog, edits: Mapping[str, TableEdit]) -> Renames:
+        of_tables = {}
+        for name, edit in edits.items():
+            stored_names = {column for one in self._tables[name] for column in one.component["history"]["types"]}
+            # The table of the snapshot would take the later values of a reused name for those of its own column.
+            of_tables[name] = {new: old for old, new in edit.new_names.items() if new not in stored_names}
+        of_views = {
+            view.name: {new: old for old, new in ViewEdit(view, saved.rows.layout).new_names.items()}
+            for view in catalog.views
+            if (saved := self.snapshot.saved_views.get(view.name))
+        }
+        return Renames(of_tables, of_views)
 
     def _find_obstacles(self, view: PlannedView) -> Iterator[str]:
         snapshot = self.snapshot
@@ -148,6 +178,13 @@ class SnapshotViews:
             yield "the snapshot lacks its newest rows"
         elif (saved.rows.layout, saved.rows.generation) != (view.layout, snapshot.deployment.generation(view.name)):
             yield "the snapshot has its rows with other columns or options"
+
+
+def _add_later_names(table: SqlTable, former_names: Mapping[str, str]) -> SqlTable:
+    """Return a former table that understands the later records, deletions and erasures."""
+    later_names = {old: (new,) for new, old in former_names.items()}
+    columns = (replace(one, former_names=later_names.get(one.name, ()) + one.former_names) for one in table.columns)
+    return replace(table, columns=tuple(columns))
 
 
 def choose_snapshot(

@@ -4,7 +4,7 @@ They get the rows in which the two states differ, as if these had been inserted,
 events that have both arrived and expired, or were deleted and would have expired: neither state shows these.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 
 import numpy as np
 import pyarrow as pa
@@ -50,11 +50,12 @@ def follow_tables(settler: Settler, targets: Mapping[tuple[str, int], StoredTabl
 def _change_table(settler: Settler, stage: PartitionStage, target: StoredTable) -> Iterator[pa.Table]:
     """Yield the changes for the views. The table of the stage keeps step with them, because some nodes read it."""
     table = _find_table(stage)
-    former = target.store.fork()  # for its columns
-    former.restore(arrays_of(table.store.state()))
     # An edit may have converted the other columns in every row.
     views = (operator.view for operator in stage.operators_of(ViewOperator))
     read_columns = {name for view in views for name in view.fields_of(target.declared.name)}
+    target = _with_former_names(target, table, read_columns)
+    former = target.store.fork()  # for its columns
+    former.restore(arrays_of(table.store.state()))
     unread_columns = [name for name in target.history.types if name not in read_columns]
     differences = read_difference(former, target.store, unread_columns)
     if isinstance(table, ChangingTable):
@@ -79,6 +80,21 @@ def _change_table(settler: Settler, stage: PartitionStage, target: StoredTable) 
         stored = pa.concat_tables(page.open() for page in run.pages).drop_columns(unread_columns)
         new_events = take_rows(stored, numbers_of(stored, ID) >= first_new_id)
         yield table.store.write(match_names(new_events, table.store.schema)).sort_by(ID)
+
+
+def _with_former_names(target: StoredTable, former: StoredTable, read_columns: Set[str]) -> StoredTable:
+    """Return the rows of a target with the columns of a former table, if any that the views read are renamed."""
+    new_names = {name: target.declared.new_names.get(name, name) for name in read_columns}
+    if all(name == new_name for name, new_name in new_names.items()):
+        return target
+    copy = former.fork()
+    copy.reset(former.history)
+    for run in target.store.runs:
+        rows = pa.concat_tables(page.open() for page in run.pages)
+        columns = {name: rows[name] for name in rows.schema.names if name not in target.history.types}
+        columns |= {name: rows[new_name] for name, new_name in new_names.items()}
+        copy.store.write(match_names(pa.table(columns), copy.store.schema))
+    return copy
 
 
 def _summarize_events(differences: Iterable[pa.Table]) -> tuple[I64, int]:

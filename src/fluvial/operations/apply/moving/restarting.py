@@ -8,6 +8,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
+from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.worker.stage import PartitionStage
@@ -22,8 +24,19 @@ def copy_views(stage: PartitionStage, settled: PartitionStage) -> None:
     for view in stage.operators_of(ViewOperator):
         for runner, former in zip(view.runners, predecessors[view.name].runners, strict=True):
             of_log = {name: array for name, array in runner.state().items() if _refers_to_log(name)}
-            of_rows = {name: array for name, array in former.state().items() if not _refers_to_log(name)}
+            digests = _match_digests(former.view, runner.view)
+            of_rows = {
+                ".".join(digests.get(word, word) for word in name.split(".")): array
+                for name, array in former.state().items()
+                if not _refers_to_log(name)
+            }
             runner.restore(arrays_of(of_log | of_rows))
+
+
+def _match_digests(former: PlannedView, view: PlannedView) -> dict[str, str]:
+    """Return the new digest of each frozen state, which is part of the names of its arrays. A rename changes it."""
+    pairs = zip(list_first_stateful_nodes(former), list_first_stateful_nodes(view), strict=True)
+    return {before.digest: after.digest for before, after in pairs}
 
 
 def _refers_to_log(array_name: str) -> bool:

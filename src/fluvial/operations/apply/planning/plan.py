@@ -39,6 +39,7 @@ from fluvial.operations.apply.views.plan import (
     forget_repaired_losses,
     plan_retentions,
 )
+from fluvial.operations.apply.views.renamed_views import Renames
 from fluvial.operations.apply.views.running_views import RunningViews
 from fluvial.operations.apply.views.unchanged_views import PresentStates, add_sharing_views
 from fluvial.operations.apply.views.view_history import ViewHistories
@@ -317,7 +318,11 @@ class _ChangePlanner:
         }
         if not (endangered := [name for name in inputs if self._views[name].needs_present_state(inputs[name])]):
             return
-        states = PresentStates(self._deployed, self._findings.checkpoints, self._findings.lost_topics)
+        renames = Renames(
+            {name: table.former_names for name, table in tables.items()},
+            {name: planner.former_names for name, planner in self._views.items()},
+        )
+        states = PresentStates(self._deployed, self._findings.checkpoints, self._findings.lost_topics, renames)
         related = add_sharing_views(endangered, {name: self._views[name].view for name in inputs})
         outcomes = {name: self._views[name].plan_present_state(states, damage, inputs[name]) for name in related}
         candidates = {name: outcome.view for name, outcome in outcomes.items() if not isinstance(outcome, str)}

@@ -35,6 +35,7 @@ class Continuation:
         gaps: what it may miss of each table whose records since the snapshot are gone, if events have expired since.
         former_tables: the declarations with which workers have read those of its tables that are converted now, by name.
         is_resumed: whether it continues the seeds of an interrupted run instead.
+        former_view: its plan with the names that the columns have in that state, if some are renamed now.
     """
 
     view: PlannedView
@@ -43,6 +44,12 @@ class Continuation:
     gaps: Mapping[str, str]
     former_tables: Mapping[str, SqlTable] = field(default_factory=dict)
     is_resumed: bool = False
+    former_view: PlannedView | None = None
+
+    @property
+    def stored_view(self) -> PlannedView:
+        """The plan with which its state is loaded."""
+        return self.former_view or self.view
 
 
 def plan_continuation(
@@ -52,7 +59,9 @@ def plan_continuation(
     loader = source.loader
     if name not in loader.views:
         return loader.obstacles[name]
-    view = loader.views[name]
+    stored_view = loader.views[name]
+    is_renamed = name in source.renamed_views
+    view = source.renamed_views[name].with_division(stored_view.division) if is_renamed else stored_view
     snapshot = source.snapshot
     if obstacle := next(_find_obstacles(source, view, tables), ""):
         return obstacle
@@ -71,11 +80,22 @@ def plan_continuation(
             )
     if gaps and not would_lose_results(view, expired, sources.settings.clients.now_ms()):
         return "its totals of expired events are newer than the snapshot"
-    if not view.matches(source.digests[name]) and not would_lose_results(
+    if not stored_view.matches(source.digests[name]) and not would_lose_results(
         view, expired, sources.settings.clients.now_ms()
     ):
         return "the snapshot is of another version of DuckDB"
-    return Continuation(view, snapshot.summary.id, snapshot.deployment.view_rebuild(name), gaps)
+    rebuild = source.renames.rename_frozen_rows(name, snapshot.deployment.view_rebuild(name))
+    return Continuation(view, snapshot.summary.id, rebuild, gaps, former_view=stored_view if is_renamed else None)
+
+
+def list_reused_names(view: PlannedView, tables: Sequence["TablePlanner"]) -> list[str]:
+    """Return the columns that a view reads, and whose names meant other columns in the stored rows of its tables."""
+    return [
+        name
+        for table in tables
+        for name in view.fields_of(table.step.table.name)
+        if name in table.inputs.former.edit.cleared_names
+    ]
 
 
 def would_lose_results(view: PlannedView, expired: Sequence[ExpiredEvents], now_ms: int) -> bool:
@@ -118,6 +138,7 @@ def _compare_horizons(loader: "StateLoader", inputs: TableInputs) -> list[tuple[
 
 
 def _find_obstacles(source: "SnapshotViews", view: PlannedView, tables: Sequence["TablePlanner"]) -> Iterator[str]:
+    yield from (f"the snapshot has a dropped column under the name {name}" for name in list_reused_names(view, tables))
     for table in tables:
         name = table.step.table.name
         recipe = table.inputs.recipe

@@ -45,13 +45,14 @@ if TYPE_CHECKING:
     from fluvial.operations.apply.views.continuation import Continuation
     from fluvial.operations.apply.views.lost_table import LostTable
     from fluvial.operations.apply.views.tables import TablePlanner
-    from fluvial.operations.apply.views.unchanged_views import PresentStates
+    from fluvial.operations.apply.views.unchanged_views import DeployedVersion, PresentStates
 
 _LOST_RECORDS = f"the stored table (`fluvial storage restore`), or `fluvial apply --incomplete`. {REPAIR_HINT}"
 ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --incomplete` computes it without them"
 _KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the rows of each key together"
 _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
 _FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
+_REPLACED_TABLE = "its rows for a while: the new table is incomplete until all its rows are written"
 _NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
 _READABLE_RECORDS = (
     "columns with which its existing records can be read: new ones must allow null, and Avro must be able to read "
@@ -178,13 +179,26 @@ class ViewPlanner:
         self, states: "PresentStates", damage: Damage, tables: "Sequence[TablePlanner]"
     ) -> "Continuation | str":
         """Return how it would continue its checkpoints, or why it cannot. That text is empty if it is new or changed."""
-        version = states.find_deployed_version(self.view) if self._has_state and not self._accepts_losses else None
+        can_continue = self._has_state and not self._accepts_losses
+        version = states.find_deployed_version(self.view, tables) if can_continue else None
         if version is None:
             return ""
         is_refilled = self._lost_table is not None and self._lost_table.refill.is_exact
-        if self._table.alters or self._table.is_missing or (version.name in damage.generations and not is_refilled):
+        if not self._has_table_of(version) or (self.view.name in damage.generations and not is_refilled):
             return "some of its rows or records are lost"
         return states.plan_continuation(version, tables)
+
+    def _has_table_of(self, version: "DeployedVersion") -> bool:
+        if self._last.unpublished_state == PRESENT_STATE and self.view.declared.renames:
+            return not self._table.is_missing  # the seeds of the interrupted run have all rows, with the new names
+        if version.former_view is not None and self.former_names:
+            return self._edit is not None and self._edit.former == version.former_view.layout
+        return not (self._table.alters or self._table.is_missing)
+
+    @property
+    def former_names(self) -> dict[str, str]:
+        """The names that its table has for the renamed columns, by their new ones."""
+        return {new: old for old, new in self._edit.new_names.items()} if self._edit else {}
 
     def keep_present_state(self, outcome: "Continuation | str") -> None:
         """Follow the result of `plan_present_state`."""
@@ -333,7 +347,7 @@ class ViewPlanner:
             if not self._options.waits:
                 losses.append("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
         elif self._table.replaced_because and not self._is_new:
-            losses.append("its rows for a while: the new table is incomplete until all its rows are written")
+            losses.append(_REPLACED_TABLE)
         change = Change(
             name,
             "add" if self._is_new else "rebuild",
@@ -382,7 +396,11 @@ class ViewPlanner:
             self._sources.settings.worker.generation + rebuild.raised_by,
             tuple(reasons),
             (*table_effects(self._table), *self._describe_continuation(continuation)),
-            losses=(*(f"what follows from {loss.description}" for loss in new_losses), *continuation.gaps.values()),
+            losses=(
+                *(f"what follows from {loss.description}" for loss in new_losses),
+                *continuation.gaps.values(),
+                *([_REPLACED_TABLE] if continuation.former_view and self._table.replaced_because else []),
+            ),
             needs=() if self._options.incomplete else tuple(dict.fromkeys(_NEEDS[loss.kind] for loss in new_losses)),
         )
         rebuild = replace(
@@ -399,6 +417,7 @@ class ViewPlanner:
         if continuation.snapshot_id != PRESENT_STATE:
             yield f"continue its state of snapshot {continuation.snapshot_id}, and write all its rows again"
             return
+        yield from (f"keep the values of {old} as {new}" for new, old in self.former_names.items())
         yield "continue its state, which has the results of expired events, and write all its rows again"
         if self.view not in self._sources.catalog.newest.views:
             yield f"keep its earlier plan; `fluvial plan --rebuild {self.view.name} --incomplete` shows what the newest costs"

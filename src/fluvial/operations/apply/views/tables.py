@@ -114,6 +114,11 @@ class TablePlanner:
         return self._inputs
 
     @property
+    def former_names(self) -> dict[str, str]:
+        """The names that its stored rows have for the renamed columns, by their new ones."""
+        return {new: old for old, new in self._edit.new_names.items()}
+
+    @property
     def has_rows(self) -> bool:
         """Whether it has stored any records."""
         return any(partition.history.periods for partition in self._former.partitions)

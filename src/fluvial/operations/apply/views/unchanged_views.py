@@ -1,7 +1,10 @@
-"""Decides whether an unchanged view can continue its present state, instead of computing that again without expired events."""
+"""Decides whether an unchanged view can continue its present state, instead of computing that again without expired events.
+
+A view in which only the names of columns change counts as unchanged.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.transport.deployment import PRESENT_STATE
@@ -9,7 +12,8 @@ from fluvial.deployment.changes.compare import find_state_failures, list_deploye
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
 from fluvial.operations.apply.loading.states import UNFINISHED, StoredStates
-from fluvial.operations.apply.views.continuation import Continuation
+from fluvial.operations.apply.views.continuation import Continuation, list_reused_names
+from fluvial.operations.apply.views.renamed_views import Renames
 from fluvial.operations.backups.checking import FileChecker, list_files
 from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -18,10 +22,20 @@ if TYPE_CHECKING:
     from fluvial.operations.apply.views.tables import TablePlanner
 
 
+class DeployedVersion(NamedTuple):
+    """A view with the plan that its state has; see `Continuation` for ``former_view``."""
+
+    view: PlannedView
+    former_view: PlannedView | None = None
+
+
 class PresentStates:
     """The checkpoints of the workers. Blocking; raises a `FluvialError` if Kafka or the storage does not answer."""
 
-    def __init__(self, deployed: Deployed, checkpoints: FormerCheckpoints, lost_topics: Collection[str]) -> None:
+    def __init__(
+        self, deployed: Deployed, checkpoints: FormerCheckpoints, lost_topics: Collection[str], renames: Renames
+    ) -> None:
+        self._renames = renames
         self._deployed = deployed
         rebuilds = {name: deployed.deployment.view_rebuild(name) for name in deployed.deployment.rebuilds}
         self._interrupted_names = {name for name, one in rebuilds.items() if one.unpublished_state == PRESENT_STATE}
@@ -29,22 +43,30 @@ class PresentStates:
         self._lost_topics = lost_topics
         self._checker = FileChecker()
 
-    def find_deployed_version(self, view: PlannedView) -> PlannedView | None:
-        """Return a view with the plan that its state has; None if it is changed. DuckDB's version does not count."""
+    def find_deployed_version(self, view: PlannedView, tables: Sequence["TablePlanner"]) -> DeployedVersion | None:
+        """Return None if a view is changed. DuckDB's version does not count."""
         digests = set(map(with_installed_duckdb, list_deployed_digests(view, self._deployed)))
+        if not digests:
+            return None
+        is_resumed = view.name in self._interrupted_names  # its seeds have the new names
+        if not is_resumed and (renamed := self._renames.find_version(view, digests)):
+            return DeployedVersion(renamed, self._renames.undo(renamed))
         version = view.as_deployed(digests)
-        return version if digests and all(map(version.matches, digests)) else None
+        is_unchanged = all(map(version.matches, digests)) and not list_reused_names(view, tables)
+        return DeployedVersion(version) if is_unchanged else None
 
-    def plan_continuation(self, view: PlannedView, tables: Sequence["TablePlanner"]) -> Continuation | str:
+    def plan_continuation(self, version: DeployedVersion, tables: Sequence["TablePlanner"]) -> Continuation | str:
         """Return how the deployed version of a view continues, or why it cannot. That text follows "because"."""
-        if obstacle := next(self._find_obstacles(view, tables), ""):
+        view = version.view
+        if obstacle := next(self._find_obstacles(version.former_view or view, tables), ""):
             return obstacle
         last = self._deployed.deployment.view_rebuild(view.name)
-        edited = (table.inputs.former.edit.former for table in tables if table.inputs.recipe.converts)
-        former_tables = {table.name: table for table in edited}
-        return Continuation(
-            view, PRESENT_STATE, last, {}, former_tables, is_resumed=view.name in self._interrupted_names
-        )
+        if version.former_view is not None:
+            last = self._renames.rename_frozen_rows(view.name, last)
+        is_resumed = view.name in self._interrupted_names
+        edits = (table.inputs.former.edit for table in tables if table.inputs.recipe.converts)
+        former_tables = {edit.former.name: edit.former for edit in edits if not (is_resumed and edit.new_names)}
+        return Continuation(view, PRESENT_STATE, last, {}, former_tables, is_resumed, version.former_view)
 
     def _find_obstacles(self, view: PlannedView, tables: Sequence["TablePlanner"]) -> Iterator[str]:
         if self._deployed.is_generation_raised:
@@ -54,9 +76,6 @@ class PresentStates:
                 yield f"its state does not fit {topic} any more"
         for table in tables:
             yield from _find_table_obstacles(table)
-            read_names = view.fields_of(table.step.table.name)
-            for name in sorted(table.inputs.former.edit.cleared_names.intersection(read_names)):
-                yield f"its state has the values of the dropped column {name}"
         yield from find_state_failures(view, self._deployed)
         if view.name not in self._interrupted_names:
             # One run begins either with the checkpoints, or with the seeds of an interrupted run.

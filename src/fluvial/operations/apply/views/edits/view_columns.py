@@ -60,19 +60,8 @@ class ViewEdit:
     @cached_property
     def renamed(self) -> ViewLayout:
         """The former layout with the new names. A dropped column whose name another one takes gets a suffix."""
-        former = self.former
-
-        def rename(name: str) -> str:
-            is_replaced = name in self.new_names.values()
-            return name + _REPLACED_SUFFIX if is_replaced else self.new_names.get(name, name)
-
-        return replace(
-            former,
-            columns=tuple((rename(name), sql_type) for name, sql_type in former.columns),
-            key=tuple(map(rename, former.key)),
-            time=former.time and rename(former.time),
-            order=tuple((rename(name), direction) for name, direction in former.order),
-        )
+        replaced_names = {name: name + _REPLACED_SUFFIX for name in self.new_names.values()}
+        return rename_layout(self.former, replaced_names | self.new_names)
 
     @property
     def dropped_types(self) -> dict[str, str]:
@@ -164,6 +153,21 @@ class ViewEdit:
         # With the former primary key, including the partition, each row replaces its former version.
         former_key = cells.select([*self.former.partition_key, *self.former.clustering]).columns
         return with_columns(new_cells, dict(zip((*layout.partition_key, *layout.clustering), former_key, strict=True)))
+
+
+def rename_layout(layout: ViewLayout, new_names: Mapping[str, str]) -> ViewLayout:
+    """Return a layout in which some columns have other names."""
+
+    def rename(name: str) -> str:
+        return new_names.get(name, name)
+
+    return replace(
+        layout,
+        columns=tuple((rename(name), sql_type) for name, sql_type in layout.columns),
+        key=tuple(map(rename, layout.key)),
+        time=layout.time and rename(layout.time),
+        order=tuple((rename(name), direction) for name, direction in layout.order),
+    )
 
 
 async def publish_converted_rows(
