@@ -283,20 +283,20 @@ def topic_privacy_rules(
     return privacy_rules(topic, fields, key or keys[-1], pseudonyms, gateway.dropped_fields, id_key=keys[0])
 
 
-def stored_ids(gateway: GatewaySettings, field: str, value: str) -> tuple[str, ...]:
-    """Return the spellings of an id and, if `gateway.pseudonyms` contains its field, their pseudonyms.
+def stored_ids(gateway: GatewaySettings, field: str, *values: str) -> tuple[str, ...]:
+    """Return the spellings of some ids and, if `gateway.pseudonyms` contains their field, their pseudonyms.
 
     Imports compose accents, but other producers do not, and nobody can see the difference.
 
     Raises:
         SettingsError: the file of pseudonym keys does not exist, or is not private.
     """
-    spellings = list_spellings(value)
+    spellings = tuple(spelling for value in values for spelling in list_spellings(value))
     if all(place.strip().rpartition(":")[2] != field for place in gateway.pseudonyms.split(",")):
         return spellings
     if not gateway.pseudonym_keys.exists():
         raise SettingsError(
-            f"{gateway.pseudonym_keys} does not exist, so the pseudonyms of {field} {value} are unknown",
+            f"{gateway.pseudonym_keys} does not exist, so the pseudonyms of {field} are unknown",
             hint="set gateway.pseudonym_keys to the file of the gateways, feeds and imports",
         )
     keys = pseudonym_keys(gateway.pseudonym_keys)

@@ -1,7 +1,9 @@
-"""``fluvial erase``: delete everything that is stored under one id."""
+"""``fluvial erase``: delete everything that is stored under some ids."""
 
 from collections.abc import Sequence
 from contextlib import nullcontext
+from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -11,8 +13,26 @@ from fluvial.cli.options import YesOption, existing_archive
 from fluvial.cli.settings import settings_and_catalog
 
 if TYPE_CHECKING:
+    from fluvial.operations.erase.id_files import IdFile
     from fluvial.settings import Settings
     from fluvial.stream_apps.plan.graph import Catalog
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """What to erase: one ``value`` of a field, or those of a file."""
+
+    field: str
+    value: str = ""
+    file: "IdFile | None" = None
+
+    @property
+    def values(self) -> list[str]:
+        return list(self.file.lines) if self.file else [self.value]
+
+    def describe(self) -> str:
+        """The output may go into a log, so it has no id of a file."""
+        return f"the ids of {self.file.path}" if self.file else f"{self.field} {self.value}"
 
 
 def register(app: typer.Typer) -> None:
@@ -26,6 +46,12 @@ def erase(
     key: Annotated[
         str | None, typer.Option(metavar="FIELD=ID", help="An id in a record key or a column of a table: order_id=17.")
     ] = None,
+    ids: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Many ids, one on each line or in a CSV column. Name their field: --key FIELD."
+        ),
+    ] = None,
     archive: Annotated[
         list[str] | None,
         typer.Option(parser=existing_archive, metavar="PLACE", help="Also rewrite this archive. Can be repeated."),
@@ -33,7 +59,7 @@ def erase(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what is stored.")] = False,
     yes: YesOption = False,
 ) -> None:
-    """Delete everything that is stored under one id.
+    """Delete everything that is stored under an id, or under many.
 
     This includes tables, snapshots, result rows, raw readings, alerts, series, the given archives and those of the settings.
     Kafka cannot delete single records: sinks, replays and live rows ignore them from now on. The output lists where the id
@@ -44,21 +70,22 @@ def erase(
     Example: fluvial erase --author ada --archive /srv/archive --dry-run
 
     Example: fluvial erase --key meter=m1 --yes
+
+    Example: fluvial erase --key user_id --ids closed-accounts.csv
     """
     from fluvial.deployment.provision.lease import hold_command_lease
 
-    name, value = _chosen(author, sensor, key)
+    request = _read_request(author, sensor, key, ids)
     settings, catalog = settings_and_catalog()
     # Others see the command's name, and must not see the id.
     with nullcontext() if dry_run else hold_command_lease(settings, "fluvial erase"):
-        _find_and_erase(settings, catalog, name, value, archive or (), dry_run=dry_run, yes=yes)
+        _find_and_erase(settings, catalog, request, archive or (), dry_run=dry_run, yes=yes)
 
 
 def _find_and_erase(
     settings: "Settings",
     catalog: "Catalog",
-    name: str,
-    value: str,
+    request: _Request,
     archives: Sequence[str],
     *,
     dry_run: bool,
@@ -68,15 +95,19 @@ def _find_and_erase(
     from fluvial.operations.erase.snapshots import SnapshotErasure
     from fluvial.operations.erase.waiting import wait_for_views
 
+    if request.file:
+        typer.echo(f"{request.file.describe()}\n")
     with progress() as report:
-        snapshots = SnapshotErasure(settings, catalog, name)
-        erasure = Erasure(settings, catalog, name, value, archives, snapshots.types.values())
+        snapshots = SnapshotErasure(settings, catalog, request.field)
+        erasure = Erasure(settings, catalog, request.field, request.values, archives, snapshots.types.values())
+        if request.file:
+            request.file.require_types(erasure.column_types)
         found = erasure.find(report)
         found += snapshots.find(erasure.marked_tables)
     if found:
         typer.echo(columns(("PLACE", "STORED", "COUNT"), [(f.place, f.what, f"{f.count:,}") for f in found]))
     else:
-        typer.echo(f"Nothing is stored under {name} {value} that can be erased.", err=True)
+        typer.echo(f"Nothing is stored under {request.describe()} that can be erased.", err=True)
     typer.echo("\nThe id may remain in these places, from which single records cannot be deleted:")
     typer.echo(columns(("PLACE", "UNTIL"), [(r.place, r.until) for r in erasure.remaining()]))
     typer.echo("\nIt also remains in archives that neither --archive nor the settings name.")
@@ -123,10 +154,16 @@ def _find_and_erase(
         typer.echo(f"Repeat this command after {date}: windows that are still open can lead to alerts or rollups.")
 
 
-def _chosen(author: str | None, sensor: str | None, key: str | None) -> tuple[str, str]:
-    """Return the field and its value from exactly one option."""
+def _read_request(author: str | None, sensor: str | None, key: str | None, path: Path | None) -> _Request:
+    """Return the field and its values from exactly one option, or from --key and a file."""
+    from fluvial.operations.erase.id_files import read_id_file
+
+    if path is not None:
+        if not key or "=" in key or author is not None or sensor is not None:
+            raise typer.BadParameter("with --ids, name only their field: --key FIELD")
+        return _Request(key, file=read_id_file(path, key))
     given = [("author_id", author), ("sensor_id", sensor), (key or "").partition("=")[::2] if key else ("", None)]
     chosen = [(name, value) for name, value in given if value is not None]
     if len(chosen) != 1 or not all(chosen[0]):
-        raise typer.BadParameter("use one of --author ID, --sensor ID or --key FIELD=ID")
-    return chosen[0]
+        raise typer.BadParameter("use one of --author ID, --sensor ID or --key FIELD=ID, or --key FIELD --ids FILE")
+    return _Request(*chosen[0])

@@ -5,7 +5,8 @@ import logging
 import math
 import secrets
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
+from functools import lru_cache
 from typing import Any, Self
 
 import numpy as np
@@ -39,7 +40,10 @@ _MIN_MEMORY_MB = 256
 # From this format on, a barrier does not wait for records with a timestamp in the future, and its epoch may have an era.
 BARRIER_FORMAT = b"2"
 _MAX_EPOCH = (1 << 63) - 1
+# An erasure mark has at least so many buckets. With many ids it has more, so that as few values need the slow hash.
 _BUCKETS = 256
+_BUCKETS_PER_ID = 32
+_MAX_BUCKETS = 1 << 22
 
 
 def mark_record(plan: TopicPlan, partition: int, header: str, value: bytes) -> ProducerRecord:
@@ -143,43 +147,52 @@ class ErasureMark:
 
     Attributes:
         hashes: salted cryptographic hashes of their texts.
-        buckets: eight bits of a fast hash of each, so that few values need the slow one.
+        buckets: some bits of a fast hash of each, so that few values need the slow one.
         is_for_all_views: if not, a view with a private copy only erases by the columns that it needs.
         expiring_tables: those with a retention that get this mark. Views remove the orphans of their events.
+        bucket_count: a power of two. A reader that does not know it takes the last eight bits, and passes on only these.
     """
 
     column: str
     salt: str
     hashes: tuple[str, ...]
-    buckets: tuple[int, ...]
+    buckets: tuple[int, ...] = field(compare=False)
     is_for_all_views: bool = True
     expiring_tables: tuple[str, ...] = ()
+    bucket_count: int = field(default=_BUCKETS, compare=False)
 
     @classmethod
     def of(cls, column: str, ids: Collection[str], expiring_tables: Collection[str] = ()) -> Self:
         """Return a mark with a new salt."""
         salt = secrets.token_hex(16)
         hashes = sorted(hash_id(salt, text.encode()) for text in ids)
-        buckets = _choose_buckets(pa.array(ids, pa.large_binary())).tolist()
-        return cls(column, salt, tuple(hashes), tuple(buckets), expiring_tables=tuple(sorted(expiring_tables)))
+        bucket_count = _limit_buckets(1 << (_BUCKETS_PER_ID * len(ids)).bit_length())
+        buckets = np.unique(_choose_buckets(pa.array(ids, pa.large_binary()), bucket_count)).tolist()
+        tables = tuple(sorted(expiring_tables))
+        return cls(column, salt, tuple(hashes), tuple(buckets), expiring_tables=tables, bucket_count=bucket_count)
 
     @classmethod
     def from_json(cls, text: bytes) -> Self:
         """Undo `to_json`."""
         fields = json.loads(text)
         hash_id(fields["salt"], b"")  # fails for an invalid salt
+        bucket_count = _limit_buckets(int(fields.get("bucket_count", _BUCKETS)))
         return cls(
             str(fields["column"]),
             fields["salt"],
             tuple(map(str, fields["hashes"])),
-            tuple(int(bucket) % _BUCKETS for bucket in fields["buckets"]),
+            tuple(int(bucket) % bucket_count for bucket in fields["buckets"]),
             is_for_all_views=fields.get("is_for_all_views") is True,
             expiring_tables=tuple(map(str, fields.get("expiring_tables", ()))),
+            bucket_count=bucket_count,
         )
 
     def to_json(self) -> bytes:
         """Return its stored form, which is one line."""
-        return json.dumps(asdict(self)).encode()
+        fields = asdict(self)
+        if self.bucket_count == _BUCKETS:  # workers of all releases must pass on the same bytes
+            del fields["bucket_count"]
+        return json.dumps(fields).encode()
 
     def as_record(self, plan: TopicPlan, partition: int) -> ProducerRecord:
         """Return the record for one partition."""
@@ -203,8 +216,9 @@ class ErasureMark:
         if values.type not in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()):
             return is_erased
         texts = values.cast(pa.large_binary())
-        candidates = texts.filter(np.isin(_choose_buckets(texts), self.buckets)).drop_null().unique().to_pylist()
-        ids = [text for text in candidates if hash_id(self.salt, text) in self.hashes]
+        hashes, is_used_bucket = _index_mark(self, self.bucket_count)
+        candidates = texts.filter(is_used_bucket[_choose_buckets(texts, self.bucket_count)]).drop_null().unique()
+        ids = [text for text in candidates.to_pylist() if hash_id(self.salt, text) in hashes]
         return np.asarray(pc.is_in(texts, pa.array(ids, texts.type)))
 
 
@@ -224,5 +238,17 @@ def read_erasure_marks(records: RecordColumns, rows: I64) -> dict[int, ErasureMa
     return marks
 
 
-def _choose_buckets(texts: pa.Array) -> I64:
-    return hash_rows(pa.table({"text": texts}), ["text"]) % _BUCKETS
+def _limit_buckets(bucket_count: int) -> int:
+    return min(max(bucket_count, _BUCKETS), _MAX_BUCKETS)
+
+
+def _choose_buckets(texts: pa.Array, bucket_count: int) -> I64:
+    return hash_rows(pa.table({"text": texts}), ["text"]) % bucket_count
+
+
+@lru_cache(maxsize=8)
+def _index_mark(mark: ErasureMark, bucket_count: int) -> tuple[frozenset[str], Mask]:
+    """Return its hashes, and which buckets it has. Equal marks can differ in their ``bucket_count``."""
+    is_used_bucket = np.zeros(bucket_count, np.bool_)
+    is_used_bucket[list(mark.buckets)] = True
+    return frozenset(mark.hashes), is_used_bucket

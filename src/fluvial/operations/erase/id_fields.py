@@ -1,7 +1,7 @@
 """The fields by which something can be erased, and the forms in which they store an id."""
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from uuid import UUID
 
@@ -51,8 +51,17 @@ def is_id_type(sql_type: str) -> bool:
 
 def as_sql_values(column_types: Collection[str], text: str) -> Iterator[str]:
     """Yield an id as columns of these types store it: 007 as 7, and a UUID in lower case."""
-    with suppress(ValueError):
-        if set(column_types) == {"UUID"}:
-            yield str(UUID(text))
-        elif column_types and all(map(_INTEGER_TYPES.fullmatch, column_types)):
-            yield str(int(text))
+    if parse := _choose_parser(column_types):
+        with suppress(ValueError):
+            yield str(parse(text))
+
+
+def can_store(column_types: Collection[str], text: str) -> bool:
+    """Return whether a text can be an id in columns of these types."""
+    return _choose_parser(column_types) is None or any(as_sql_values(column_types, text))
+
+
+def _choose_parser(column_types: Collection[str]) -> Callable[[str], UUID | int] | None:
+    if set(column_types) == {"UUID"}:
+        return UUID
+    return int if column_types and all(map(_INTEGER_TYPES.fullmatch, column_types)) else None

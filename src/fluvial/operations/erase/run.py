@@ -1,8 +1,8 @@
-"""One erasure: find what is stored under an id in Kafka, Cassandra and archives, and then erase it."""
+"""One erasure: find what is stored under some ids in Kafka, Cassandra and archives, and then erase it."""
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -35,7 +35,7 @@ from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.registry import open_registry
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
 from fluvial.operations.erase.engine import EraseFacet
-from fluvial.operations.erase.id_fields import as_sql_values, require_id_field
+from fluvial.operations.erase.id_fields import ErasureError, as_sql_values, require_id_field
 from fluvial.operations.erase.remaining import (
     UNTIL_COMPACTION,
     UNTIL_REDECLARED,
@@ -67,16 +67,23 @@ from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 
+# A mark takes up to 45 bytes for each, and must fit into one record of a table's topic.
+MAX_STORED_IDS = 20_000
+
 
 class Erasure:
-    """Finds and erases what is stored under the value of a field, such as ``author_id``. Blocking."""
+    """Finds and erases what is stored under some values of a field, such as ``author_id``. Blocking.
+
+    Attributes:
+        column_types: the SQL types that the field has in tables.
+    """
 
     def __init__(
         self,
         settings: Settings,
         catalog: Catalog,
         name: str,
-        value: str,
+        values: str | Collection[str],
         archives: Sequence[Place] = (),
         former_types: Iterable[str] = (),
     ) -> None:
@@ -85,20 +92,18 @@ class Erasure:
         ``former_types`` are those that the field has in snapshots.
 
         Raises:
-            ErasureError: the field is neither a key of events nor a column that can have ids.
-            SettingsError: pseudonyms of the value cannot be computed.
+            ErasureError: the field is neither a key of events nor a column that can have ids, or these are too many.
+            SettingsError: pseudonyms of the values cannot be computed.
             FluvialError: Kafka does not answer.
         """
         self._stored = CheckpointedRows(settings, catalog, name)
         if catalog.tables and not self._stored.types:
             self._stored.read_checkpoints()  # only these know a column that is no longer declared
-        column_types = list(self._stored.types.values() or former_types)
-        require_id_field(catalog, name, column_types)
+        self.column_types = list(self._stored.types.values() or former_types)
+        require_id_field(catalog, name, self.column_types)
         self._settings = settings
         self._catalog = catalog
-        self._subject = Subject(
-            name, frozenset({*stored_ids(settings.gateway, name, value), *as_sql_values(column_types, value)})
-        )
+        self._subject = Subject(name, self._list_stored_ids(name, [values] if isinstance(values, str) else values))
         self._archives = list_archives(settings, archives)
         self._topics = searched_topics(catalog, name)
         self._erased_before = NOTHING_ERASED
@@ -122,6 +127,16 @@ class Erasure:
             settings, catalog, self._subject, self._archives
         )
         self._has_views = bool(catalog.tables)
+
+    def _list_stored_ids(self, name: str, values: Collection[str]) -> frozenset[str]:
+        ids = set(stored_ids(self._settings.gateway, name, *values))
+        ids.update(text for value in values for text in as_sql_values(self.column_types, value))
+        if len(ids) > MAX_STORED_IDS:
+            raise ErasureError(
+                f"one command erases at most {MAX_STORED_IDS:,} ids, but with pseudonyms and spellings these are {len(ids):,}",
+                hint=f"split the file into parts of {len(values) * MAX_STORED_IDS // len(ids):,} ids or fewer",
+            )
+        return frozenset(ids)
 
     def find(self, report: ReportProgress = no_report) -> list[Found]:
         """Return what is stored and not erased yet, place by place.

@@ -33,6 +33,8 @@ from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.results import ResultTable
 
 CONCURRENCY = 64
+# Each takes a query of all shards of the catalogue. With more ids, one pass over all series is quicker.
+MAX_PREFIXES = 16
 ALERTS = "alerts"
 DAY_MS = 86_400_000
 # The last day that Python's dates can hold.
@@ -182,7 +184,8 @@ class SubjectTables:
     def _find_series(self, table: QueryTable) -> Iterator[str]:
         position = _key_names(table).index(self._subject.field)
         ids = self._subject.ids
-        for prefix in [key_text((text,)) for text in ids] if position == 0 else [""]:
+        has_few_prefixes = position == 0 and len(ids) <= MAX_PREFIXES
+        for prefix in [key_text((text,)) for text in ids] if has_few_prefixes else [""]:
             for text, _, _ in all_series(self._session, table.keyspace, table=table.name, prefix=prefix):
                 if parse_key(text)[position] in ids:
                     yield text

@@ -1,9 +1,9 @@
 """Which topics of the graph can contain an id, and which of their records do."""
 
 import json
-import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -16,6 +16,7 @@ from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.schema import DatumReader, SchemaSource, load_schema
 from fluvial.base.formats.avro.sql_arrow import sql_array
 from fluvial.base.formats.avro.sql_types import SQL_TABLE, SQL_TYPE, parse_sql_type
+from fluvial.base.formats.columnar.arrow import spans_to_binary
 from fluvial.base.formats.columnar.records import (
     I64,
     Column,
@@ -46,9 +47,27 @@ REPORT_FIELDS = ("payload", "topic", "partition", "offset", "stage")
 _ENCODED_TYPES = ("UBIGINT", "VARCHAR[]")
 
 
-@dataclass(frozen=True, slots=True)
+class _Words:
+    """Finds any of some texts as a whole word, in any case. Its cost depends on their lengths, not on their number."""
+
+    def __init__(self, words: Collection[str]) -> None:
+        self._words = frozenset(word.lower() for word in words)
+        self._lengths = frozenset(map(len, words))
+
+    def occur_in(self, text: str) -> bool:
+        separators = [position for position, character in enumerate(text) if not character.isalnum()]
+        ends = {*separators, len(text)}
+        return any(
+            text[start : start + length].lower() in self._words
+            for start in (0, *(position + 1 for position in separators))
+            for length in self._lengths
+            if start + length in ends
+        )
+
+
+@dataclass(frozen=True)
 class Subject:
-    """Whose data is erased: the ``ids`` that stand for it in a ``field``, such as an author's name and pseudonyms.
+    """Whose data is erased: the ``ids`` in a ``field``, such as the names and pseudonyms of some authors.
 
     ``computed_alerts`` has the view and key of its alerts whose key is computed from an id.
     """
@@ -59,8 +78,15 @@ class Subject:
 
     def is_named_in(self, text: str) -> bool:
         """Return whether a computed text has one of the ids as a whole word, in any case."""
-        ids = "|".join(map(re.escape, self.ids))
-        return re.search(rf"(?<![^\W_])({ids})(?![^\W_])", text, re.IGNORECASE) is not None
+        return self._words.occur_in(text)
+
+    @cached_property
+    def _words(self) -> _Words:
+        return _Words(self.ids)
+
+    @cached_property
+    def _words_without_numbers(self) -> _Words:
+        return _Words([text for text in self.ids if not text.removeprefix("-").isdecimal()])
 
     def owns_row(self, payload: bytes, id_columns: Collection[str] = ()) -> bool:
         """Return whether the JSON of a row, from a report or an alert, names an id.
@@ -71,12 +97,12 @@ class Subject:
             values = json.loads(payload)
         except ValueError:
             return False
-        is_number = all(text.removeprefix("-").isdecimal() for text in self.ids)
-        return isinstance(values, dict) and any(
-            self.is_named_in(str(value))
-            for label, value in values.items()
-            if not is_number or self.field in label or label in id_columns
-        )
+        for label, value in values.items() if isinstance(values, dict) else ():
+            is_id_column = self.field in label or label in id_columns
+            words = self._words if is_id_column else self._words_without_numbers
+            if words.occur_in(str(value)):
+                return True
+        return False
 
     def owns_alert(self, pipelines: Iterable[ResultTable], pipeline_name: str, key: str) -> bool:
         """Return whether an alert with this pipeline or view and key text is about the subject."""
@@ -331,15 +357,9 @@ def has_id(column: Column, ids: Collection[bytes]) -> Mask:
     return matches
 
 
-def rows_with_key(keys: Spans, values: Iterable[bytes]) -> I64:
+def rows_with_key(keys: Spans, values: Collection[bytes]) -> I64:
     """Return the rows whose key is one of ``values``, ascending."""
-    parts = [np.zeros(0, np.int64)]
-    for value in values:
-        rows = np.flatnonzero(keys.length == len(value))
-        for i in reversed(range(len(value))):  # ids of the same length usually differ at the end
-            rows = rows[keys.buffer[keys.start[rows] + i] == value[i]]
-        parts.append(rows)
-    return np.sort(np.concatenate(parts))
+    return np.flatnonzero(arrow_has_id(spans_to_binary(keys), values))
 
 
 def arrow_has_id(column: pa.Array, ids: Collection[bytes]) -> Mask:
@@ -349,7 +369,7 @@ def arrow_has_id(column: pa.Array, ids: Collection[bytes]) -> Mask:
         matches[np.asarray(pc.list_parent_indices(column))[arrow_has_id(column.flatten(), ids)]] = True
         return matches
     texts = column if pa.types.is_binary(column.type) else column.cast(pa.string()).cast(pa.binary())
-    return np.asarray(pc.is_in(texts, pa.array(sorted(ids), pa.binary())))
+    return np.asarray(pc.is_in(texts, pa.array(list(ids), pa.binary())))
 
 
 def _id_columns(schema: Mapping[str, Any], name: str) -> list[str]:

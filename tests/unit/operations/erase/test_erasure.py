@@ -52,7 +52,7 @@ def test_erased_records_are_left_out_and_offsets_stay() -> None:
 
 def test_authors_are_found_by_their_original_id_with_all_pseudonym_keys(tmp_path: Path) -> None:
     gateway = GatewaySettings(pseudonym_keys=tmp_path / "keys")
-    with pytest.raises(SettingsError, match="pseudonyms of author_id ada are unknown"):
+    with pytest.raises(SettingsError, match="pseudonyms of author_id are unknown"):
         stored_ids(gateway, "author_id", "ada")
     assert not (tmp_path / "keys").exists()
     assert stored_ids(gateway, "sensor_id", "s1") == ("s1",)
