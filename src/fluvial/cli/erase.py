@@ -14,6 +14,7 @@ from fluvial.cli.settings import settings_and_catalog
 
 if TYPE_CHECKING:
     from fluvial.operations.erase.id_files import IdFile
+    from fluvial.operations.erase.snapshots import SnapshotErasure
     from fluvial.settings import Settings
     from fluvial.stream_apps.plan.graph import Catalog
 
@@ -56,6 +57,12 @@ def erase(
         list[str] | None,
         typer.Option(parser=existing_archive, metavar="PLACE", help="Also rewrite this archive. Can be repeated."),
     ] = None,
+    keep_snapshots: Annotated[
+        bool,
+        typer.Option(
+            "--keep-snapshots", help="Let snapshots and backups keep the id until they expire, and stay usable."
+        ),
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what is stored.")] = False,
     yes: YesOption = False,
 ) -> None:
@@ -65,51 +72,56 @@ def erase(
     Kafka cannot delete single records: sinks, replays and live rows ignore them from now on. The output lists where the id
     remains, and until when.
 
+    With --keep-snapshots, earlier changes can still be undone. Each restore then erases the id again before it writes any row.
+
     Workers and sinks erase the id from tables and views, and this command waits. If none are running, it does their work.
 
     Example: fluvial erase --author ada --archive /srv/archive --dry-run
 
     Example: fluvial erase --key meter=m1 --yes
 
-    Example: fluvial erase --key user_id --ids closed-accounts.csv
+    Example: fluvial erase --key user_id --ids closed-accounts.csv --keep-snapshots
     """
     from fluvial.deployment.provision.lease import hold_command_lease
+    from fluvial.operations.erase.snapshots import KeptSnapshotErasure, SnapshotErasure
 
     request = _read_request(author, sensor, key, ids)
     settings, catalog = settings_and_catalog()
     # Others see the command's name, and must not see the id.
     with nullcontext() if dry_run else hold_command_lease(settings, "fluvial erase"):
-        _find_and_erase(settings, catalog, request, archive or (), dry_run=dry_run, yes=yes)
+        snapshots = (KeptSnapshotErasure if keep_snapshots else SnapshotErasure)(settings, catalog, request.field)
+        _find_and_erase(settings, catalog, request, snapshots, archive or (), dry_run=dry_run, yes=yes)
 
 
 def _find_and_erase(
     settings: "Settings",
     catalog: "Catalog",
     request: _Request,
+    snapshots: "SnapshotErasure",
     archives: Sequence[str],
     *,
     dry_run: bool,
     yes: bool,
 ) -> None:
     from fluvial.operations.erase import Erasure
-    from fluvial.operations.erase.snapshots import SnapshotErasure
     from fluvial.operations.erase.waiting import wait_for_views
 
     if request.file:
         typer.echo(f"{request.file.describe()}\n")
     with progress() as report:
-        snapshots = SnapshotErasure(settings, catalog, request.field)
         erasure = Erasure(settings, catalog, request.field, request.values, archives, snapshots.types.values())
         if request.file:
             request.file.require_types(erasure.column_types)
         found = erasure.find(report)
-        found += snapshots.find(erasure.marked_tables)
+        found += snapshots.find(erasure.marked_tables, erasure.scope)
     if found:
         typer.echo(columns(("PLACE", "STORED", "COUNT"), [(f.place, f.what, f"{f.count:,}") for f in found]))
     else:
         typer.echo(f"Nothing is stored under {request.describe()} that can be erased.", err=True)
     typer.echo("\nThe id may remain in these places, from which single records cannot be deleted:")
-    typer.echo(columns(("PLACE", "UNTIL"), [(r.place, r.until) for r in erasure.remaining()]))
+    typer.echo(
+        columns(("PLACE", "UNTIL"), [(r.place, r.until) for r in (*erasure.remaining(), *snapshots.remaining())])
+    )
     typer.echo("\nIt also remains in archives that neither --archive nor the settings name.")
     if names := ", ".join(step.name for step in erasure.awaited_steps):
         typer.echo(
@@ -118,24 +130,22 @@ def _find_and_erase(
     if erasure.awaited_views:
         typer.echo("Live streams and archives of these views lose the former versions of all rows.")
     has_work = found or erasure.may_be_unfinished or erasure.awaited_steps
-    if has_work and snapshots.count:
-        typer.echo(
-            f"All snapshots ({snapshots.count:,}) are replaced by a new one, so no earlier change can be undone."
-        )
+    for line in snapshots.describe() if has_work else ():
+        typer.echo(line)
     if dry_run or not has_work:
         return
     # If Kafka has only erased records of the id, this completes an erasure that was confirmed earlier.
-    is_confirmed = yes or (erasure.may_be_unfinished and not found)
+    is_confirmed = yes or (erasure.may_be_unfinished and not found and not snapshots.removes_kept_snapshots)
     if not is_confirmed:
         question = "Delete all of this?" if found else "Former rows and files may have the id. Delete that history?"
         confirm(f"{question} It cannot be restored.")
     with progress() as report:
-        snapshots.remove()
+        snapshots.outdate()
         erasure.erase(report)
         if erasure.awaited_steps:
             wait_for_views(settings, catalog, erasure.awaited_steps, report)
         left = erasure.finish()
-        snapshots.remove()  # those that were taken meanwhile
+        snapshots.outdate()  # those that were taken meanwhile
         delayed = erasure.remove_former_files()
         delayed += snapshots.finish()
     for remaining in delayed:
@@ -143,9 +153,8 @@ def _find_and_erase(
     if not found:
         return
     typer.echo("\nErased, except in the places that are listed above.")
-    if catalog.tables:
-        typer.echo("Backups keep the id until you run `fluvial storage backup` for each of them again.")
-        typer.echo("Do that now: a restore refuses older backups once Kafka cannot repeat this erasure.")
+    for line in snapshots.advise_on_backups() if catalog.tables else ():
+        typer.echo(line)
     for rows in left:
         typer.echo(
             f"{rows.place} has {rows.count:,} rows with the id. Unless it is listed above, they are from other events."

@@ -100,7 +100,8 @@ def backup(
 ) -> None:
     """Copy a snapshot of all tables and views into a backup.
 
-    Workers may run meanwhile. Earlier snapshots stay there for storage.snapshot_days, or until an erasure.
+    Workers may run meanwhile. Earlier snapshots stay there for storage.snapshot_days, or until an erasure
+    without --keep-snapshots.
 
     Example: fluvial storage backup s3://backups/fluvial
     """
@@ -115,6 +116,9 @@ def backup(
         has_unprocessed_records |= copied.lag is not None
     if run.erased_snapshots:
         typer.echo(f"Snapshots from before an erasure were removed: {run.erased_snapshots:,}")
+    if run.kept_snapshots:
+        until_ms = max(one.compute_expiry_ms(settings.storage.snapshot_days) for one in run.kept_snapshots)
+        typer.echo(f"Earlier snapshots keep erased ids until the first backup after {_format_time(until_ms)}.")
     for warning in _describe_leftovers(run):
         typer.echo(f"Warning: {warning}", err=True)
     if run.summary is not None:

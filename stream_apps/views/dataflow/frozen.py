@@ -104,7 +104,7 @@ class FrozenState:
 
     # --- erasures
 
-    def erase(self, mark: ErasureMark | DeletionMark | None, removals: pa.Table) -> None:
+    def erase(self, mark: ErasureMark | DeletionMark | None, removals: pa.Table | None) -> None:
         """Drop the groups and the leading rows of an erased id. Note where the node will miss that, or its expired events."""
         node = self.stateful.node
         scopes = [self.stale_scopes]
@@ -113,7 +113,7 @@ class FrozenState:
             scopes += [self._drop_id(mark, column) for column in id_columns]
             for store in self.runner.stores:
                 store.purge()
-        if node.stores_only_output:
+        if node.stores_only_output and removals is not None:
             dataflow, of_removals = self._open_copy()
             self._feed(dataflow, [with_sign(removals, ADDED)], self._dataflow.memory_mb)
             for rows in of_removals.stores[-1].scan():

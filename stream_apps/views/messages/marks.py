@@ -5,7 +5,7 @@ import logging
 import math
 import secrets
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
 from typing import Any, Self
 
@@ -197,6 +197,10 @@ class ErasureMark:
     def as_record(self, plan: TopicPlan, partition: int) -> ProducerRecord:
         """Return the record for one partition."""
         return mark_record(plan, partition, ERASURE_HEADER, self.to_json())
+
+    def rename_column(self, new_names: Mapping[str, str]) -> Self:
+        """Return the mark for a table whose columns have got new names, which are listed by the former ones."""
+        return replace(self, column=new_names.get(self.column, self.column))
 
     def find_rows(self, rows: pa.Table, columns: Collection[str]) -> Mask:
         """Return which rows have an erased id in one of some columns."""

@@ -198,9 +198,7 @@ def _rename_erased_column(table: StoredTable, batch_slice: BatchSlice) -> BatchS
     """A mark has the name that its column had when it was written."""
     if not isinstance(batch_slice.erasure, ErasureMark) or batch_slice.erasure.column not in table.declared.new_names:
         return batch_slice
-    return replace(
-        batch_slice, erasure=replace(batch_slice.erasure, column=table.declared.new_names[batch_slice.erasure.column])
-    )
+    return replace(batch_slice, erasure=batch_slice.erasure.rename_column(table.declared.new_names))
 
 
 def _divide_at_horizon(table: StoredTable, flow: Flow, rows: I64) -> tuple[I64, I64]:

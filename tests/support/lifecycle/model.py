@@ -63,6 +63,8 @@ class Model:
     first_kept_id: int = 0
     #: Those that are not undone.
     mistakes: tuple[Mistake, ...] = ()
+    #: The ids of the orders that no undo brings back.
+    erased_ids: frozenset[int] = frozenset()
 
     def copy(self) -> "Model":
         return replace(self, orders=list(self.orders), statuses=dict(self.statuses), moves=dict(self.moves))
@@ -109,6 +111,7 @@ class Model:
         for order in self.orders:
             if order.customer == customer:
                 self.statuses[order.id] = Status.ANONYMOUS if order.is_expired else Status.GONE
+                self.erased_ids |= {order.id}
         self.moves = {number: move for number, move in self.moves.items() if move.customer != customer}
 
     def forget_log(self) -> None:
@@ -131,6 +134,8 @@ class Model:
 
     def _choose_undone_status(self, order: Order, saved: "Model") -> Status:
         status = self.statuses[order.id]
+        if order.id in self.erased_ids:
+            return status
         if order.id in saved.statuses:
             has_left_queue = saved.statuses[order.id] is Status.DEAD_LETTER and status is not Status.DEAD_LETTER
             return Status.POSSIBLE if has_left_queue else saved.statuses[order.id]

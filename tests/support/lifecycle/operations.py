@@ -173,11 +173,17 @@ def import_rows(life: Lifecycle, operator: Operator, variant: str) -> None:
     )
 
 
-def erase(life: Lifecycle, operator: Operator, _: str) -> None:
+def erase(life: Lifecycle, operator: Operator, variant: str) -> None:
     """The operator puts the advised backup off for as long as Kafka can repeat the erasure."""
-    operator.run(f"erase --key customer={ERASED_CUSTOMER}")
-    life.model.erase(ERASED_CUSTOMER)
-    life.ways_back.clear()
+    if variant == "keep":
+        path = life.site.folder / "erased.csv"
+        path.write_text(f"customer\nnobody\n{ERASED_CUSTOMER}\n")
+        operator.run(f"erase --key customer --ids {path} --keep-snapshots")
+    else:
+        operator.run(f"erase --key customer={ERASED_CUSTOMER}")
+        life.ways_back.clear()
+    for model in (life.model, *(way_back.saved for way_back in life.ways_back)):
+        model.erase(ERASED_CUSTOMER)
     life.backup_needs_kafka = True
 
 
@@ -353,7 +359,7 @@ VARIANTS: dict[Operation, tuple[str, ...]] = {
     delete_events: ("",),
     delete_rows: ("",),
     import_rows: ("2062", "today"),
-    erase: ("",),
+    erase: ("all", "keep"),
     backup: ("",),
     undo: ("last", "first"),
     redrive: ("late", "early"),

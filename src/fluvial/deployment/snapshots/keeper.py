@@ -13,6 +13,13 @@ from fluvial.base.transport.admin import count_partitions
 from fluvial.base.transport.messages import write_records
 from fluvial.deployment.snapshots.capture import ERASURE_KEY, capture_snapshot, read_erasure_number
 from fluvial.deployment.snapshots.folder import SnapshotFolder
+from fluvial.deployment.snapshots.kept_erasures import (
+    ErasureChain,
+    ErasureScope,
+    KeptErasure,
+    KeptErasureFolder,
+    KeptErasureTopic,
+)
 from fluvial.deployment.snapshots.model import SnapshotSummary
 from fluvial.deployment.snapshots.writes import WriteFolder
 from fluvial.errors import FluvialError, StorageError
@@ -49,6 +56,7 @@ class SnapshotKeeper:
         self._settings = settings
         self._store = store
         self._partitions = partitions
+        self._erasure_stores = (KeptErasureFolder(storage), KeptErasureTopic(settings.kafka, store.topic))
 
     def take(self, reason: str) -> SnapshotSummary | None:
         """Take a snapshot. Return None if they are switched off, or no table is stored."""
@@ -88,21 +96,51 @@ class SnapshotKeeper:
 
     def remove_for_erasure(self) -> None:
         """Remove all snapshots, and outdate those that are being taken or are in backups."""
-        number = max(self._settings.clients.now_ms(), read_erasure_number(self._settings, self._store) + 1)
-        write_records(self._settings.kafka, self._store.topic, {ERASURE_KEY: b"%d" % number}, 0)
+        # First, so that no record of an interrupted command can stand for this erasure.
+        for erasure_store in self._erasure_stores:
+            erasure_store.delete([record.number for record in erasure_store.read()])
+        self._write_erasure_number(self._choose_erasure_number(read_erasure_number(self._settings, self._store)))
         self.folder.delete(self.folder.list_ids())
         self.folder.delete_fragments()
         self._settle_links()
 
+    def keep_through_erasure(self, scope: ErasureScope) -> None:
+        """Record what a restore of the present snapshots must erase."""
+        previous_number = read_erasure_number(self._settings, self._store)
+        record = KeptErasure(self._choose_erasure_number(previous_number), previous_number, scope)
+        # Before the number, because workers remove the snapshots if that has no record.
+        for erasure_store in self._erasure_stores:
+            erasure_store.add(record)
+        self._write_erasure_number(record.number)
+
+    def read_erasure_chain(self) -> ErasureChain:
+        """Return the erasures that snapshots have outlasted."""
+        number = read_erasure_number(self._settings, self._store)  # first, because its record precedes it
+        return ErasureChain((record for store in self._erasure_stores for record in store.read()), number)
+
+    def _choose_erasure_number(self, previous_number: int) -> int:
+        return max(self._settings.clients.now_ms(), previous_number + 1)
+
+    def _write_erasure_number(self, number: int) -> None:
+        write_records(self._settings.kafka, self._store.topic, {ERASURE_KEY: b"%d" % number}, 0)
+
+    def _remove_expired_erasures(self, now_ms: int) -> None:
+        """Remove the records that neither a snapshot here nor an unexpired one in a backup can need."""
+        expired_ms = now_ms - int(self._settings.storage.snapshot_days * DAY_MS)
+        last_number = min([expired_ms, *(summary.erasure_number for summary in self.folder.list_summaries())])
+        for store in self._erasure_stores:
+            store.delete([record.number for record in store.read() if record.number <= last_number])
+
     def tend(self) -> None:
         """Remove the outdated snapshots, and repair the links of the others."""
         days = self._settings.storage.snapshot_days
-        self.folder.delete(self.folder.list_before_erasure(read_erasure_number(self._settings, self._store)))
+        self.folder.delete(self.folder.list_before_erasure(self.read_erasure_chain().first_number))
         now_ms = self._settings.clients.now_ms()
         needed_ids = self.folder.list_last_before_outage(now_ms) if days else set()
         self.folder.delete(self.folder.list_expired(now_ms, days) - needed_ids)
         self._settle_links()
         WriteFolder(self.folder.storage).keep_only_after(self.folder.list_ids())
+        self._remove_expired_erasures(now_ms)
 
     def take_if_due(self) -> int:
         """Take the daily snapshot, and return when the next one is due or any expires (epoch ms)."""

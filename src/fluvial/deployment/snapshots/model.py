@@ -20,6 +20,7 @@ from fluvial.stream_apps.checkpoints.table_lists import (
     select_tables,
 )
 from fluvial.stream_apps.log.bounds import Log
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.saved.folder import SavedView
 
 WriteKind = Literal["DELETE", "INSERT", "import"]
@@ -177,6 +178,7 @@ class RestoredTable:
         undone_writes: those that an undo takes back. ``rebuild`` has their statements.
         revived_ms: the times of the writes that were undone, but are in these rows.
         is_before_erasure: they may have an id that was erased since.
+        erasures: by partition, the marks that are applied to its rows and frozen states before anything else.
     """
 
     origin: str
@@ -187,6 +189,7 @@ class RestoredTable:
     undone_writes: Sequence[RecordedWrite] = ()
     revived_ms: Sequence[int] = ()
     is_before_erasure: bool = False
+    erasures: Mapping[int, Sequence[ErasureMark]] = field(default_factory=dict)
 
 
 def list_stored_files(component: Mapping[str, Any]) -> list[StoredFile]:

@@ -14,6 +14,7 @@ from fluvial.base.archive.locations import open_file_client
 from fluvial.base.diagnostics.housekeeping import Housekeeping
 from fluvial.deployment.snapshots.capture import capture_snapshot
 from fluvial.deployment.snapshots.folder import SnapshotFolder
+from fluvial.deployment.snapshots.kept_erasures import ErasureChain, KeptErasureFolder, KeptErasureTopic
 from fluvial.deployment.snapshots.model import Snapshot, SnapshotSummary, TablePartitionId
 from fluvial.deployment.snapshots.records import LastBackup, record_backup
 from fluvial.errors import LostFileError, StorageError
@@ -111,6 +112,7 @@ class Backup:
     Attributes:
         summary: that of the new snapshot, when it exists.
         erased_snapshots: how many earlier ones were removed because of an erasure.
+        kept_snapshots: those that stay although an erasure has followed them, because a restore repeats it.
         unerased_snapshots: the ids of those from before an erasure that could not be removed.
         has_unerased_versions: whether the store keeps the files of the ``erased_snapshots`` as former versions.
         refusal: the first deletion that the store has refused. The backup is valid nevertheless, and later runs try again.
@@ -119,6 +121,7 @@ class Backup:
     def __init__(self, settings: Settings, target: FileStorage) -> None:
         self.summary: SnapshotSummary | None = None
         self.erased_snapshots = 0
+        self.kept_snapshots: list[SnapshotSummary] = []
         self.unerased_snapshots: list[str] = []
         self.has_unerased_versions = False
         self.refusal = ""
@@ -147,15 +150,39 @@ class Backup:
                 log.warning("a restore of this snapshot must compute the views again: %s", gap)
             refuse_set_back_kafka(self._settings, self._storage, snapshot.deployment, snapshot.logs)
             self._earlier_paths = self._list_paths()
+            chain = self._copy_erasures(snapshot.summary.erasure_number)
             self._folder.begin(snapshot, self._storage.root)
             try:
-                yield from self._copy_snapshot(snapshot, progress)
+                yield from self._copy_snapshot(snapshot, progress, chain)
             finally:
                 if self.summary is None:
                     self._delete_snapshots({snapshot.summary.id})
         self._record(snapshot.summary)
 
-    def _copy_snapshot(self, snapshot: Snapshot, progress: TableProgress) -> Iterator[CopiedPartition]:
+    def _copy_erasures(self, last_number: int) -> ErasureChain:
+        """Give the backup the records that its earlier snapshots need, even if all servers are lost."""
+        target = KeptErasureFolder(self._target)
+        copies = target.read()
+        in_kafka = KeptErasureTopic(self._settings.kafka, self._store.topic).read()
+        chain = ErasureChain([*copies, *in_kafka, *KeptErasureFolder(self._storage).read()], last_number)
+        oldest_number = min((one.erasure_number for one in self._folder.list_summaries()), default=last_number)
+        for link in chain.links:
+            if link.number > oldest_number and link not in copies:
+                target.add(link)
+        return chain
+
+    def _settle_erasures(self, last_number: int, chain: ErasureChain) -> None:
+        """Note the snapshots that need the records of erasures, and remove the other records."""
+        summaries = self._folder.list_summaries()
+        self.kept_snapshots = [one for one in summaries if chain.first_number <= one.erasure_number < last_number]
+        oldest_number = min((one.erasure_number for one in self.kept_snapshots), default=last_number)
+        target = KeptErasureFolder(self._target)
+        with self._noting_refusal():
+            target.delete([record.number for record in target.read() if record.number <= oldest_number])
+
+    def _copy_snapshot(
+        self, snapshot: Snapshot, progress: TableProgress, chain: ErasureChain
+    ) -> Iterator[CopiedPartition]:
         partitions = []
         for partition in sorted(snapshot.tables.keys() | progress.positions.keys()):
             table = snapshot.tables.get(partition)
@@ -173,7 +200,8 @@ class Backup:
             expired_ids = self._folder.list_expired(summary.taken_ms, self._settings.storage.snapshot_days)
             self._delete_snapshots(expired_ids - {summary.id})
         finally:
-            self._remove_unwanted_files(snapshot)
+            self._remove_unwanted_files(snapshot, chain.first_number)
+            self._settle_erasures(summary.erasure_number, chain)
 
     def _copy_partition(self, partition: TablePartitionId, table: ListedTable | None) -> CopiedPartition:
         """Copy a partition unless that would lose rows. A failure leaves the other partitions their backup."""
@@ -245,9 +273,9 @@ class Backup:
         self._copied_names.update(file.name for file in files)
         return new_files
 
-    def _remove_unwanted_files(self, snapshot: Snapshot) -> None:
+    def _remove_unwanted_files(self, snapshot: Snapshot, erasure_number: int) -> None:
         """Remove the snapshots from before an erasure, the lists of dropped tables, and then all files that nothing needs."""
-        erased_ids = self._folder.list_before_erasure(snapshot.summary.erasure_number) - {snapshot.summary.id}
+        erased_ids = self._folder.list_before_erasure(erasure_number) - {snapshot.summary.id}
         self.unerased_snapshots = self._delete_snapshots(erased_ids)
         self.erased_snapshots = len(erased_ids) - len(self.unerased_snapshots)
         if self.erased_snapshots:

@@ -20,6 +20,7 @@ from fluvial.base.transport.publisher import open_publisher
 from fluvial.deployment.snapshots.capture import load_checkpoints, read_erasure_number
 from fluvial.deployment.snapshots.erasures import read_cassandra_erasure, read_folder_erasure
 from fluvial.deployment.snapshots.folder import SnapshotFolder
+from fluvial.deployment.snapshots.kept_erasures import ErasureChain, KeptErasure, KeptErasureFolder, KeptErasureTopic
 from fluvial.deployment.snapshots.model import (
     RestoredTable,
     Snapshot,
@@ -31,6 +32,7 @@ from fluvial.deployment.snapshots.model import (
 from fluvial.errors import LostFileError, OutdatedStorageError, StorageError
 from fluvial.operations.backups.backup import copy_files, locate_copy
 from fluvial.operations.backups.checking import FileChecker
+from fluvial.operations.backups.erasure_history import ErasureHistory
 from fluvial.operations.backups.lineage import (
     LineageEntry,
     continues,
@@ -148,6 +150,24 @@ class Survey:
         return self._kafka_erasure == self.erasure_number
 
     @cached_property
+    def erasures(self) -> ErasureHistory:
+        """What is known of the erasures that snapshots have outlasted."""
+        origin_logs = {name: self.logs.get(table.topic, Log()) for name, table in self._catalog.tables.items()}
+        chain = ErasureChain(self._kept_erasures, self.erasure_number)
+        return ErasureHistory(chain, self.deployment, origin_logs, self.has_last_erasure_in_kafka)
+
+    def can_repeat_erasures_from_kafka(self, snapshot: Snapshot) -> bool:
+        """Return whether the later erasures have written their marks for its tables into the present Kafka."""
+        tables = group_by_table(snapshot.tables.values()).values()
+        is_missed = any(self.erasures.has_missed(own, snapshot.summary.erasure_number) for own in tables)
+        return self.has_last_erasure_in_kafka and not is_missed
+
+    @cached_property
+    def _kept_erasures(self) -> list[KeptErasure]:
+        in_kafka = KeptErasureTopic(self._settings.kafka, self._store.topic).read() if self._store else []
+        return [*in_kafka, *(record for storage in self._folders for record in KeptErasureFolder(storage).read())]
+
+    @cached_property
     def _kafka_erasure(self) -> int:
         return read_erasure_number(self._settings, self._store) if self._store else 0
 
@@ -157,7 +177,11 @@ class Survey:
         numbers = {}
         for storage in self._folders:
             of_snapshots = [summary.erasure_number for summary in SnapshotFolder(storage).list_summaries()]
-            numbers[storage] = read_folder_erasure(storage) or min(of_snapshots, default=0)
+            oldest = min(of_snapshots, default=0)
+            newest = max(of_snapshots, default=0)
+            # Unless earlier snapshots were kept on purpose, a deletion has failed, and old lists may be left too.
+            are_kept = ErasureChain(self._kept_erasures, newest).first_number <= oldest
+            numbers[storage] = read_folder_erasure(storage) or (newest if are_kept else oldest)
         return numbers
 
     @property
@@ -172,9 +196,12 @@ class Survey:
 
     def list_unrestored_drops(self) -> list[str]:
         """Return the dropped tables that are declared again, and stay empty. No mark in their topics repeats an erasure."""
-        if self._backup is not None and not self.is_backup_before_erasure:
-            return []
-        return [name for name in self._catalog.tables if self.deployment.is_removed(TABLE_PREFIX + name)]
+        names = [name for name in self._catalog.tables if self.deployment.is_removed(TABLE_PREFIX + name)]
+        if self._backup is None or not names:
+            return names
+        candidates = [*self._snapshot_candidates, *self._listed]
+        unerased_names = {one.table.name for one in candidates if self._find_erasure_obstacle(one)}
+        return [name for name in names if name in unerased_names]
 
     def list_undeclared_tables(self) -> list[str]:
         """Return the stored tables that cannot be restored, because they are not declared."""
@@ -428,6 +455,10 @@ class Survey:
             schema=others[0].schema if len(others) == len(chosen) else None,
             is_log_truncated=any(self._is_ahead_of_checkpoint(one) for one in others),
             is_before_erasure=any(one.erasure_number < self.erasure_number for one in chosen),
+            erasures={
+                one.table.partition: self.erasures.list_marks([one.table], one.erasure_number)
+                for one in filter(self._may_revive_id, chosen)
+            },
             revived_ms=sorted({time_ms for one in chosen for time_ms in one.revived_ms}),
         )
 
@@ -446,12 +477,18 @@ class Survey:
 
     def _require_erased(self, chosen: Sequence[_Candidate]) -> None:
         for candidate in filter(self._may_revive_id, chosen):
+            # The present state may have had the erasure after all, and then later events of the ids.
+            if candidate.origin != _PRESENT and not self._find_erasure_obstacle(candidate):
+                continue
             erased_at = iso_from_ms(self.erasure_number // 1_000 * 1_000)
             raise StorageError(
                 f"nothing was restored: table {candidate.table.name} in {candidate.origin} is older than the erasure of "
                 f"{erased_at}, which Kafka cannot repeat",
                 hint="name a later backup. Without one, see docs/reference/operations.md#backups-and-erasures",
             )
+
+    def _find_erasure_obstacle(self, candidate: _Candidate) -> str:
+        return self.erasures.find_obstacle([candidate.table], candidate.erasure_number)
 
     def _may_revive_id(self, candidate: _Candidate) -> bool:
         """Return whether it has rows from before an erasure, and will not meet the mark of that in the log."""
@@ -460,7 +497,7 @@ class Survey:
         has_older_rows = min(first_times, default=self.erasure_number) < self.erasure_number
         if candidate.erasure_number >= self.erasure_number or not has_older_rows:
             return False
-        if not self._has_later_records(table):
+        if not self._has_later_records(table) or self.erasures.has_missed([table], candidate.erasure_number):
             return True
         generation, _ = table.progress
         has_lost_log_since = self.deployment.table_rebuild(table.name).keeps_below > generation

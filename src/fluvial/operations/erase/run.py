@@ -33,6 +33,7 @@ from fluvial.base.transport.messages import write_records
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.snapshots.kept_erasures import ErasureScope
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
 from fluvial.operations.erase.engine import EraseFacet
 from fluvial.operations.erase.id_fields import ErasureError, as_sql_values, require_id_field
@@ -196,6 +197,11 @@ class Erasure:
     def marked_tables(self) -> list[str]:
         """The tables that may have, or may have had, the id."""
         return self._views.marked_tables
+
+    @property
+    def scope(self) -> ErasureScope:
+        """What a restore needs to repeat the erasure, after `find`."""
+        return self._views.scope
 
     @property
     def awaited_views(self) -> Sequence[PlannedView]:

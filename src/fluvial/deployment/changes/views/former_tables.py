@@ -41,7 +41,8 @@ from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table
-from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.stream_apps.views.messages.marks import ErasureMark
+from fluvial.stream_apps.views.runtime.table_updates import erase_rows, open_table
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -382,7 +383,14 @@ class FormerTable:
         table.restore(partition.component["arrays"])
         if self.was_unrouted:
             table.history = replace(partition.history, types=table.history.types)
+        for mark in self.list_erasures(partition):
+            erase_rows(table, mark)
         return table
+
+    def list_erasures(self, partition: FormerPartition) -> list[ErasureMark]:
+        """Return the marks that restored rows lack, by both the stored and the declared names of their columns."""
+        marks = self.restored.erasures.get(partition.number, ()) if self.restored else ()
+        return list(dict.fromkeys([*marks, *(mark.rename_column(self.step.table.new_names) for mark in marks)]))
 
     def open_unedited(self, partition: FormerPartition) -> StoredTable:
         """Return the rows of a partition, under the former declaration."""

@@ -1,6 +1,7 @@
 """Repeats the erasures that have followed a snapshot in the views that continue it, before these publish any row.
 
-Their marks come from the own topics of the tables. Views remove what they still store of an id when a mark passes them.
+Their marks come from `kept_erasures`, or else from the own topics of the tables.
+Views remove what they still store of an id when a mark passes them.
 The frozen rows are only among the published ones, from which `fluvial erase` has deleted them too.
 """
 
@@ -121,6 +122,13 @@ class RepeatedErasures:
 
     def _find_frozen_rows(self, view: PlannedView, mark: ErasureMark) -> FrozenRows | None:
         return Completeness(view, self._select_horizons(view, mark), {}, self._now_ms).find_incomplete_rows()
+
+
+def drop_erased_rows(view: PlannedView, marks: Iterable[ErasureMark], entries: pa.Table) -> pa.Table:
+    """Return some saved rows of a view without those that have an id of a later erasure."""
+    for mark in marks:
+        entries = entries.filter(~_find_erased(view, mark, None, entries))
+    return entries
 
 
 def _find_erased(view: PlannedView, mark: ErasureMark, frozen: FrozenRows | None, entries: pa.Table) -> Mask:

@@ -27,6 +27,7 @@ from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.readable import can_read_output
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 
 
 class SnapshotViews:
@@ -118,6 +119,12 @@ class SnapshotViews:
             )
         )
 
+    def repeat_erasures(self, marks: Mapping[str, Sequence[ErasureMark]]) -> None:
+        """Take the marks of all later erasures from their records instead, by table."""
+        for name in self._catalog.tables.keys() & marks.keys():
+            new_names = self._catalog.tables[name].new_names
+            self.loader.later_erasures[name] = [mark.rename_column(new_names) for mark in marks[name]]
+
     def load(self) -> None:
         """Load the views into the deployed tasks. If that fails, none of them continues."""
         loader = self.loader
@@ -199,13 +206,16 @@ def choose_snapshot(
     best: SnapshotViews | None = None
     for snapshot in sorted(snapshots, key=lambda one: one.summary.id, reverse=True):
         is_before_erasure = snapshot.summary.erasure_number < survey.erasure_number
-        if is_before_erasure and not survey.has_last_erasure_in_kafka:
+        has_erasure_records = is_before_erasure and not survey.erasures.find_snapshot_obstacle(snapshot)
+        if is_before_erasure and not (has_erasure_records or survey.can_repeat_erasures_from_kafka(snapshot)):
             continue
         candidate = SnapshotViews(settings, catalog, snapshot)
         candidate.exclude_other_tables(tables, survey.deployment)
         if best is None or len(candidate.loader.views) > len(best.loader.views):  # the next check reads all files
             candidate.exclude_damaged(survey.has_files)
-            if is_before_erasure:
+            if has_erasure_records:
+                candidate.repeat_erasures(survey.erasures.list_snapshot_marks(snapshot))
+            elif is_before_erasure:
                 candidate.require_erasures()
             best = max(best or candidate, candidate, key=lambda one: len(one.loader.views))
     return best

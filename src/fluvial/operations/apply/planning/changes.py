@@ -1,6 +1,6 @@
 """The options and the result of `fluvial plan`."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from fluvial.operations.apply.steps.context import Run
     from fluvial.operations.apply.views.continuation import Continuation
     from fluvial.operations.backups.restore import Survey
+    from fluvial.stream_apps.views.messages.marks import ErasureMark
 
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
 # "copy": the declaration of an external topic has changed.
@@ -32,6 +33,14 @@ if TYPE_CHECKING:
 Action = Literal[
     "resize", "configure", "restore", "copy", "alter", "add", "rebuild", "finish", "remove", "resolve", "skip"
 ]
+
+
+@dataclass(frozen=True, slots=True)
+class RestoredRows:
+    """The saved rows of a view in a snapshot, and the marks of the erasures that have followed it."""
+
+    saved: SavedView
+    erasures: "Sequence[ErasureMark]" = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +71,7 @@ class PlanOptions:
     forgets_gaps: bool = False
     fills_tables: bool = False
     restored: Mapping[str, RestoredTable] = field(default_factory=dict)
-    restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
+    restored_rows: Mapping[str, RestoredRows] = field(default_factory=dict)
     snapshot_views: "SnapshotViews | None" = None
     survey: "Survey | None" = None
 
@@ -179,7 +188,7 @@ class KeptRows:
 
     saved_views: tuple[str, ...] = ()
     refills: tuple[Refill, ...] = ()
-    restored: Mapping[str, SavedView] = field(default_factory=dict)
+    restored: Mapping[str, RestoredRows] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

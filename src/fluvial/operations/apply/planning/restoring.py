@@ -24,7 +24,7 @@ from fluvial.deployment.stores.losses import describe_losses, find_losses
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table
 from fluvial.errors import StorageError
 from fluvial.operations.apply.loading.snapshots import SnapshotViews, choose_snapshot, count_deployed_partitions
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.planning.changes import PlanOptions, RestoredRows
 from fluvial.operations.apply.planning.kept_partitions import count_origin_partitions, with_kept_partitions
 from fluvial.operations.backups.backup import open_backup
 from fluvial.operations.backups.former_files import load_and_compare
@@ -38,7 +38,6 @@ from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
-from fluvial.stream_apps.views.saved.folder import SavedView
 
 log = logging.getLogger(__name__)
 
@@ -84,11 +83,11 @@ class Restore:
         self._catalog = catalog
         self._snapshot = snapshot
         self._restored_views: list[str] = []
-        self._restored_rows: dict[str, SavedView] = {}
+        self._restored_rows: dict[str, RestoredRows] = {}
         self._survey = survey = Survey(settings, catalog, backup)
-        if snapshot is not None and snapshot.summary.erasure_number < survey.erasure_number:
+        if snapshot is not None and (obstacle := survey.erasures.find_snapshot_obstacle(snapshot)):
             raise StorageError(
-                f"snapshot {snapshot.summary.id} is older than an erasure, and could bring the id back",
+                f"snapshot {snapshot.summary.id} is older than an erasure, and could bring the id back: {obstacle}",
                 hint="choose a later one of `fluvial storage snapshots`",
             )
         with open_registry(settings.registry) as registry:
@@ -136,7 +135,9 @@ class Restore:
             yield f"Table {name} gets {rows:,} rows from {table.origin}, and the later records that Kafka has."
         if self.tables and self._snapshot is None and survey.is_backup_before_erasure:
             erased_at = iso_from_ms(survey.erasure_number // 1_000 * 1_000)
-            yield f"The backup is older than the erasure of {erased_at}, which is applied again from Kafka."
+            yield f"The backup is older than the erasure of {erased_at}, which is applied again."
+        if self._snapshot is not None and self._snapshot.summary.erasure_number < survey.erasure_number:
+            yield "The ids that were erased since the snapshot stay erased."
         if self.tables and (self._snapshot is None or self.needs_setup):
             yield "Afterwards, repeat any undo that is newer than these rows, and any erasure that Kafka has lost."
 
@@ -218,8 +219,19 @@ class Restore:
             self._survey.writes,
             self._settings.clients.now_ms(),
         )
-        self._restored_rows = self._survey.select_intact_rows(undo.choose_rows())
-        return undo.choose_tables(intact)
+        marks = self._survey.erasures.list_snapshot_marks(snapshot)
+        views = {view.name: view for view in self._catalog.views}
+        for name, saved in self._survey.select_intact_rows(undo.choose_rows()).items():
+            own_marks = [mark for table in views[name].tables for mark in marks.get(table, ())]
+            self._restored_rows[name] = RestoredRows(saved, own_marks)
+        return {
+            name: replace(
+                table,
+                is_before_erasure=bool(marks[name]),
+                erasures={one.partition: marks[name] for one in table.partitions},
+            )
+            for name, table in undo.choose_tables(intact).items()
+        }
 
     def _with_former_partitions(self) -> Settings:
         of_views = self._snapshot_views.count_partitions() if self._snapshot_views else {}

@@ -21,14 +21,14 @@ from fluvial.deployment.provision.tables import change_schema
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.deployment.snapshots.schema_ids import list_settled_topics, read_recorded_schemas
 from fluvial.operations.apply.executor import Step
-from fluvial.operations.apply.planning.changes import Alterations
+from fluvial.operations.apply.loading.erasures import drop_erased_rows
+from fluvial.operations.apply.planning.changes import Alterations, RestoredRows
 from fluvial.operations.apply.steps.context import Run
 from fluvial.operations.apply.views.edits.view_columns import publish_converted_rows
 from fluvial.operations.apply.views.old_rows import publish_restored_rows
 from fluvial.operations.apply.views.saved_rows import drop_saved_rows
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
-from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.stream_apps.views.saved.history import open_saved_rows
 
 
@@ -120,13 +120,14 @@ class PublishFrozenRows(Step[Run]):
     """Publishes the frozen rows of a snapshot. Only then may the end of the rebuild delete those of the table."""
 
     view: PlannedView
-    saved: SavedView
+    rows: RestoredRows
 
     def run(self, run: Run) -> None:
         rebuild = run.deployment.view_rebuild(self.view.name)
         if rebuild.frozen_rows is not None:
             encoder = run.open_encoder(self.view)
-            with open_saved_rows(run.settings, self.saved) as parts:
+            with open_saved_rows(run.settings, self.rows.saved) as saved_parts:
+                parts = (drop_erased_rows(self.view, self.rows.erasures, entries) for entries in saved_parts)
                 asyncio.run(publish_restored_rows(run.settings.kafka, self.view, run.deployment, parts, encoder))
             run.deployment = run.deployment.with_rebuilds({self.view.name: replace(rebuild, has_restored_rows=True)})
 

@@ -37,6 +37,7 @@ class FrozenSeeds:
         self, inputs: TableInputs, views: Sequence[PlannedView], expired: ExpiredEvents, read_log: ReadLog
     ) -> None:
         self._recipe = inputs.recipe
+        self._former_table = inputs.former
         self._workspace = inputs.former.workspace
         self._overtaken = inputs.former.overtaken
         self._memory_mb = inputs.settings.worker.view_memory_mb
@@ -71,6 +72,8 @@ class FrozenSeeds:
             table.restore(part_of(SOURCE, component["arrays"]))
             fork = TablePartition(table, component["next_offset"])
             self._read_log(fork, former.next_offset, partial(self._apply_update, [state], fork.next_offset))
+        for mark in self._former_table.list_erasures(former):
+            state.erase(mark, None)  # no node has seen the removed rows
         return state
 
     def observe(self, former: FormerPartition) -> ObserveUpdate:

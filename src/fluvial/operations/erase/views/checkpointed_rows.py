@@ -9,6 +9,7 @@ from fluvial.base.formats.division import remove_division_number
 from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.snapshots.kept_erasures import ErasedColumn
 from fluvial.operations.erase.remaining import UNTIL_APPLIED, UNTIL_DECLARED, UNTIL_INCLUDED, Remaining
 from fluvial.operations.erase.topics import Subject
 from fluvial.settings import Settings
@@ -66,6 +67,12 @@ class CheckpointedRows:
             for history in self._list_histories(table):
                 if self._field in history.types:
                     self.types.setdefault(name, history.types[self._field])
+
+    def describe_column(self, table_name: str) -> ErasedColumn:
+        """Return the field's column in a table of `types`."""
+        columns = self._catalog.tables[table_name].columns
+        names = next((column.names for column in columns if self._field in column.names), [self._field])
+        return ErasedColumn(list(names), self.types[table_name])
 
     def is_rebuilt(self, table: SqlTable) -> bool:
         """Return whether a table may have had rows of a former topic."""

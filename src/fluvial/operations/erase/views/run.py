@@ -28,6 +28,7 @@ from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.snapshots.kept_erasures import ErasureScope
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table, read_sink_progress
 from fluvial.operations.erase.archives import has_gap, read_content
 from fluvial.operations.erase.id_fields import ErasureError
@@ -82,6 +83,7 @@ class ViewErasure:
         awaited: the views that must have published the erasure before `finish`.
         awaited_tables: the tables whose checkpoints must have passed the marks by then.
         event_numbers: those of the id's records in each task of a routed table, after `mark`.
+        scope: the mark, and the tables that `find` has searched.
     """
 
     def __init__(
@@ -110,6 +112,7 @@ class ViewErasure:
         self.awaited: list[PlannedView] = []
         self.awaited_tables: list[TableStep] = []
         self.event_numbers: dict[PartitionId, I64] = {}
+        self.scope = ErasureScope(ErasureMark.of(subject.field, subject.ids), {})
 
     @property
     def marked_tables(self) -> list[str]:
@@ -132,11 +135,13 @@ class ViewErasure:
     def find(self, bounds: Bounds, topics_with_id: Collection[str], report: ReportProgress) -> Iterator[Found]:
         """Yield what tables and views have of the id. ``bounds`` are the records that were searched for it."""
         self._bounds = bounds
-        for name in self._stored.types:
-            if self._catalog.tables[name].topic in bounds:
-                report(ProgressUpdate("stored tables", name))
-                yield from self._find_stored(self._catalog.tables[name], topics_with_id)
+        searched_tables = [name for name in self._stored.types if self._catalog.tables[name].topic in bounds]
+        for name in searched_tables:
+            report(ProgressUpdate("stored tables", name))
+            yield from self._find_stored(self._catalog.tables[name], topics_with_id)
         self._expiring_tables = self._list_expiring_tables()
+        mark = ErasureMark.of(self._subject.field, self._subject.ids, self._expiring_tables)
+        self.scope = ErasureScope(mark, {name: self._stored.describe_column(name) for name in searched_tables})
         affected = {
             view
             for view in self._catalog.views
@@ -250,7 +255,7 @@ class ViewErasure:
         """
         if not self._marked:
             return []
-        mark = ErasureMark.of(self._subject.field, self._subject.ids, self._expiring_tables)
+        mark = self.scope.mark
         arrivals = []
         for topic, table in sorted({table.topic: table for table in self._marked}.items()):
             if self._stored.find_obstacle(table) != UNTIL_APPLIED:
