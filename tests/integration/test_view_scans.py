@@ -21,7 +21,7 @@ from fluvial.serving.sql.views.key_index import KeyIndex
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.views.saved import current, saving, schedule
 from fluvial.stream_apps.views.saved.current import CurrentRows
-from fluvial.stream_apps.views.saved.folder import list_required_views
+from fluvial.stream_apps.views.saved.folder import ViewFolder, list_required_views
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from support.settings import configured
 from support.view_deployments import deployed_views
@@ -178,6 +178,7 @@ def test_saved_rows_equal_cassandra(cluster_settings, tmp_path, monkeypatch, see
         assert readers.used["days"] == 3
 
         run("erase", "--key", "customer=anna", "--yes")
+        assert all(ViewFolder(storage, name).saved for name in VIEWS), "an erasure discards no rows that can follow it"
         readers.compare()
         files = folder.glob("*/*/views/*/*.parquet")
         assert "anna" not in {name for file in files for name in pq.read_table(file)["customer"].to_pylist()}

@@ -2,7 +2,7 @@
 
 Once a view has published an erasure, its current rows are free of the id. So a merge of all files removes it from every column.
 If the saved rows cannot follow the view, only the rows that have the id itself can be found.
-Optional ones are discarded then.
+Optional ones are discarded then, because no scan could use them. Otherwise they stay, so that an erasure slows no scan down.
 """
 
 from collections.abc import Iterator, Sequence
@@ -71,6 +71,8 @@ class SavedRowErasure:
         if history is None or history.folder is None or (history.gap and not history.saved.runs):
             return True
         can_advance = not history.gap and not (history.rebuild and history.rebuild.is_unfinished)
+        if folder.is_optional and not can_advance:
+            return False
         saved = advance_to_end(history) if can_advance else history.saved
         with open_merge(self._settings) as merge:
             history.read_entries(merge.add)
