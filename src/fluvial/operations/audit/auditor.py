@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -33,6 +34,7 @@ from fluvial.operations.audit.results import Audit
 from fluvial.operations.audit.views.auditor import ViewAuditor
 from fluvial.operations.audit.views.results import AuditedView
 from fluvial.operations.audit.views.task_logs import TaskLog, read_router_generations
+from fluvial.operations.audit.views.workspace import AuditWorkspace
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.drafts import Workload
 from fluvial.stream_apps.plan.graph import Catalog
@@ -94,12 +96,13 @@ class Auditor:
             FluvialError: a server does not answer, or there is no checkpoint yet.
         """
         audit = self._audit_pipelines(rows) if rows and self._pipelines else self.audit_ledger()
-        views = tuple(self._audit_views(rows))
+        with closing(AuditWorkspace(self._settings)) as workspace:
+            views = tuple(self._audit_views(rows, workspace))
         audited_names = {view.view for view in views}
         uncompared = tuple(view.name for view in self._views if view.name not in audited_names)
         return replace(audit, copies=self._audit_copies(), views=views, uncompared_views=uncompared)
 
-    def _audit_views(self, rows: RowAuditOptions | None) -> Iterator[AuditedView]:
+    def _audit_views(self, rows: RowAuditOptions | None, workspace: AuditWorkspace) -> Iterator[AuditedView]:
         incomplete_views = {one.view: one for one in find_incomplete_views(self._settings, self._views)}
         lost_tables = self._find_lost_tables() if rows and 0 in self._partitions else {}
         for view in self._views:
@@ -110,7 +113,7 @@ class Auditor:
                 yield AuditedView(view.name, doubts=doubts, notes=(incomplete.hint,), is_incomplete=True)
             # A row can depend on all partitions, so one of several divided audits compares all rows.
             elif rows and 0 in self._partitions:
-                yield ViewAuditor(self._settings, self._catalog, view, rows, self._report).audit()
+                yield ViewAuditor(self._settings, self._catalog, view, rows, workspace, self._report).audit()
 
     def _find_lost_tables(self) -> dict[str, str]:
         """Return what has happened to the tables with frozen rows, by view. No comparison would miss these rows."""

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache, cached_property, partial
+from itertools import chain
 from typing import Any
 from uuid import UUID
 
@@ -26,7 +27,7 @@ from fluvial.operations.audit.plain_reading import (
     RegistryUnreachableError,
     SchemaById,
     parse,
-    read_messages,
+    read_message_lists,
     unframed,
 )
 from fluvial.settings import RegistrySettings, Settings
@@ -120,27 +121,28 @@ class AuditReader:
         Raises:
             TransportError: Kafka does not answer.
         """
+        return chain.from_iterable(self._read_lists(topic, partition, begin, until))
+
+    def _read_lists(self, topic: str, partition: int, begin: int, until: int) -> Iterator[list[KafkaMessage]]:
         if begin >= until:
             return
         ignored = frozenset(self._ignored.get((topic, partition), np.zeros(0)).tolist())
         with kafka_errors(f"read {topic}[{partition}]"):
-            messages = read_messages(
+            for messages in read_message_lists(
                 self._connection, topic, partition, begin=begin, until=until, open_consumer=self._open_consumer
-            )
-            for message in messages:
-                if message.offset() not in ignored:
-                    yield message
+            ):
+                yield [message for message in messages if message.offset() not in ignored] if ignored else messages
 
     def count(self, topic: str, partition: int, begin: int, until: int, meter: ProgressMeter) -> int:
         """Count the records of a partition from ``begin`` up to ``until``; the meter counts offsets."""
-        n, last = 0, begin
-        for message in self.messages(topic, partition, begin, until):
-            n += 1
-            if not n & 0xFFF:
-                meter.add(message.offset() - last)
-                last = message.offset()
-        meter.add(max(until - last, 0))
-        return n
+        count = 0
+        last_offset = begin
+        for messages in filter(None, self._read_lists(topic, partition, begin, until)):
+            count += len(messages)
+            meter.add(messages[-1].offset() - last_offset)
+            last_offset = messages[-1].offset()
+        meter.add(max(until - last_offset, 0))
+        return count
 
     def late(
         self, topic: str, positions: list[GroupPosition], deployment: DeploymentRecord, meter: ProgressMeter

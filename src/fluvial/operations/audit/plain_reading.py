@@ -4,6 +4,7 @@ import io
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from operator import methodcaller
 from typing import Any
 from uuid import UUID
 
@@ -38,6 +39,26 @@ def read_messages(
     ``connection`` has librdkafka's connection options.
 
     Raises:
+        KafkaException: see `read_message_lists`.
+    """
+    for messages in read_message_lists(
+        connection, topic, partition, begin=begin, until=until, open_consumer=open_consumer
+    ):
+        yield from messages
+
+
+def read_message_lists(
+    connection: Mapping[str, Any],
+    topic: str,
+    partition: int,
+    *,
+    begin: int | None = None,
+    until: int | None = None,
+    open_consumer: Callable[[dict[str, Any]], Consumer] = Consumer,
+) -> Iterator[list[Message]]:
+    """Like `read_messages`, in lists that are not empty. Counting these is much faster than a loop over each record.
+
+    Raises:
         KafkaException: Kafka does not respond for a minute, or the log does not reach back to ``begin``.
     """
     consumer = open_consumer(
@@ -64,12 +85,16 @@ def read_messages(
                 deadline = time.monotonic() + READ_TIMEOUT_SECONDS
             elif time.monotonic() > deadline:
                 raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"{topic}[{partition}] does not answer"))
+            has_only_records = messages and not any(map(methodcaller("error"), messages))
+            if has_only_records and (until is None or messages[-1].offset() < until - 1):
+                yield messages
+                continue
             for message in messages:
                 error = message.error()
                 if error is None:
                     if until is not None and message.offset() >= until:
                         return
-                    yield message
+                    yield [message]
                     if until is not None and message.offset() == until - 1:
                         return
                 elif error.code() == KafkaError._PARTITION_EOF:

@@ -8,10 +8,8 @@ of rows is then only left out if later events change it, or if the view publishe
 
 import asyncio
 import re
-import tempfile
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
 from typing import Any
 
 import duckdb
@@ -38,6 +36,7 @@ from fluvial.operations.audit.views.comparison import ViewComparison
 from fluvial.operations.audit.views.inputs import TableInput
 from fluvial.operations.audit.views.results import AuditedView, ViewDifference
 from fluvial.operations.audit.views.stored_input import SplitRowsInput, StoredInput
+from fluvial.operations.audit.views.workspace import AuditWorkspace
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.frozen_states import has_later_columns
@@ -47,7 +46,6 @@ from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.log.sources import TopicSource
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.views.database import open_database
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.plan.views.function_registry import describe_error, watch_memory
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -66,12 +64,19 @@ class ViewAuditor:
     """Audits one view once. Blocking; raises a `FluvialError` if a server does not answer."""
 
     def __init__(
-        self, settings: Settings, catalog: Catalog, view: PlannedView, options: RowAuditOptions, report: ReportProgress
+        self,
+        settings: Settings,
+        catalog: Catalog,
+        view: PlannedView,
+        options: RowAuditOptions,
+        workspace: AuditWorkspace,
+        report: ReportProgress,
     ) -> None:
         self._settings = settings
         self._catalog = catalog
         self._view = view
         self._options = options
+        self._workspace = workspace
         self._report = report
         self._deployment = read_deployment(settings)
         self._rebuild = self._deployment.rebuilds.get(view.name)
@@ -125,22 +130,20 @@ class ViewAuditor:
 
     def _audit_inputs(self) -> AuditedView:
         view = self._view
+        workspace = self._workspace
         cassandra = self._settings.cassandra
         with (
-            tempfile.TemporaryDirectory(prefix="fluvial-audit-") as folder,
-            closing(open_database(self._settings.worker.view_memory_mb << 20, folder)) as database,
             connected(cassandra, "read", keyspace=cassandra.keyspace) as session,
             open_registry(self._settings.registry) as registry,
         ):
             if stored_layouts(session, cassandra.keyspace).get(view.name) != view.layout or not self._is_deployed():
                 return AuditedView(view.name, doubts=(f"its table is not that of this declaration yet; {APPLY_HINT}",))
             try:
-                with watch_memory():
-                    return self._compare(
-                        ViewComparison(database, view, self._options.selection, self._settings.clients.now_ms),
-                        session,
-                        registry,
-                    )
+                with workspace.open(), watch_memory():
+                    selection = self._options.selection
+                    now_ms = self._settings.clients.now_ms
+                    comparison = ViewComparison(workspace.database, view, selection, now_ms, workspace.reference)
+                    return self._compare(comparison, session, registry)
             except (CheckpointError, ViewMemoryError) as error:
                 doubt = f"{error.message}; {error.hint}"
             except duckdb.OutOfMemoryException:
@@ -186,11 +189,13 @@ class ViewAuditor:
         inputs: dict[str, TableInput | StoredInput] = dict(logs)
         for name in self._stored_names:
             inputs[name] = StoredInput(self._settings, self._catalog, view, name, self._report)
-        readers = list(inputs.values())
+        for name, source in inputs.items():
+            self._workspace.read_history(view.tables[name], source)
         split_names = self._merged_names - self._stored_names
-        readers += [SplitRowsInput(self._settings, self._catalog, view, name, self._report) for name in split_names]
-        for table in readers:
-            table.read_history(comparison.reference)
+        split_inputs = [SplitRowsInput(self._settings, self._catalog, view, name, self._report) for name in split_names]
+        for split_input in split_inputs:
+            split_input.read_history(comparison.reference)
+        readers = [*inputs.values(), *split_inputs]
         horizons = {
             name: one.horizon_ms for name, one in inputs.items() if isinstance(one, StoredInput) and one.horizon_ms
         }

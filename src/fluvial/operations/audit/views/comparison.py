@@ -24,10 +24,21 @@ EXPIRY_TOLERANCE_MS = 60_000
 
 
 class ViewComparison:
-    """Keeps both sides in a database of `open_database`. Methods raise DuckDB's errors, as for an expression that fails."""
+    """Keeps both sides in a database of `open_database`. Methods raise DuckDB's errors, as for an expression that fails.
 
-    def __init__(self, database: Any, view: PlannedView, selection: AuditSelection, now_ms: Callable[[], int]) -> None:
-        self.reference = ViewReference(database, view.tables.values(), (*view.upstream, view.declared))
+    The ``reference`` of an earlier comparison in that database still has the records of its tables.
+    """
+
+    def __init__(
+        self,
+        database: Any,
+        view: PlannedView,
+        selection: AuditSelection,
+        now_ms: Callable[[], int],
+        reference: ViewReference | None = None,
+    ) -> None:
+        self.reference = reference or ViewReference(database, ())
+        self.reference.define(view.tables.values(), (*view.upstream, view.declared))
         self._database = database
         self._view = view
         self._selection = selection
@@ -41,12 +52,12 @@ class ViewComparison:
         self._group = self._label([*view.key, *times])
         self._now_ms = now_ms
         self._started_ms = self._compared_ms = self._now_ms()
-        self._run(f"CREATE TEMP TABLE __actual AS {self._select(view.name)} LIMIT 0")
+        self._run(f"CREATE OR REPLACE TEMP TABLE __actual AS {self._select(view.name)} LIMIT 0")
 
     def compute_expected(self) -> None:
         """Run the view over the records that the reference has now."""
         self.reference.check_limits(self._view.name)
-        self._run(f"CREATE TEMP TABLE __expected AS {self._select(self._view.name)}")
+        self._run(f"CREATE OR REPLACE TEMP TABLE __expected AS {self._select(self._view.name)}")
 
     def add_actual(self, rows: pa.Table) -> None:
         """Add rows of the table."""
@@ -63,7 +74,9 @@ class ViewComparison:
         if self._selection.sample is not None:
             keys = "FROM __expected SELECT key UNION FROM __actual SELECT key"
             order = f"md5(key || {self._selection.seed})"
-            self._run(f"CREATE TEMP TABLE __sample AS FROM ({keys}) ORDER BY {order} LIMIT {self._selection.sample}")
+            self._run(
+                f"CREATE OR REPLACE TEMP TABLE __sample AS FROM ({keys}) ORDER BY {order} LIMIT {self._selection.sample}"
+            )
             self._run("DELETE FROM __expected WHERE key NOT IN (FROM __sample)")
             self._run("DELETE FROM __actual WHERE key NOT IN (FROM __sample)")
         self._leave_out_expired()
@@ -127,10 +140,17 @@ class ViewComparison:
 
     def _compare_with(self, relation: str) -> RowDifference:
         """Compare the expected rows with others. Only those that are not exactly equal reach Python."""
-        queries = (f"FROM __expected EXCEPT ALL FROM {relation}", f"FROM {relation} EXCEPT ALL FROM __expected")
-        return compare_rows(
-            *(list_rows(self._database.sql(query).to_arrow_table().drop_columns("key")) for query in queries)
+        missing = self._list_surplus("__expected", relation)
+        ((has_same_count,),) = self._run(
+            f"SELECT (FROM __expected SELECT count(*)) = (FROM {relation} SELECT count(*))"
         )
+        if has_same_count and not missing:
+            return RowDifference([], [])
+        return compare_rows(missing, self._list_surplus(relation, "__expected"))
+
+    def _list_surplus(self, relation: str, other: str) -> list[Row]:
+        rows = self._database.sql(f"FROM {relation} EXCEPT ALL FROM {other}").to_arrow_table()
+        return list_rows(rows.drop_columns("key"))
 
     def _pair_rows(self, difference: RowDifference) -> Iterator[ViewDifference]:
         sides: dict[str, tuple[list[Row], list[Row]]] = defaultdict(lambda: ([], []))

@@ -51,6 +51,8 @@ class TableInput:
             archived_ranges(archive, table.topic, self._log) if archive and any(self._log.first_offsets) else {}
         )
         self._horizons: dict[int, int] = {}
+        # The offsets after the records that the reference has; None until it has any.
+        self._read_offsets: tuple[int, ...] | None = None
         self._erased = read_erased(settings.kafka, [table.topic])
         self._undone_deletions = read_deployment(settings).table_rebuild(table.name).undone_deletions
 
@@ -80,18 +82,40 @@ class TableInput:
             for partition, first in enumerate(self._log.first_offsets)
         )
 
+    def continue_after(self, earlier: "TableInput") -> bool:
+        """Leave out the records that another input has read, and return True, unless that would give other rows."""
+        offsets = earlier._read_offsets
+        if offsets is None or self._log.has_deleted(offsets):
+            return False
+        has_same_erasures = self._erased.keys() == earlier._erased.keys() and all(
+            np.array_equal(erased, earlier._erased[place]) for place, erased in self._erased.items()
+        )
+        has_same_log = _has_records(self._log, earlier._log.topic_id, dict(enumerate(offsets)))
+        if not (has_same_erasures and has_same_log and self._undone_deletions == earlier._undone_deletions):
+            return False
+        self._read_offsets = offsets
+        self._horizons = earlier._horizons
+        return True
+
     def read_history(self, reference: ViewReference) -> None:
         """Add all records until the creation of this object. Check `find_doubt` and `is_whole` first."""
-        topic = self._table.topic
-        if self._archived:
-            in_archive = {partition: (0, self._log.first_offsets[partition]) for partition in self._archived}
-            asyncio.run(self._read(ArchiveSource(self._archive, topic), in_archive, reference))
-        in_log = dict(enumerate(zip(self._log.first_offsets, self._log.end_offsets, strict=True)))
-        asyncio.run(self._read(TopicSource(self._settings.kafka, topic), in_log, reference))
+        if self._read_offsets is None:
+            self._read_archive(reference)
+            self._read_offsets = self._log.first_offsets
+        self._read_topic(self._log.end_offsets, reference)
 
     def read_news(self, reference: ViewReference) -> int:
         """Add the records that have arrived since, and return the number of events and deletions among them."""
-        ranges = dict(enumerate(zip_longest(self._log.end_offsets, self._read_log().end_offsets, fillvalue=0)))
+        return self._read_topic(self._read_log().end_offsets, reference)
+
+    def _read_archive(self, reference: ViewReference) -> None:
+        if self._archived:
+            in_archive = {partition: (0, self._log.first_offsets[partition]) for partition in self._archived}
+            asyncio.run(self._read(ArchiveSource(self._archive, self._table.topic), in_archive, reference))
+
+    def _read_topic(self, end_offsets: tuple[int, ...], reference: ViewReference) -> int:
+        ranges = dict(enumerate(zip_longest(self._read_offsets or (), end_offsets, fillvalue=0)))
+        self._read_offsets = end_offsets
         return asyncio.run(self._read(TopicSource(self._settings.kafka, self._table.topic), ranges, reference))
 
     def _read_log(self) -> Log:

@@ -49,20 +49,26 @@ class ViewReference:
         self._batch_numbers = count()
         # The query for the rows of each table.
         self._selects: dict[str, str] = {}
+        # The tables for which `store_rows` is up to date.
+        self._stored_names: set[str] = set()
+        self.define(tables, views)
+
+    def define(self, tables: Iterable[SqlTable], views: Iterable[View]) -> None:
+        """Turn to other views. A table keeps its records, and again has the rows that follow from these."""
         for table in tables:
             self._selects[table.name] = _select_current_rows(table)
             columns = ", ".join(
                 f"{quote_name(column.name)} {column.type}" for column in (*table.columns, *hidden_columns(table))
             )
             self._execute(
-                f"CREATE TEMP TABLE {_log_of(table.name)} "
+                f"CREATE TEMP TABLE IF NOT EXISTS {_log_of(table.name)} "
                 f"({columns}, {ARRIVAL} BIGINT, {PARTITION} INTEGER, {OFFSET} BIGINT, {TOMBSTONE} BOOLEAN, {RESET} BOOLEAN)"
             )
-            self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {self._selects[table.name]}")
+            self._define_rows(table.name)
         self._views = {view.name: view for view in views}
         for view in self._views.values():
-            define_functions(connection, view.functions)
-            self._execute(f"CREATE TEMP VIEW {quote_name(view.name)} AS {view.select}")
+            define_functions(self._connection, view.functions)
+            self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(view.name)} AS {view.select}")
 
     def set_clock(self, time_ms: int) -> None:
         """Let the views see this time instead of the present. ``ago`` is a macro of DuckDB over one of these functions."""
@@ -84,6 +90,7 @@ class ViewReference:
 
     def add_records(self, table_name: str, records: pa.Table, partition: int = 0) -> None:
         """Append records, those of each partition in the order of the log. Columns that they lack are null."""
+        self._drop_stored_rows(table_name)
         arrivals = pa.array((next(self._batch_numbers) << 32) + np.arange(len(records)))
         self._connection.register("__records", records.append_column(ARRIVAL, arrivals))
         self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records SELECT *, {partition} AS {PARTITION}")
@@ -91,6 +98,7 @@ class ViewReference:
 
     def delete_events(self, table: SqlTable, partition: int, offsets: I64, mark_offset: int) -> None:
         """Remove the records at some offsets, with their repetitions before the mark. Marks must come in their order."""
+        self._drop_stored_rows(table.name)
         log = _log_of(table.name)
         is_earlier = f"{PARTITION} = {partition:d} AND {OFFSET} < {mark_offset:d}"
         is_deleted = f"{OFFSET} IN (FROM __deleted)"
@@ -110,6 +118,7 @@ class ViewReference:
 
     def choose_split_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
         """Take the rows of `has_split_rows` from a stored table. It may only lack those that a record deletes."""
+        self._drop_stored_rows(table.name)
         logged = _select_current_rows(table)
         stored = quote_name(f"__stored_{table.name}")
         self._execute(f"CREATE OR REPLACE TEMP TABLE {stored} AS FROM ({logged}) LIMIT 0")
@@ -131,15 +140,39 @@ class ViewReference:
             f"FROM ({logged}) ANTI JOIN ({decided_keys}) ON {has_key} UNION ALL "
             f"FROM {stored} SEMI JOIN ({split_keys}) ON {has_key} SELECT DISTINCT ON ({', '.join(key_parts)}) *"
         )
-        self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(table.name)} AS {self._selects[table.name]}")
+        self._define_rows(table.name)
 
     def replace_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
         """Give a table exactly these rows, instead of records among which its rules choose."""
         self._selects[table.name] = _select_current_rows(SqlTable(table.name, table.topic, table.columns))
-        self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(table.name)} AS {self._selects[table.name]}")
-        self._execute(f"CREATE OR REPLACE TEMP TABLE {_log_of(table.name)} AS FROM {_log_of(table.name)} LIMIT 0")
+        self.clear_records(table.name)
+        self._define_rows(table.name)
         for rows in parts:
             self.add_records(table.name, rows.select([column.name for column in table.columns]))
+
+    def clear_records(self, table_name: str) -> None:
+        """Remove all records of a table."""
+        self._drop_stored_rows(table_name)
+        self._execute(f"CREATE OR REPLACE TEMP TABLE {_log_of(table_name)} AS FROM {_log_of(table_name)} LIMIT 0")
+
+    def store_rows(self, table: SqlTable) -> None:
+        """Choose among the versions and repetitions of a table's rows once, for all queries until its records change."""
+        if table.name not in self._stored_names and (table.primary_key or table.identity):
+            self._execute(f"CREATE TEMP TABLE {_chosen_rows_of(table.name)} AS {self._selects[table.name]}")
+            self._stored_names.add(table.name)
+            self._define_rows(table.name)
+
+    def _drop_stored_rows(self, table_name: str) -> None:
+        if table_name in self._stored_names:
+            self._stored_names.remove(table_name)
+            self._define_rows(table_name)
+            self._execute(f"DROP TABLE {_chosen_rows_of(table_name)}")
+
+    def _select_rows(self, table_name: str) -> str:
+        return f"FROM {_chosen_rows_of(table_name)}" if table_name in self._stored_names else self._selects[table_name]
+
+    def _define_rows(self, table_name: str) -> None:
+        self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(table_name)} AS {self._select_rows(table_name)}")
 
     def check_limits(self, view_name: str) -> None:
         """Raise a `LimitExceededError` if computing a view would build values that exhaust the memory.
@@ -176,7 +209,7 @@ class ViewReference:
 
     def sort_table(self, table: SqlTable, direction: Literal["ASC", "DESC"]) -> None:
         """Let views read a table in another order. SQL leaves ties open, so rows that change then have no single right value."""
-        rows = f"FROM ({self._selects[table.name]}) ORDER BY ALL {direction}"
+        rows = f"FROM ({self._select_rows(table.name)}) ORDER BY ALL {direction}"
         self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(table.name)} AS {rows}")
 
     def _execute(self, statement: str) -> None:
@@ -185,6 +218,10 @@ class ViewReference:
 
 def _log_of(table_name: str) -> str:
     return quote_name(f"__log_{table_name}")
+
+
+def _chosen_rows_of(table_name: str) -> str:
+    return quote_name(f"__chosen_{table_name}")
 
 
 def _select_current_rows(table: SqlTable) -> str:

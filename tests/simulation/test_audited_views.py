@@ -1,0 +1,77 @@
+"""An audit of several views reads each record once, and stays right while the log changes between two views."""
+
+import random
+from collections import Counter
+
+import pytest
+
+from fluvial.base.diagnostics.progress import no_report
+from fluvial.operations.audit.auditor import Auditor
+from fluvial.operations.audit.options import RowAuditOptions
+from fluvial.operations.audit.views.auditor import ViewAuditor
+from fluvial.operations.audit.views.reference import OFFSET, ViewReference
+from support.lifecycle import application
+from support.lifecycle.comparison import require_equal_views
+from support.lifecycle.model import Model
+from support.lifecycle.producer import ERASED_CUSTOMER, Producer
+from support.lifecycle.running import SequenceRun, declare_first
+from support.lifecycle.simulated_site import simulate
+from support.lifecycle.steps import parse_sequence
+
+pytestmark = pytest.mark.extended
+
+
+class AuditRun(SequenceRun):
+    """Changes the deployment before the audit of each view."""
+
+    def __init__(self, change, monkeypatch):
+        super().__init__(parse_sequence("identity"), 0)
+        self.change = change
+        self.monkeypatch = monkeypatch
+
+    def take_steps(self, site):
+        self.site = site
+        model = Model(declare_first(self.sequence))
+        self.producer = Producer(site, model, random.Random(self.seed))
+        for _ in range(2):
+            self.producer.send_round()
+        require_equal_views(site, model)
+        site.wait_until_stored()
+        audit_view = ViewAuditor.audit
+
+        def change_and_audit(auditor):
+            self.change(self)
+            return audit_view(auditor)
+
+        self.monkeypatch.setattr(ViewAuditor, "audit", change_and_audit)
+        self.views = Auditor(site.settings, site.catalog, [], no_report).audit(RowAuditOptions()).views
+
+    def send_round(self):
+        self.producer.send_round()
+
+    def erase(self):
+        self.producer.send_round()
+        self.site.run_fluvial(["erase", "--key", f"customer={ERASED_CUSTOMER}", "--yes"], None, lambda: None)
+
+
+@pytest.mark.parametrize("change", [AuditRun.send_round, pytest.param(AuditRun.erase, marks=pytest.mark.trial)])
+def test_views_share_the_records_of_their_tables(change, monkeypatch):
+    monkeypatch.setattr(application, "RETENTION_DAYS", 10_000)
+    reads = Counter()
+    add_records = ViewReference.add_records
+
+    def count_and_add(reference, table_name, records, partition=0):
+        if OFFSET in records.schema.names:
+            reads.update((table_name, partition, offset) for offset in records[OFFSET].to_pylist())
+        add_records(reference, table_name, records, partition)
+
+    monkeypatch.setattr(ViewReference, "add_records", count_and_add)
+    run = AuditRun(change, monkeypatch)
+
+    failure, log = simulate(run)
+
+    print(*log, sep="\n")
+    assert failure is None, failure
+    assert len(run.views) == 4
+    assert [view for view in run.views if view.problems or view.doubts or view.notes or not view.equal] == []
+    assert (set(reads.values()) == {1}) == (change is AuditRun.send_round)
