@@ -22,6 +22,7 @@ from fluvial.services.following import require_rebuilt
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_running_catalog, record_digests
 from support.commands import Commands, environment
+from support.key_readers import watching_keys
 from support.view_deployments import DEFAULT_PARTITIONS, ViewDeployment, deployed_views
 from support.waiting import until
 
@@ -98,6 +99,42 @@ def shop(request, partitions, cluster_settings, tmp_path) -> Iterator[Shop]:
         shop.sell(SALES)
         views.catch_up()
         yield shop
+
+
+@pytest.mark.extended
+@with_two_partitions
+def test_readers_find_each_key_once_during_an_edit(shop):
+    shop.sell([(f"buyer {number % 97}", f"item {number}", 1) for number in range(3_000)])
+    shop.views.catch_up()
+    shop.declare(items=ITEMS.replace(" FROM", ", median(pieces) AS usual FROM"))
+    readings = []
+
+    with watching_keys(shop.views.settings.cassandra, shop.views.catalog.views, readings.append):
+        output = shop.run("apply")
+
+    assert "old rows deleted" not in output
+    assert "side by side" not in output
+    assert {(len(keys["items"]), len(set(keys["items"]))) for keys in readings} == {(3_003, 3_003)}
+    assert shop.rows("items", "usual").count((1,)) == 3_000
+
+    shop.declare(items=ITEMS.replace("sum(pieces)", "sum(pieces)::DOUBLE"))
+    assert any("for its 3,003 rows, that takes about" in loss for loss in shop.plan()["items"]["losses"])
+
+
+@pytest.mark.extended
+def test_deployed_view_gets_ids_by_key_with_its_next_rebuild(cluster_settings, tmp_path):
+    with deployed_views(cluster_settings, tmp_path, sql_of(items=ITEMS)) as views:
+        record_digests(views.settings, [view.in_version(6) for view in views.catalog.views])
+        shop = Shop(views)
+        shop.sell(SALES)
+        views.catch_up()
+        rows = shop.rows("items")
+        assert shop.plan() == {}
+
+        assert "this once, readers may see old and new rows" in shop.run("apply", "--rebuild", "items")
+
+        assert shop.rows("items") == rows
+        assert "this once" not in shop.run("plan", "--rebuild", "items")
 
 
 def test_a_changed_view_is_rebuilt_erased_and_audited(shop):

@@ -11,11 +11,13 @@ from unittest import mock
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.results.rows import fields_to_cells
 from fluvial.base.transport.messages import columns_of
 from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.plan.views.readable import can_read_output
+from fluvial.stream_apps.views.messages.result_records import changes_to_records
 from fluvial.stream_apps.views.runtime import schedule
 from fluvial.testing.memory import Deployment, MemoryWorker
 from support.dataflows import PARTITIONS, TABLES, assert_same_rows, compute_rows, open_reference, random_records
@@ -44,13 +46,18 @@ def naming(view):
 
 
 class ViewRun(MemoryWorker):
-    """Checks each published change. ``rows`` is by view and id, and ``failures`` has the fields of dead letters."""
+    """Checks each published change. ``rows`` is by view and id, and ``failures`` has the fields of dead letters.
+
+    ``table_keys`` has the primary keys in the table of each view with an `id_key`.
+    """
 
     def __init__(self, catalog):
         super().__init__(Deployment(catalog), partitions=PARTITIONS)
         self.now_ms = BROKER_TIME_MS
         self.rows = defaultdict(dict)
         self.failures = []
+        self.table_keys = defaultdict(set)
+        self._writers = defaultdict(dict)
 
     def _new_stage(self, topic, partition):
         stage = super()._new_stage(topic, partition)
@@ -73,6 +80,7 @@ class ViewRun(MemoryWorker):
         for changes in output.changes:
             with naming(changes.view):
                 self._apply(changes.view, changes.rows)
+                self._write_keyed_rows(changes)
         self._append_output(stage, output)
 
     def _apply(self, view, changes):
@@ -87,6 +95,22 @@ class ViewRun(MemoryWorker):
                 rows[row_id] = row
             elif (removed := rows.pop(row_id)) != row:  # as with NaN
                 assert_same_rows([removed], [row])
+
+    def _write_keyed_rows(self, changes):
+        """Ids that follow from a key must give a table as many rows as the view has, at every moment."""
+        view = changes.view
+        if view.id_key is None:
+            return
+        records, is_deletion = changes_to_records(changes)
+        key_names = [*view.layout.partition_key, *view.layout.clustering]
+        keys = map(repr, fields_to_cells(view.layout, records.columns).select(key_names).to_pylist())
+        is_deleted_by_key = dict(zip(keys, is_deletion, strict=True))
+        assert len(is_deleted_by_key) == len(is_deletion), "two records of one row have the same version"
+        writers = self._writers[view.name]
+        for key, is_deleted in is_deleted_by_key.items():
+            assert writers.setdefault(key, changes.partition) == changes.partition
+            (self.table_keys[view.name].discard if is_deleted else self.table_keys[view.name].add)(key)
+        assert len(self.table_keys[view.name]) == len(self.rows[view.name])
 
     def read_once(self, places):
         """Let some partitions read their new records."""

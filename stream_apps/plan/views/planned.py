@@ -24,13 +24,15 @@ from fluvial.stream_apps.plan.views.nodes import (
     Recompute,
     Scan,
     ViewScan,
+    can_be_scope,
     find_functions,
     freezes_matches,
+    is_time,
 )
 from fluvial.stream_apps.plan.views.placement import adapt_exchange
 from fluvial.stream_apps.plan.views.table_schemas import origin_columns
 
-# Further plans of version 6, for a view that begins after events have expired.
+# Further plans from version 6 on, for a view that begins after events have expired.
 # "separate": its aggregates share as little as possible, so that some can have these events while others lack them.
 # "scanning": it scans all views that it reads, so that it can begin with their frozen rows.
 Variant = Literal["separate", "scanning"]
@@ -101,7 +103,8 @@ class PlannedView:
         alert_columns: of an alert, those of the last node with its key as a text, its time in ms, its value and its bound.
         version: that of the planner which has made ``nodes``; see `fluvial.stream_apps.plan.views.versions`.
         earlier_plans: its ``nodes`` in the earlier versions, by version.
-        compact_nodes: its ``nodes`` in the `compact` plan of version 6, if that is another one.
+        compact_nodes: its ``nodes`` in the `compact` plan of its version, if that is another one.
+        earlier_compact_plans: its ``compact_nodes`` in the earlier versions, by version.
         combined_totals: see `Builder`.
         oldest_version: the plans before it do not suit the retention of its tables, so workers do not continue them.
         faults: those of its plans before version 4. Without any, it skips that version.
@@ -129,6 +132,7 @@ class PlannedView:
     version: int = 1
     earlier_plans: Mapping[int, tuple[Node, ...]] = field(default_factory=dict)
     compact_nodes: tuple[Node, ...] = ()
+    earlier_compact_plans: Mapping[int, tuple[Node, ...]] = field(default_factory=dict)
     combined_totals: frozenset[str] = frozenset()
     oldest_version: int = 1
     faults: frozenset[PlanFault] = frozenset()
@@ -160,13 +164,20 @@ class PlannedView:
     @cached_property
     def compact(self) -> "PlannedView":
         """Itself with the plan that keeps the fewest events; see `fluvial.stream_apps.plan.views.compact`."""
-        return replace(self, nodes=self.compact_nodes, compact_nodes=()) if self.compact_nodes else self
+        if not self.compact_nodes:
+            return self
+        earlier_plans = {**self.earlier_plans, **self.earlier_compact_plans}
+        return replace(self, nodes=self.compact_nodes, compact_nodes=(), earlier_plans=earlier_plans)
 
     @cached_property
     def deployable_plans(self) -> "tuple[PlannedView, ...]":
         """Itself with each plan that workers may continue. The preferred ones come last."""
-        earlier = (view for view in self.versions[:-1] if view.version >= self.oldest_version)
-        return (*earlier, *([self.compact] if self.compact_nodes else []), self)
+        plans = []
+        for view in (view for view in self.versions if view.version >= self.oldest_version):
+            if self.compact_nodes and view.version in (*self.earlier_compact_plans, self.version):
+                plans.append(self.compact.in_version(view.version))
+            plans.append(view)
+        return tuple(plans)
 
     @property
     def has_former_text(self) -> bool:
@@ -236,6 +247,42 @@ class PlannedView:
     def layout(self) -> ViewLayout:
         """How its table and result topic store its rows."""
         return self.former_layout or derive_layout(self.original)
+
+    @cached_property
+    def unique_key(self) -> tuple[str, ...] | None:
+        """The columns whose values identify a row and decide its task; None if there are none. A single row needs no column.
+
+        Their order follows its table as far as possible, because an edit may reorder the query.
+        """
+        traits = self.nodes[-1].traits
+        if not traits.is_unique_by(self.outputs) or not all(can_be_scope(self.types[one]) for one in traits.key):
+            return None
+        # The versions of two tasks cannot be compared, so only one may ever write a row.
+        if traits.partitioning is None or not set(traits.partitioning) <= set(traits.key):
+            return None
+        stored_names = [name for name in self.layout.identifying_columns if name in self.output_by_name]
+        names = {self.output_by_name[name]: name for name in reversed([*stored_names, *self.output_by_name])}
+        key = [names[output] for output in traits.key]
+        return tuple(dict.fromkeys([*(name for name in stored_names if name in key), *key]))
+
+    @cached_property
+    def id_key(self) -> tuple[str, ...] | None:
+        """The `unique_key` if its published ids follow from that, and so are the same after an edit.
+
+        Otherwise they are those of its last node. In a top N, these stand for the places.
+        """
+        return self.unique_key if self.version >= 7 and not self.layout.placed_columns else None
+
+    @cached_property
+    def publishes_partitions(self) -> bool:
+        """Whether its published rows have their logical partitions, and not 0.
+
+        A reader that begins with frozen rows must put them where the producers of a table would. Only these numbers tell that.
+        """
+        if self.id_key is None:
+            return True
+        can_freeze = self.time is not None or any(is_time(self.layout.sql_types[name]) for name in self.id_key)
+        return can_freeze and self.nodes[-1].traits.place != SHUFFLE
 
     @cached_property
     def has_microsecond_ids(self) -> bool:
@@ -401,6 +448,8 @@ class PlannedView:
         parts: list[object] = [plan, self.declared.alert] if self.declared.alert else [plan]
         parts += ["epochs"] if self.begins_with_epochs else []
         parts += ["sharing"] if self.has_shared_shuffle else []
+        if self.id_key is not None:  # it also decides the order in which its readers get a large epoch
+            parts += ["ids by key", [self.output_by_name[name] for name in self.id_key], self.publishes_partitions]
         return digest_plan(parts, self.types)
 
 

@@ -16,6 +16,8 @@ from fluvial.stream_apps.plan.views.table_schemas import list_record_key_columns
 TABLE_PREFIX = "table:"
 # In the component of a view with a clock: its value in the last finished epoch.
 CLOCK_MS = "clock_ms"
+# In that of a view with an `id_key`: true.
+HAS_IDS_BY_KEY = "has_ids_by_key"
 _GRAPH = "fluvial.stream_apps.views.runtime.graph:ViewGraph"
 # Spaces outside of quotes are only formatting.
 _SPACES = re.compile(r"""('[^']*'|"(?:[^"\\]|\\.)*")| """)

@@ -9,6 +9,7 @@ released version never changes. All plans of a view have the same result topic a
 4. Corrects the `faults` of the others. A view without any skips it.
 5. Does less work in a backlog, and orders integer keys.
 6. Stores fewer rows, and sorts backlogs. It has a second, `compact` plan for views that would need expired events.
+7. Publishes ids that follow from the unique key of a view. A view skips it unless it has one, or scans a view that has.
 
 Versions 2 to 4 are deployed too: a rebuild chooses one if no newer plan can continue the view's frozen states.
 """
@@ -72,6 +73,34 @@ def add_versions_5_and_6(view: PlannedView, newest_root: Node, upstream: Sequenc
     root_6 = rewrite_nodes(root_6, partial(upgrade, 6))
     view = replace(view, types=builder.types, labels=builder.labels)
     return view.with_plan(5, list_nodes(root_5)).with_plan(6, list_nodes(add_keys_to_ids(view, root_6)))
+
+
+def add_version_7(view: PlannedView) -> PlannedView:
+    """Return a view of version 6 with the next plan, if that is another one."""
+    upgraded: dict[PlannedView, PlannedView] = {}
+
+    def upgrade_node(node: Node) -> Node:
+        if not isinstance(node, ViewScan):
+            return node
+        scanned = upgrade_view(node.view)
+        return replace(node, view=scanned, view_digest=scanned.plan_digest)
+
+    def upgrade_nodes(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
+        has_scans = any(isinstance(node, ViewScan) for node in nodes)
+        return list_nodes(rewrite_nodes(nodes[-1], upgrade_node)) if has_scans else nodes
+
+    def upgrade_view(former: PlannedView) -> PlannedView:
+        if former not in upgraded:
+            newer = replace(
+                former.with_plan(7, upgrade_nodes(former.nodes)),
+                compact_nodes=upgrade_nodes(former.compact_nodes),
+                earlier_compact_plans={6: former.compact_nodes} if former.compact_nodes else {},
+            )
+            has_id_key = any(part.id_key is not None for part in (*newer.parts, *newer.compact.parts))
+            upgraded[former] = newer if has_id_key else former
+        return upgraded[former]
+
+    return upgrade_view(view)
 
 
 def finish_compact_plan(builder: Builder, view: PlannedView) -> tuple[Node, ...]:

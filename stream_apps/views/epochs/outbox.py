@@ -10,9 +10,11 @@ from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefi
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import drop_unchanged, numbers_of, with_columns
+from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.portions import count_portion_rows
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
+from fluvial.stream_apps.views.storage.scans import LEAST_ID
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, READ_ONCE, MergePolicy, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker.operators.protocol import Arrays
@@ -21,17 +23,21 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 _FORMER_POLICY = MergePolicy(max_removed_share=1.0)
 # Each portion reads a page of every run, and a small cache should hold all of these.
 _POLICY = replace(READ_ONCE, large_merge_factor=24)
-# Only the ids order its rows.
-_ALL_ROWS = Regions(*np.zeros((3, 1), np.int64))
+_ALL_ROWS = Regions.of_scopes(np.zeros(1, np.int64))
 
 
 class OutputBuffer:
-    """Holds the output of a view until it may be published. That of a large epoch waits on disk, and leaves in portions."""
+    """Holds the output of a view until it may be published. That of a large epoch waits on disk, and leaves in portions.
+
+    The ids order these. But if the view has an `id_key`, that comes first. The nodes may give the row of a key another id, and
+    its removal must not follow its addition.
+    """
 
     def __init__(
         self, workspace: Workspace, view: PlannedView, logical_partition_columns: tuple[str, ...] = ()
     ) -> None:
         columns = (*view.nodes[-1].columns, *logical_partition_columns)
+        self._key = None if view.id_key is None else view.nodes[-1].traits.key
         self._names = [ID, SIGN, *columns]
         schema = workspace.schema_of([*KEY_COLUMNS, *columns], view.types)
         policy = _POLICY if view.sorts_backlogs else _FORMER_POLICY
@@ -47,7 +53,10 @@ class OutputBuffer:
         """Add changes after which the rows may be those of no epoch."""
         if changes is not None:
             zeros = np.zeros(len(changes), np.int64)
-            rows = with_columns(changes, {SCOPE: zeros, POSITION: zeros})
+            positions = (
+                zeros if self._key is None else hash_rows(changes, self._key) >> 3
+            )  # within the range of positions
+            rows = with_columns(changes, {SCOPE: zeros, POSITION: positions})
             self._held.write(rows.select(self._held.schema.names).cast(self._held.schema))
 
     def release(self, changes: pa.Table | None) -> pa.Table | None:
@@ -61,10 +70,19 @@ class OutputBuffer:
         portion, self._next_key = self._leaving.read_page(_ALL_ROWS, self._next_key, count)
         if not self._next_key:
             self._leaving = self._new_store()
-        elif numbers_of(portion, ID)[-1] == self._next_key[-1]:  # the next portion has both halves of this update
-            portion = portion[:-1]
+        else:
+            portion = self._leave_split_update(portion)
         portion = drop_unchanged(portion.select(self._names))
         return portion if len(portion) else None
+
+    def _leave_split_update(self, portion: pa.Table) -> pa.Table:
+        """If a portion ends between the halves of an update, leave both to the next one."""
+        scope, position, row_id = self._next_key
+        positions = numbers_of(portion, POSITION)
+        if positions[0] < position:
+            self._next_key = (scope, position, LEAST_ID)
+            return portion[: np.searchsorted(positions, position)]
+        return portion[:-1] if numbers_of(portion, ID)[-1] == row_id else portion
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""

@@ -23,6 +23,7 @@ from fluvial.base.transport.publisher import Publisher
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import ADDED, are_distinct, filter_versions, numbers_of
+from fluvial.stream_apps.views.storage.hashing import fingerprint_rows, hash_rows, mix
 from fluvial.stream_apps.worker.encoding import as_deletions
 from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, ResultChanges, TopicColumns
 from fluvial.stream_apps.worker.spare_thread import read_cpu_seconds
@@ -106,8 +107,10 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
 
     An update that keeps its primary key is just an upsert: a deletion would win, because both have the same version.
     """
-    layout = changes.view.layout
+    view = changes.view
+    layout = view.layout
     rows = _drop_replaced(layout, changes.rows)
+    ids = _compute_published_ids(view, rows)
     is_removal = rows[SIGN].to_numpy() < 0
     if has_removals := np.count_nonzero(is_removal):
         additions = pa.array(np.arange(len(rows)), mask=is_removal)
@@ -115,23 +118,23 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
         rows = pa.table(
             {name: rows[name] if name in primary_key else rows[name].take(additions) for name in rows.schema.names}
         )
-    division = changes.view.division
-    ids = _compute_published_ids(changes.view, rows)
-    cells = compute_cells(layout, rows, ids, 0 if division.is_routed else changes.partition)
-    if PARTITION in rows.schema.names:
+    division = view.division
+    has_task_number = view.publishes_partitions and not division.is_routed
+    cells = compute_cells(layout, rows, ids, changes.partition if has_task_number else 0)
+    if view.publishes_partitions and PARTITION in rows.schema.names:
         cells[PARTITION] = numbers_of(rows, PARTITION).astype(np.int32)
     if has_removals and (is_overwritten := _find_overwritten(layout, cells, is_removal)).any():
         needed_rows = np.flatnonzero(~is_overwritten)
         cells = {name: column.take(needed_rows) for name, column in cells.items()}
         is_removal = is_removal[needed_rows]
-    return cells_to_records(changes.view, cells, changes.generation, division.version_base + changes.offset), is_removal
+    return cells_to_records(view, cells, changes.generation, division.version_base + changes.offset), is_removal
 
 
 def _compute_published_ids(view: PlannedView, rows: pa.Table) -> I64:
-    """Cassandra sorts the rows of one millisecond by their ids, so the highest bits of these have the microseconds."""
-    ids = numbers_of(rows, ID)
+    ids = numbers_of(rows, ID) if view.id_key is None else fingerprint_rows(rows, view.id_key)
     if not view.has_microsecond_ids:
         return ids
+    # Cassandra sorts the rows of one millisecond by their ids, so the highest bits of these have the microseconds.
     name, direction = view.layout.sort_order[-1]
     microseconds = find_remainders(rows[name].cast(pa.int64()).fill_null(0).to_numpy(), 1000)
     ranks = -microseconds if direction == "desc" else microseconds
@@ -177,6 +180,9 @@ def _find_overwritten(layout: ViewLayout, cells: Mapping[str, Any], is_removal: 
     ids = cells[ROW_ID]
     if are_distinct(ids):
         return np.zeros_like(is_removal)
+    if not (are_distinct(ids[is_removal]) and are_distinct(ids[~is_removal])):  # the hashes of two keys are equal
+        keys = {name: cells[name] for name in (*layout.identifying_columns, PARTITION)}
+        ids = mix(ids, hash_rows(pa.table(keys), keys))
     _, among_removals, among_additions = np.intersect1d(ids[is_removal], ids[~is_removal], return_indices=True)
     old = np.flatnonzero(is_removal)[among_removals]
     new = np.flatnonzero(~is_removal)[among_additions]

@@ -5,7 +5,7 @@ Each command is a process. No services run, so commands do their work, and `fluv
 
 import shutil
 import subprocess
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -25,6 +25,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from support.forked import start_process
 from support.horizons import set_horizon
+from support.key_readers import watching_keys
 from support.lifecycle.running import ROUTED_TASKS, SequenceRun, declare_first
 from support.lifecycle.sites import TABLES, Kill, LifecycleError, Outcome
 from support.programs import FLUVIAL
@@ -112,6 +113,11 @@ class RealSite:
 
     def read_rows(self, view: str) -> list[Row]:
         return list_rows(self._views.read(view))
+
+    @contextmanager
+    def watch_keys(self, observe: Callable[[Mapping[str, Sequence[object]]], None]) -> Iterator[None]:
+        with watching_keys(self.settings.cassandra, self._views.catalog.views, observe):
+            yield
 
     def wait_for_views(self, find_differences: Callable[[], Iterable[str]]) -> None:
         self._views.catch_up()

@@ -10,6 +10,7 @@ from support.lifecycle.comparison import require_equal_views
 from support.lifecycle.model import Model
 from support.lifecycle.operations import OPERATIONS, Lifecycle
 from support.lifecycle.producer import Producer
+from support.lifecycle.reader import KeyReader
 from support.lifecycle.sites import Site
 from support.lifecycle.steps import Step, StepSequence, parse_step
 
@@ -37,9 +38,12 @@ class SequenceRun:
         for step in self.sequence.steps:
             self.begun_steps += 1
             site.note(f"step {self.begun_steps}: {step}")
-            _take(life, step)
-            life.producer.send_round()
-            require_equal_views(site, model)
+            reader = KeyReader()
+            with site.watch_keys(reader.observe):
+                _take(life, step)
+                life.producer.send_round()
+                require_equal_views(site, model)
+            reader.require_each_key_once(step)
 
 
 def _begin(life: Lifecycle) -> None:

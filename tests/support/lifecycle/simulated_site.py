@@ -4,8 +4,8 @@ import asyncio
 import socket
 import traceback
 from collections import ChainMap, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import chdir, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import chdir, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -17,6 +17,7 @@ from unittest import mock
 import typer
 
 from fluvial.base.diagnostics.progress import ProgressUpdate
+from fluvial.base.results.layout import ROW_ID
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.base.transport.transactions import TransactionalPublisher
 from fluvial.cli import build_app
@@ -53,6 +54,7 @@ from support.simulated.stored_tables import _draw_plan
 from support.simulated.view_operations import declare
 
 TRAFFIC_SECONDS = 5.0
+READING_SECONDS = 0.25
 # A run costs about as much as it lasts, and every epoch takes several fetches.
 FETCH_WAIT_SECONDS = (0.05, 0.3)
 COMPACTION_SECONDS = 5.0
@@ -243,6 +245,29 @@ class SimulatedSite(CommandLineDeployment):
 
     def read_rows(self, view: str) -> list[Row]:
         return self.stored_views.read(next(one for one in self.catalog.views if one.name == view))
+
+    @contextmanager
+    def watch_keys(self, observe: Callable[[Mapping[str, Sequence[object]]], None]) -> Iterator[None]:
+        async def keep_observing() -> None:
+            while True:
+                await asyncio.sleep(READING_SECONDS)
+                observe(self._read_keys())
+
+        observe(self._read_keys())
+        watching = asyncio.create_task(keep_observing())
+        try:
+            yield
+        finally:
+            watching.cancel()
+        observe(self._read_keys())
+
+    def _read_keys(self) -> dict[str, list[object]]:
+        """Unlike a query, this repairs no replica. A primary key ends with the partition and the id."""
+        cassandra = self.cassandra
+        views = (name for name, table in cassandra.tables.items() if ROW_ID in table.columns)
+        return {
+            view: [key[:-2] for key in cassandra.live(cassandra.merged(view, cassandra.replicas))] for view in views
+        }
 
     def wait_for_views(self, find_differences: Callable[[], Iterable[str]]) -> None:
         self._load_file()

@@ -1,6 +1,7 @@
 """What operations need of a deployment, whether its servers are simulated or real. All methods block."""
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -54,6 +55,9 @@ class Site(Protocol):
         """Return when Kafka has a record."""
 
     def read_rows(self, view: str) -> list[Row]: ...
+
+    def watch_keys(self, observe: Callable[[Mapping[str, Sequence[object]]], None]) -> AbstractContextManager[None]:
+        """Keep passing on the keys of the rows in each table of a view, also at the beginning and the end."""
 
     def wait_for_views(self, find_differences: Callable[[], Iterable[str]]) -> None:
         """Raise `LifecycleError` unless the services work until there are no differences."""

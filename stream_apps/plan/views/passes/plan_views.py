@@ -69,6 +69,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
     from fluvial.stream_apps.plan.views.reading_hints import describe_lost_order
     from fluvial.stream_apps.plan.views.rereads import describe_slow_steps
     from fluvial.stream_apps.plan.views.syntax import PlanTooLargeError
+    from fluvial.stream_apps.plan.views.versions import add_version_7
 
     by_name = {view.name: view for view in views}
 
@@ -104,7 +105,8 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
 
     def plan_variants(name: str) -> list[PlannedView]:
         plans = (plan_variant(name, variant) for variant in get_args(Variant))
-        return [one for varied in plans if varied.variant for one in dict.fromkeys((varied, varied.compact))]
+        former = [one for varied in plans if varied.variant for one in dict.fromkeys((varied, varied.compact))]
+        return list(dict.fromkeys([*map(add_version_7, former), *former]))
 
     def add_view(view: View) -> None:
         planned = plan(view.name)
@@ -118,7 +120,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
         for describe in (describe_slow_steps, describe_partition_risks, describe_lost_order, describe_unstored_order):
             graph.add_notices([view.name], (f"{view.location}: view {view.name} {risk}" for risk in describe(planned)))
         graph.views[view.name] = replace(
-            planned,
+            add_version_7(planned),
             event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},
             plan_variants=partial(plan_variants, view.name),
         )

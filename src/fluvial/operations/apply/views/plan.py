@@ -31,13 +31,13 @@ from fluvial.operations.apply.planning.changes import Change, PlanOptions, table
 from fluvial.operations.apply.planning.copies import NewCopy, PlanSources
 from fluvial.operations.apply.views.continuation import plan_continuation, would_lose_results
 from fluvial.operations.apply.views.edits.view_columns import ViewEdit
-from fluvial.operations.apply.views.edits.view_losses import ViewLosses
+from fluvial.operations.apply.views.edits.view_losses import ViewLosses, describe_replacement
 from fluvial.operations.apply.views.expired_input import ExpiredInput
 from fluvial.operations.apply.views.plan_choice import choose_plan
 from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
+from fluvial.stream_apps.plan.views.step import HAS_IDS_BY_KEY, TABLE_PREFIX
 from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
 from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
 
@@ -52,7 +52,7 @@ ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --i
 _KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the rows of each key together"
 _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
 _FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
-_REPLACED_TABLE = "its rows for a while: the new table is incomplete until all its rows are written"
+_NEW_IDS = "give its rows ids that later edits keep; this once, readers may see old and new rows side by side"
 _NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
 _READABLE_RECORDS = (
     "columns with which its existing records can be read: new ones must allow null, and Avro must be able to read "
@@ -343,11 +343,12 @@ class ViewPlanner:
             needs[_FINISHED_REBUILD if self._last.snapshot == PRESENT_STATE else _FINISHED_RESTORE] = None
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
         if keeps_table:
+            effects += [_NEW_IDS] if self._gains_ids_by_key() else []
             effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
             if not self._options.waits:
                 losses.append("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
         elif self._table.replaced_because and not self._is_new:
-            losses.append(_REPLACED_TABLE)
+            losses.append(self._describe_replacement())
         change = Change(
             name,
             "add" if self._is_new else "rebuild",
@@ -362,6 +363,17 @@ class ViewPlanner:
         input_losses += dict.fromkeys(frozen_losses)
         is_held = self._options.waits and not (self._is_new or self._table.is_missing)
         return replace(rebuild, is_held=is_held, losses=tuple(input_losses), frozen_rows=expired.frozen_rows), change
+
+    def _gains_ids_by_key(self) -> bool:
+        components = list_components(self.view.name, self._deployed)
+        return self.view.id_key is not None and not all(component.get(HAS_IDS_BY_KEY) for component in components)
+
+    def _describe_replacement(self) -> str:
+        if not self._options.waits:
+            return (
+                "its rows for a while: with --no-wait, the new table is incomplete until they are computed and written"
+            )
+        return describe_replacement(sum(map(len, self._sources.rows.scan_view(self.view.name))))
 
     def _list_lost_kept_events(self, tables: "Sequence[TablePlanner]") -> list[str]:
         """Return what goes with ``on_expiry = 'keep'``, even if no row changes."""
@@ -399,7 +411,7 @@ class ViewPlanner:
             losses=(
                 *(f"what follows from {loss.description}" for loss in new_losses),
                 *continuation.gaps.values(),
-                *([_REPLACED_TABLE] if continuation.former_view and self._table.replaced_because else []),
+                *([self._describe_replacement()] if continuation.former_view and self._table.replaced_because else []),
             ),
             needs=() if self._options.incomplete else tuple(dict.fromkeys(_NEEDS[loss.kind] for loss in new_losses)),
         )

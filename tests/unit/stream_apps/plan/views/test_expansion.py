@@ -182,7 +182,7 @@ def test_macros_and_saved_queries_keep_a_total_compiled():
 def test_view_that_needed_no_order_keeps_its_text_and_its_digest(select):
     view = plan_with_definitions(select)
     assert view.declared.select == select
-    assert view.digests == plan(select).digests
+    assert view.in_version(6).digests == plan(select).digests
 
 
 APPLICATION = """

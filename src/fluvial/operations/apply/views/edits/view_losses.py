@@ -18,6 +18,20 @@ from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.stream_apps.declare.sql.renames import format_rename, guess_renames
 
+# How long a new table takes to fill on the machine of the benchmark `social-edits`.
+REPLACEMENT_SECONDS = 5
+ROWS_PER_SECOND = 50_000
+
+
+def describe_replacement(row_count: int) -> str:
+    """Return the loss of a table that is replaced when the new rows are computed, and that has so many rows now."""
+    seconds = REPLACEMENT_SECONDS + row_count // ROWS_PER_SECOND
+    duration = f"{seconds} s" if seconds < 120 else f"{seconds // 60} min"
+    return (
+        f"its rows for a while: the table is replaced when the new rows are computed, and is incomplete until they are written; "
+        f"for its {count_of(row_count, 'row')}, that takes about {duration} on a small cluster"
+    )
+
 
 class RowRange(NamedTuple):
     """The rows that are ``among`` some old ones, but ``after`` even older ones. None is no limit."""
