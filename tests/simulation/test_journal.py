@@ -11,6 +11,7 @@ from fluvial.base.transport.messages import PlainRecord
 from fluvial.testing.loop import ProcessKilled, current_process
 from fluvial.testing.simulation import WORKERS_GROUP
 from support.lifecycle import simulated_site
+from support.lifecycle.producer import ERASED_CUSTOMER
 from support.lifecycle.running import SequenceRun
 from support.lifecycle.steps import parse_sequence
 
@@ -74,6 +75,12 @@ class InterruptedSite(simulated_site.SimulatedSite):
             for key, value in {**convert(self._read_record("operation")), "operation": None}.items():
                 self.kafka.append(TOPIC, 0, [PlainRecord(-1, 0, key.encode(), json.dumps(value).encode())])
         self.plans.append(super().run_fluvial(["plan"], None, send_traffic).output)
+        if (self._read_record("operation") or {}).get("restore"):
+            erasure = super().run_fluvial(
+                ["erase", "--key", f"customer={ERASED_CUSTOMER}", "--yes"], None, send_traffic
+            )
+            assert erasure.exit_code == 1
+            assert "is not finished, and it could bring the id back" in erasure.output
         last = super().run_fluvial(
             arguments if self.interruption.is_repeated else ["apply", "--yes"], None, send_traffic
         )

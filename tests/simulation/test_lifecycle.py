@@ -113,4 +113,4 @@ def test_failure_shrinks_to_what_causes_it():
 
     sequence = parse_sequence("routed rename erase!2&backup backup resize_up!1.5s undo lose:kafka")
 
-    assert str(shrink(sequence, fails)) == "erase!2 lose:kafka"
+    assert str(shrink(sequence, fails)) == "erase:all!2 lose:kafka"

@@ -134,6 +134,7 @@ def _find_and_erase(
         typer.echo(line)
     if dry_run or not has_work:
         return
+    erasure.require_possible()
     # If Kafka has only erased records of the id, this completes an erasure that was confirmed earlier.
     is_confirmed = yes or (erasure.may_be_unfinished and not found and not snapshots.removes_kept_snapshots)
     if not is_confirmed:

@@ -61,7 +61,9 @@ def _take(life: Lifecycle, step: Step) -> None:
     if not step.overlapping:
         _operate(life, step)
         return
-    life.site.overlap(partial(_operate, life, step), partial(_operate, life, parse_step(step.overlapping)))
+    # If an ordinary erasure came first, it would rightly leave nothing to undo.
+    other_step = parse_step("erase:keep" if (step.name, step.overlapping) == ("undo", "erase") else step.overlapping)
+    life.site.overlap(partial(_operate, life, step), partial(_operate, life, other_step))
     # The model cannot know which came first.
     life.backup_needs_kafka = True
     if step.overlapping == "erase":

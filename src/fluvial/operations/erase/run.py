@@ -165,6 +165,12 @@ class Erasure:
         places += self._aggregates.find(self._topics_with_id, shortened)
         return [place for place in places if place.count]
 
+    def require_possible(self) -> None:
+        """Raise what `erase` would refuse to begin with, so that no snapshot is removed for nothing. Call `find` first."""
+        kafka = self._settings.kafka
+        partition_counts(kafka, {kafka.topic(ERASED_TOPIC)})  # fails if the topic is missing
+        self._views.refuse_unfinished_operation()
+
     def erase(self, report: ReportProgress = no_report) -> None:
         """Erase what `find` has found. If this is interrupted, repeat both. With tables, `finish` must follow.
 
@@ -173,8 +179,7 @@ class Erasure:
             FluvialError: a server does not answer, or another process archives one of the topics.
         """
         kafka = self._settings.kafka
-        partition_counts(kafka, {kafka.topic(ERASED_TOPIC)})  # fails if the topic is missing
-        self._views.refuse_unfinished_resize()
+        self.require_possible()
         store_erased_ids(kafka, self._catalog, self._subject.field, self._subject.ids)
         with self._matchers() as matchers:
             for place, topic in self._archived:

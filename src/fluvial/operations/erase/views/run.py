@@ -28,6 +28,7 @@ from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.journal import Journal
 from fluvial.deployment.snapshots.kept_erasures import ErasureScope
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table, read_sink_progress
 from fluvial.operations.erase.archives import has_gap, read_content
@@ -125,8 +126,16 @@ class ViewErasure:
         self._catalog = read_running_catalog(self._settings, self._catalog)
         return self._catalog.division
 
-    def refuse_unfinished_resize(self) -> None:
-        """Raise `ErasureError` if a resize was interrupted. It would drop the marks that follow its seals."""
+    def refuse_unfinished_operation(self) -> None:
+        """Raise `ErasureError` if a resize or a restore was interrupted.
+
+        A resize would drop the marks that follow its seals. A restore still needs the snapshots that an erasure removes.
+        """
+        if self._catalog.tables and (operation := Journal(self._settings).operation) and operation.restore:
+            raise ErasureError(
+                f"`{operation.command}` is not finished, and it could bring the id back",
+                hint="repeat this command after `fluvial apply` has finished it",
+            )
         if self._marked and read_deployment(self._settings).is_sealed:
             raise ErasureError(
                 "a resize is not finished, so tables and views may still have the id",
