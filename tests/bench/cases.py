@@ -15,6 +15,7 @@ import application_rate
 import backfill
 import buildings
 import clock
+import edits
 import environments
 import flink_jobs
 import joins
@@ -404,6 +405,7 @@ MANY_KEYS_CASES = {
     "social": Case(partial(many_keys.measure_social, 1), "social", BACKFILL_RUNS),
     "social-large": Case(partial(many_keys.measure_social, 10), "social"),
     "social-restore": Case(restores.measure_restore, "social"),
+    "social-edits": Case(edits.measure_edits, "social"),
     "fleet-small": Case(partial(many_keys.measure_fleet, 0.01), "fleet", BACKFILL_RUNS),
     "fleet": Case(partial(many_keys.measure_fleet, 1), "fleet", BACKFILL_RUNS),
 }

@@ -25,13 +25,13 @@ class Deployment:
     release: Release
     log: Path
 
-    def run(self, *arguments: str) -> processes.Usage:
+    def run(self, *arguments: str, exit_code: int = 0) -> processes.Usage:
         """Run a command of fluvial to its end.
 
         Raises:
             MeasuredFailedError: it failed.
         """
-        return processes.measure(self.command(*arguments), self.log, self.release.environment(self.settings))
+        return processes.measure(self.command(*arguments), self.log, self.release.environment(self.settings), exit_code)
 
     def start(self, *arguments: str) -> AbstractContextManager[processes.Service]:
         """Run a command of fluvial during a ``with`` block."""

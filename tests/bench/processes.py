@@ -181,7 +181,9 @@ def serve(command: Sequence[str], log: Path, environment: Mapping[str, str] | No
         _end(child)
 
 
-def measure(command: Sequence[str], log: Path, environment: Mapping[str, str] | None = None) -> Usage:
+def measure(
+    command: Sequence[str], log: Path, environment: Mapping[str, str] | None = None, exit_code: int = 0
+) -> Usage:
     """Run a command to its end, as `serve` does.
 
     Raises:
@@ -202,7 +204,7 @@ def measure(command: Sequence[str], log: Path, environment: Mapping[str, str] | 
             time.sleep(POLL_SECONDS)
         seconds, (_, status, resources) = time.perf_counter() - started, ended
         child.returncode = os.waitstatus_to_exitcode(status)
-    if child.returncode != 0:
+    if child.returncode != exit_code:
         raise MeasuredFailedError(f"{Path(command[0]).name} exited with status {child.returncode}: {quote_log(log)}")
     return Usage(seconds, resources.ru_utime + resources.ru_stime, tuple(peaks.values()), start_seconds)
 

@@ -8,6 +8,7 @@ from statistics import geometric_mean
 import application_backfill
 import application_live
 import clock
+import edits
 import live
 import many_keys
 import restores
@@ -132,6 +133,10 @@ TARGETS = (
     _grows_at_most("fleet", "fleet-small", many_keys.RESTART_DELAY, 1.3),
     _at_most("social-restore", restores.BACKFILL_RATIO, 0.5),
     _at_most("social-restore", restores.PAUSE_RATIO, 1),
+    _at_most("social-edits", edits.EDIT_RATIO, 0.7),
+    _at_most("social-edits", edits.COMPARE_RATIO, 0.5),
+    _at_most("social-edits", edits.ERASURE_RATIO, 2),
+    _at_most("social-edits", edits.AUDIT_RATIO, 1),
     _at_most("social", many_keys.STORAGE_RATIO, 4),
     _faster("backfill", "flink-backfill", 2),
     _faster("backfill", "clickhouse-backfill", 1.2),
