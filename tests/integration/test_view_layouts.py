@@ -74,7 +74,7 @@ def test_plain_cql_reads_the_latest_rows_a_day_and_a_top_ten(cluster_settings, t
         (tmp_path / "views.sql").write_text(declarations)
         plan = " ".join(views.commands.run("plan", code=None).out.split())
         assert "to ((author), posted DESC, fluvial_partition, fluvial_id)" in plan
-        assert "the new table is incomplete until all its rows are written" in plan
+        assert "is incomplete until they are written" in plan
         views.commands.run("apply", "--yes")
         assert read_all() == compute_all()
 

@@ -1,12 +1,13 @@
 """Checks that each row which a view has ever published is one of its query for the prefix of an epoch."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
 import duckdb
 import numpy as np
+import pyarrow as pa
 
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.columnar.records import I64, Mask
@@ -25,6 +26,8 @@ from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_mark
 from fluvial.stream_apps.views.messages.epoch_numbers import MAX_AHEAD_MS, time_of
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER, compute_horizon
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, REFRESH_HEADER
+from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions, find_by_record_key
+from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.worker.stage import PartitionStage
@@ -58,6 +61,7 @@ class PrefixQuery:
     ) -> None:
         self._view = view
         topics = {table.topic for table in view.tables.values()}
+        self._partition_counts = Counter(topic for topic, _ in logs)
         self._logs = {place: log for place, log in logs.items() if place[0] in topics}
         ends = {place: log[-1].offset + 1 if log else 0 for place, log in self._logs.items()}
         records = {place: columns_of(*place, log, ends[place]) for place, log in self._logs.items()}
@@ -132,6 +136,18 @@ class PrefixQuery:
             if len(prefixes[epoch]) == len(logs)
         }
 
+    def find_tasks(self, values: pa.Table) -> I64:
+        """Return the partitions that compute some rows of a view which does not publish these numbers."""
+        view = self._view
+        traits = view.nodes[-1].traits
+        assert traits.partitioning is not None
+        names = {output: name for name, output in view.output_by_name.items()}
+        key = [names[column] for column in traits.partitioning]
+        count = self._partition_counts[view.topics[traits.place]]
+        if traits.place == SHUFFLE or not key:
+            return hash_rows(values, key) % count
+        return find_by_record_key(LogicalPartitions(count), key, values)
+
     def list_local_epochs(self, partition: int, offset: int) -> list[Prefix]:
         """Return the prefixes whose rows a view without barriers may publish at an offset, the latest first."""
         [topic] = self._view.topics.values()
@@ -168,7 +184,7 @@ def check_epochs(
 ) -> Iterator[str]:
     """Check that the upserts of each version are rows of one epoch, and that no partition returns to an earlier one."""
     remaining: dict[tuple[int, int], list[Prefix]] = {}
-    for (generation, partition, offset), rows in sorted(_group_upserts(view, results, decoder).items()):
+    for (generation, partition, offset), rows in sorted(_group_upserts(view, query, results, decoder).items()):
         if not view.has_barriers:
             remaining[generation, partition] = query.list_local_epochs(partition, offset)
         elif (generation, partition) not in remaining:
@@ -190,7 +206,7 @@ def _can_have_rows(query: PrefixQuery, prefix: Prefix, rows: Sequence[Row]) -> b
 
 
 def _group_upserts(
-    view: PlannedView, results: Sequence[PlainRecord], decoder: Decoder
+    view: PlannedView, query: PrefixQuery, results: Sequence[PlainRecord], decoder: Decoder
 ) -> dict[tuple[int, ...], list[Row]]:
     """Return the distinct rows by generation, partition and offset."""
     values = dict.fromkeys(record.value for record in results if DELETED_HEADER not in dict(record.headers))
@@ -198,10 +214,14 @@ def _group_upserts(
         return {}
     upserts = [PlainRecord(offset, 0, None, value) for offset, value in enumerate(values)]
     fields = decoder.decode(columns_of(view.result_topic, 0, upserts, len(upserts)))
-    rows = list_rows(restore_rows(view.layout, fields_to_cells(view.layout, fields.columns)))
-    versions = (
-        fields.longs(name).values.tolist() for name in ("generation", view.layout.fields[PARTITION], "source_offset")
+    exact_rows = restore_rows(view.layout, fields_to_cells(view.layout, fields.columns))
+    rows = list_rows(exact_rows)
+    generations, partitions, offsets = (
+        fields.longs(name).values for name in ("generation", view.layout.fields[PARTITION], "source_offset")
     )
+    if not view.publishes_partitions:
+        partitions = query.find_tasks(exact_rows)
+    versions = (generations.tolist(), partitions.tolist(), offsets.tolist())
     groups = defaultdict[tuple[int, ...], list[Row]](list)
     for row, *version in zip(rows, *versions, strict=True):
         groups[tuple(version)].append(row)

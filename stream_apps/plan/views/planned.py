@@ -258,7 +258,11 @@ class PlannedView:
         if not traits.is_unique_by(self.outputs) or not all(can_be_scope(self.types[one]) for one in traits.key):
             return None
         # The versions of two tasks cannot be compared, so only one may ever write a row.
-        if traits.partitioning is None or not set(traits.partitioning) <= set(traits.key):
+        if traits.partitioning is None:
+            is_in_one_task = traits.place != SHUFFLE and bool(self.tables[traits.place].primary_key)
+        else:
+            is_in_one_task = set(traits.partitioning) <= set(traits.key)
+        if not is_in_one_task:
             return None
         stored_names = [name for name in self.layout.identifying_columns if name in self.output_by_name]
         names = {self.output_by_name[name]: name for name in reversed([*stored_names, *self.output_by_name])}
@@ -279,10 +283,11 @@ class PlannedView:
 
         A reader that begins with frozen rows must put them where the producers of a table would. Only these numbers tell that.
         """
-        if self.id_key is None:
+        traits = self.nodes[-1].traits
+        if self.id_key is None or traits.partitioning is None:
             return True
         can_freeze = self.time is not None or any(is_time(self.layout.sql_types[name]) for name in self.id_key)
-        return can_freeze and self.nodes[-1].traits.place != SHUFFLE
+        return can_freeze and traits.place != SHUFFLE
 
     @cached_property
     def has_microsecond_ids(self) -> bool:

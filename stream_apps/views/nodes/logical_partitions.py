@@ -125,7 +125,7 @@ def derive_logical_partitions(
         primary_key = view.tables[node.traits.place].primary_key
         return NodeLogicalPartitions(task, 0, [partial(_find_by_table_id, logical_partitions, primary_key)], columns)
     keys = [node.key] if isinstance(node, Exchange) else [find_key(node, side) for side in range(len(node.inputs))]
-    find = _find_by_shuffle_key if node.traits.place == SHUFFLE else _find_by_record_key
+    find = _find_by_shuffle_key if node.traits.place == SHUFFLE else find_by_record_key
     return NodeLogicalPartitions(task, 0, [partial(find, logical_partitions, key) for key in keys if key], columns)
 
 
@@ -143,7 +143,8 @@ def _find_by_shuffle_key(logical_partitions: LogicalPartitions, key: Sequence[st
     return hash_rows(rows, key) % logical_partitions.count
 
 
-def _find_by_record_key(logical_partitions: LogicalPartitions, key: Sequence[str], rows: pa.Table) -> I64:
+def find_by_record_key(logical_partitions: LogicalPartitions, key: Sequence[str], rows: pa.Table) -> I64:
+    """Return the partitions into which producers put the values of a table's key column."""
     [column] = key
     values = as_array(rows[column])
     if logical_partitions.partitioner == MURMUR2:

@@ -5,7 +5,9 @@ import random
 import pyarrow as pa
 import pytest
 
+from fluvial import Declaration
 from fluvial.base.results.rows import fields_to_cells
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.views.epochs.outbox import OutputBuffer
 from fluvial.stream_apps.views.messages import result_records
@@ -92,6 +94,12 @@ def test_portions_of_an_epoch_keep_the_changes_of_a_key_together(portion_rows, m
 )
 def test_view_without_such_a_key_keeps_its_plan(select):
     assert plan(select).version == 6
+
+
+def test_primary_key_of_a_table_without_a_record_key_counts():
+    sql = "CREATE TABLE posts (id BIGINT PRIMARY KEY, text VARCHAR); CREATE MATERIALIZED VIEW v AS FROM posts WHERE text > ''"
+    [view] = Catalog([Declaration.from_sql(sql)]).views
+    assert view.id_key == ("id",)
 
 
 def test_deployed_views_keep_their_ids():

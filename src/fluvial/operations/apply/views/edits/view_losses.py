@@ -19,8 +19,8 @@ from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.stream_apps.declare.sql.renames import format_rename, guess_renames
 
 # How long a new table takes to fill on the machine of the benchmark `social-edits`.
-REPLACEMENT_SECONDS = 5
-ROWS_PER_SECOND = 50_000
+REPLACEMENT_SECONDS = 2
+ROWS_PER_SECOND = 100_000
 
 
 def describe_replacement(row_count: int) -> str:
