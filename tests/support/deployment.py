@@ -20,8 +20,7 @@ from fluvial.base.transport.erased import ERASED_TOPIC
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.dead_letters.inspection import records_of
-from fluvial.deployment.dead_letters.letters import RecordId, StoredDeadLetter
+from fluvial.deployment.dead_letters.letters import RecordId, StoredDeadLetter, records_of
 from fluvial.deployment.ledger.balance import LedgerLine, read_ledger
 from fluvial.deployment.provision.tables import (
     TableDefinitions,

@@ -13,9 +13,7 @@ from typing import Any
 
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
-from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.base.transport.admin import partition_counts
-from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.dead_letters.external import ExternalLetters
 from fluvial.deployment.dead_letters.letters import (
@@ -26,6 +24,7 @@ from fluvial.deployment.dead_letters.letters import (
     State,
     StoredDeadLetter,
     TopicConfigs,
+    records_of,
     state_of,
 )
 from fluvial.errors import PipelineError, SchemaError
@@ -208,16 +207,6 @@ def decode_payload(
     name = schema.get("name", "") if isinstance(schema, Mapping) else str(schema)
     space = f"{schema['namespace']}." if isinstance(schema, Mapping) and "namespace" in schema else ""
     return f"schema id {number}, {space}{name}", read_partial(datum, schema)
-
-
-def records_of(letters: Sequence[StoredDeadLetter], timestamps: Sequence[int]) -> RecordColumns:
-    """Return the original records of dead letters of one topic, in the form in which the transport fetches them."""
-    first = letters[0].record
-    records = [
-        PlainRecord(x.record.offset, timestamp, x.key, x.payload, x.headers)
-        for x, timestamp in zip(letters, timestamps, strict=True)
-    ]
-    return columns_of(first.topic, first.partition, records, letters[-1].record.offset + 1)
 
 
 class _StopError(Exception):

@@ -10,13 +10,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from fluvial.base.formats.avro.schema import DatumReader, load_schema
+from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.base.formats.division import remove_division_number
 from fluvial.base.formats.versions import DEAD_LETTER_RESOLUTION
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.control import ControlTopic
 from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE
 from fluvial.base.transport.erased import read_erased
-from fluvial.base.transport.messages import Offsets, PlainRecord
+from fluvial.base.transport.messages import Offsets, PlainRecord, columns_of
 from fluvial.base.transport.ranges import read_range
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
@@ -510,3 +511,13 @@ class TopicConfigs:
         deletes = "delete" in config["cleanup.policy"] and retention_ms >= 0
         log_append_time = config["message.timestamp.type"] == "LogAppendTime"
         return TopicConfig(shape.partitions, log_append_time, retention_ms if deletes else None)
+
+
+def records_of(letters: Sequence[StoredDeadLetter], timestamps: Sequence[int]) -> RecordColumns:
+    """Return the original records of dead letters of one topic, in the form in which the transport fetches them."""
+    first = letters[0].record
+    records = [
+        PlainRecord(x.record.offset, timestamp, x.key, x.payload, x.headers)
+        for x, timestamp in zip(letters, timestamps, strict=True)
+    ]
+    return columns_of(first.topic, first.partition, records, letters[-1].record.offset + 1)

@@ -10,14 +10,13 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.messages import Offsets
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.base.transport.transactions import TransactionalPublisher, fence_publishers
-from fluvial.deployment.dead_letters.external import ExternalLetters
 from fluvial.deployment.dead_letters.letters import (
     PROVENANCE,
     DeadLetterError,
@@ -40,6 +39,9 @@ from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.errors import PublishError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
+
+if TYPE_CHECKING:
+    from fluvial.deployment.dead_letters.external import ExternalLetters  # loads all formats
 
 TRANSACTIONAL_ID = "fluvial-dead-letters"
 TRANSACTION_SECONDS = 20.0
@@ -160,7 +162,7 @@ class DeadLetterHandler:
         self,
         kafka: KafkaSettings,
         *,
-        external: ExternalLetters | None = None,
+        external: "ExternalLetters | None" = None,
         now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     ) -> None:
         """``external`` is needed to redrive the records of external topics."""

@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 from fluvial.base.formats.columnar.records import RowError
 from fluvial.base.formats.record_batches import all_headers
 from fluvial.base.transport.dead_letters import MAX_PAYLOAD_BYTES, dead_letters
-from fluvial.deployment.dead_letters.inspection import records_of
 from fluvial.deployment.dead_letters.letters import (
     BATCH_BYTES,
     TOO_LARGE_TO_KEEP,
@@ -24,6 +23,7 @@ from fluvial.deployment.dead_letters.letters import (
     parse_resolution,
     provenance,
     record_of_key,
+    records_of,
     resolution_key,
     resolution_value,
     state_of,

@@ -15,8 +15,14 @@ from fluvial.base.transport.messages import Offsets
 from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes.views.dead_letters import WatchedRecords
 from fluvial.deployment.changes.views.former_tables import FormerTable
-from fluvial.deployment.dead_letters.inspection import records_of
-from fluvial.deployment.dead_letters.letters import SUFFIX, DeadLetterLog, RecordId, Resolution, StoredDeadLetter
+from fluvial.deployment.dead_letters.letters import (
+    SUFFIX,
+    DeadLetterLog,
+    RecordId,
+    Resolution,
+    StoredDeadLetter,
+    records_of,
+)
 from fluvial.deployment.dead_letters.redrive import end_running_redrive
 from fluvial.deployment.dead_letters.rereading import Rereading, end_rereading, read_rereadings, store_rereading
 from fluvial.settings import Settings
