@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fluvial.cli.console import columns, confirm, progress
-from fluvial.cli.options import YesOption, existing_archive
+from fluvial.cli.options import YesOption, existing_archive, existing_file
 from fluvial.cli.settings import settings_and_catalog
 
 if TYPE_CHECKING:
@@ -50,7 +50,9 @@ def erase(
     ids: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Many ids, one on each line or in a CSV column. Name their field: --key FIELD."
+            parser=existing_file,
+            metavar="FILE",
+            help="Many ids, one on each line or in a CSV column. Name their field: --key FIELD.",
         ),
     ] = None,
     archive: Annotated[
