@@ -94,6 +94,7 @@ def test_rounding_type_and_dropped_table_are_undone(views, tmp_path):
     assert (tmp_path / "views.sql.before-undo-1").read_text() == mistake
 
     undo = apply(views, NOTES)
+    (tmp_path / "views.sql").write_text(ORDERS + NOTES)  # a producer still has the former file
     order(views, -20, -10)
     run(*undo, "--yes")
     assert views.differences() == {}

@@ -104,6 +104,8 @@ def test_tables_are_read_by_other_tools_and_restored_after_each_kind_of_loss(clu
     with deployed_views(cluster, tmp_path, SALES + SHOPS) as successor:
         successor.reference = views.reference
         sell(successor, 15_990, 16_010)
+        assert "lacks the folder" in successor.commands.run("storage", "backup", "backup", code=1).err
+        successor.catch_up()
         assert "not a backup of this deployment" in successor.commands.run("storage", "backup", "backup", code=1).err
         restore(successor, "backup")
         assert successor.differences() == {}
