@@ -1,6 +1,7 @@
 """Takes the steps of a sequence, after events have expired and a backup was taken, and compares the views after each."""
 
 import random
+from dataclasses import replace
 from functools import partial
 
 from support.lifecycle import operations
@@ -43,7 +44,7 @@ class SequenceRun:
                 _take(life, step)
                 life.producer.send_round()
                 require_equal_views(site, model)
-            reader.require_each_key_once(step)
+            reader.require_each_key_once(replace(self.sequence, steps=self.sequence.steps[: self.begun_steps]))
 
 
 def _begin(life: Lifecycle) -> None:
