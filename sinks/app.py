@@ -39,7 +39,6 @@ from fluvial.errors import FluvialError, SinkError
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.deletions import deletion_batches
-from fluvial.sinks.erased_series import POLL_SECONDS
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowBatches, row_batches, writable_rows
 from fluvial.sinks.series_catalogue import NewSeries, open_catalogue
 from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
@@ -212,9 +211,6 @@ class Sink:
         self._judging = asyncio.Lock()
         tasks.repeat("outages", 1.0, self._follow_pauses, "the sink does not follow outages of Cassandra")
         tasks.repeat("lanes", 1.0, self._start_all_lanes, "rows wait in the sink")
-        if self._catalogue is not None:
-            follow_erasures = partial(asyncio.to_thread, self._catalogue.follow_erasures)
-            tasks.repeat("erasures", POLL_SECONDS, follow_erasures, "erased series do not return to the catalogue")
         self._burst_check = tasks.add_trigger("bursts", BURST_CHECK_SECONDS, self._start_all_lanes, "rows wait longer")
 
     @property

@@ -3,7 +3,6 @@
 Both hours are registers that converge: the last one is written with a timestamp that grows with it, the first one with
 one that falls. So it does not matter how often and in which order they are written. Both timestamps are below the current
 time, so that an ordinary DELETE removes a series. The catalogue can be rebuilt from the tables.
-A series that an erasure has deleted gets higher timestamps; see `erased_series`.
 """
 
 import asyncio
@@ -20,8 +19,6 @@ from zlib import crc32
 
 import numpy as np
 import pyarrow as pa
-from cassandra import Unauthorized
-from cassandra.concurrent import execute_concurrent_with_args
 
 from fluvial.base.cassandra import DRIVER_ERRORS, connected, prepare_cached
 from fluvial.base.formats.columnar.columns import longs, repeat_text, spans_from_strings
@@ -34,6 +31,7 @@ from fluvial.base.query.plan import key_text
 from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.base.query.tables import (
     CATALOGUE,
+    FORMER_CATALOGUE,
     SHARDS,
     catalogues_of,
     find_catalogue_shard,
@@ -44,7 +42,6 @@ from fluvial.base.results.layout import CATALOGUED_MS
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.bulk.series_rows import SeriesRows, build_series_sstable
-from fluvial.sinks.erased_series import SeriesFloors, compute_timestamps
 from fluvial.sinks.rows import (
     MAX_TIME_MS,
     InsertPlan,
@@ -67,6 +64,8 @@ ROWS_PER_BATCH = 100
 # The capacity of the cache of written series, at 32 bytes each.
 MAX_REMEMBERED = 5_000_000
 MAX_RECENT = 30_000
+# Greater than any number of hours since the epoch, so that the write timestamps of first hours are positive.
+_FIRST_TIMESTAMP = 1 << 33
 # Earlier versions added this to the write timestamps of last hours.
 _FORMER_TIMESTAMP = 1 << 54
 _TIMES = ("first_seen", "last_seen")
@@ -162,24 +161,6 @@ class SeriesCatalogue:
         self._seen = _SeriesCache()
         self._lock = Lock()
         self._loader: BulkLoader | None = None
-        self._floors = SeriesFloors(session, keyspace)
-        self._is_denied = False
-
-    def follow_erasures(self) -> None:
-        """Learn which series were erased, so that they are written again. Call it regularly. Blocking."""
-        try:
-            if self._floors.refresh():
-                with self._lock:
-                    self._seen = _SeriesCache()
-        except Unauthorized:
-            if not self._is_denied:
-                message = (
-                    "erased series will not return to %s without the right to read it: see `fluvial init --rights show`"
-                )
-                log.warning(message, CATALOGUE)
-            self._is_denied = True
-        except DRIVER_ERRORS as error:  # the writer reports outages
-            log.debug("cannot read the erased series: %s", error)
 
     def enable_bulk_loads(self, open_loader: Callable[[InsertPlan], BulkLoader]) -> None:
         """Let `try_load` stream rows."""
@@ -219,7 +200,7 @@ class SeriesCatalogue:
         groups, count = group_keys(packed)
         hour = np.floor_divide(times.values[rows], HOUR_MS) * HOUR_MS
         first, last = np.full(count, MAX_TIME_MS, np.int64), np.full(count, -MAX_TIME_MS, np.int64)
-        first_hours, last_hours = as_bounds(hour, catalogued)
+        first_hours, last_hours = _as_bounds(hour, catalogued)
         np.minimum.at(first, groups, first_hours)
         np.maximum.at(last, groups, last_hours)
         sample = np.empty(count, np.int64)
@@ -244,7 +225,7 @@ class SeriesCatalogue:
         """Stream new series of one table, if they are many. Return False if they are left to `write`."""
         if self._loader is None or not self._loader.accepts(sum(len(part.texts) for part in parts)):
             return False
-        rows, seen = await asyncio.to_thread(_combine, parts, self._floors)
+        rows, seen = await asyncio.to_thread(_combine, parts)
         if not await self._loader.try_stream(len(rows.series), partial(build_series_sstable, rows, now_ms=now_ms)):
             return False
         self.writer.counts.rows += sum(int(part.is_new.sum()) for part in parts)
@@ -297,7 +278,6 @@ class SeriesCatalogue:
             "first_seen": longs(hours[0]),
             "last_seen": longs(hours[1]),
         }
-        timestamps = compute_timestamps(hours, self._floors.find(table, texts))
         return tuple(
             row_batches(
                 plan,
@@ -308,7 +288,7 @@ class SeriesCatalogue:
                 rows_per_batch=ROWS_PER_BATCH,
                 owner=self._owner,
             )
-            for plan, stamp, chosen in zip(self._plans, timestamps, is_new, strict=True)
+            for plan, stamp, chosen in zip(self._plans, _compute_timestamps(hours), is_new, strict=True)
             if chosen.any()
         )
 
@@ -317,7 +297,12 @@ def _choose_shards(texts: Sequence[bytes]) -> I64:
     return np.fromiter(map(crc32, texts), np.int64, len(texts)) % SHARDS
 
 
-def _combine(parts: Sequence[NewSeries], floors: SeriesFloors) -> tuple[SeriesRows, I64]:
+def _compute_timestamps(hours: I64) -> I64:
+    """The last hour is written at its own time in µs: a series that was deleted appears again with a later hour."""
+    return np.stack([_FIRST_TIMESTAMP - hours[0] // HOUR_MS, hours[1] * 1000])
+
+
+def _combine(parts: Sequence[NewSeries]) -> tuple[SeriesRows, I64]:
     """Return each series once with the hours of all parts, as rows and for the cache."""
     texts = list(chain.from_iterable(part.texts for part in parts))
     all_seen = np.concatenate([part.seen for part in parts], axis=1)
@@ -328,11 +313,10 @@ def _combine(parts: Sequence[NewSeries], floors: SeriesFloors) -> tuple[SeriesRo
     hours = seen[[_FIRST, _LAST]]
     series = pa.array(texts, pa.large_binary()).take(first_places)
     shards = _choose_shards(texts)[first_places]
-    timestamps = compute_timestamps(hours, floors.find(parts[0].table, texts)[first_places])
-    return SeriesRows(parts[0].table, shards, series, hours, timestamps), seen
+    return SeriesRows(parts[0].table, shards, series, hours, _compute_timestamps(hours)), seen
 
 
-def as_bounds(times: I64, catalogued: range) -> tuple[I64, I64]:
+def _as_bounds(times: I64, catalogued: range) -> tuple[I64, I64]:
     """Return times as first ones and as last ones. Those outside of a range become times that all others replace."""
     is_inside = (times >= catalogued.start) & (times < catalogued.stop)
     return np.where(is_inside, times, catalogued.stop), np.where(is_inside, times, catalogued.start)
@@ -347,23 +331,18 @@ def open_catalogue(
         log.warning("keyspace %s has no table %s: run `fluvial init`", keyspace, CATALOGUE)
         return None
     writer = create_writer(session, cassandra, max_in_flight)
-    catalogue = SeriesCatalogue(session, keyspace, writer, owner)
-    catalogue.follow_erasures()
-    return catalogue
+    return SeriesCatalogue(session, keyspace, writer, owner)
 
 
-def delete_series(session: Any, keyspace: str, table: str, until_ms: Mapping[str, int]) -> None:
-    """Delete some series from the catalogue, each with all hours up to a time. It returns with its next later row. Blocking."""
+def delete_series(session: Any, keyspace: str, table: str, text: str, until_ms: int) -> None:
+    """Delete a series with all times up to ``until_ms`` from the catalogue. It returns with its next later row. Blocking."""
+    written = {CATALOGUE: until_ms * 1000, FORMER_CATALOGUE: _FORMER_TIMESTAMP + until_ms}
     for catalogue in catalogues_of(session, keyspace):
         statement = prepare_cached(
             session,
             f'DELETE FROM "{keyspace}".{catalogue} USING TIMESTAMP ? WHERE table_name = ? AND shard = ? AND series = ?',  # noqa: S608
         )
-        values = [
-            (ms * 1000 if catalogue == CATALOGUE else _FORMER_TIMESTAMP + ms, table, find_catalogue_shard(text), text)
-            for text, ms in until_ms.items()
-        ]
-        execute_concurrent_with_args(session, statement, values, AHEAD)
+        session.execute(statement, (written[catalogue], table, find_catalogue_shard(text), text))
 
 
 def _plan(session: Any, keyspace: str, time: str) -> InsertPlan:
@@ -472,7 +451,7 @@ def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], i
     series: dict[_Key, _Series] = {}
     tokens = set()
     for cells in filter(len, scan_cells(session, table, [*names, table.time])):
-        first, last = as_bounds(cells[table.time].to_numpy().astype("datetime64[ms]").view(np.int64), CATALOGUED_MS)
+        first, last = _as_bounds(cells[table.time].to_numpy().astype("datetime64[ms]").view(np.int64), CATALOGUED_MS)
         page_tokens, starts = np.unique(cells[RANK].to_numpy(), return_index=True)
         tokens.update(page_tokens.tolist())
         bounds = np.minimum.reduceat(first, starts).tolist(), np.maximum.reduceat(last, starts).tolist()

@@ -8,14 +8,12 @@ from datetime import UTC, datetime, timedelta
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial.base.query.tables import all_series
 from fluvial.base.transport.admin import admin_client, existing_topics
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.deployment.snapshots.keeper import open_keeper
 from fluvial.settings import Clients
 from support.settings import configured
 from support.view_deployments import deployed_views
-from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
@@ -23,9 +21,6 @@ SQL = """
 CREATE TABLE orders (id BIGINT NOT NULL, customer VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, cents BIGINT)
 WITH (key = 'customer', time = 't', identity = 'id');
 CREATE MATERIALIZED VIEW spent AS SELECT customer, count(*) AS n FROM orders GROUP BY ALL;
-"""
-HOURS = """
-CREATE MATERIALIZED VIEW hours AS SELECT customer, date_trunc('hour', t) AS hour, count(*) AS n FROM orders GROUP BY ALL;
 """
 RENAMED = SQL.replace("customer", "client").replace("'id'", "'id', renamed_from = {'client': 'customer'}")
 ERASED = [f"secret-{number}" for number in range(50)]
@@ -87,27 +82,6 @@ def test_undo_repeats_the_erasure_under_the_former_name_of_the_column(views, tmp
     assert "before an erasure were removed: 2" in run("storage", "backup", "backup").out
     assert not list(tmp_path.glob("**/kept-erasures/*"))
     assert not list_files_with_ids(tmp_path)
-
-
-def test_erased_id_returns_to_the_catalogue_with_its_next_event(cluster_settings, tmp_path):
-    def publish(order_id, customer, hours):
-        views.publish("orders", [{"id": order_id, "customer": customer, "t": TIME + timedelta(hours=hours)}])
-
-    def list_hours():
-        listed = all_series(views.session, views.session.keyspace, table="hours")
-        return {text: [time and time.replace(tzinfo=UTC) for time in times] for text, *times in listed}
-
-    hour = TIME.replace(minute=0, second=0, microsecond=0)
-    with deployed_views(cluster_settings, tmp_path, SQL + HOURS) as views, views.commands.started("run"):
-        publish(0, "ada", 0)
-        publish(1, "bob", 0)
-        until(lambda: list_hours().keys() == {"ada", "bob"}, 180)
-        # The running sink has cached the first of these hours, and the tombstone is later than the second.
-        for order_id, hours in ((2, 0), (3, -5)):
-            views.commands.run("erase", "--key", "customer=ada", "--yes")
-            assert list_hours().keys() == {"bob"}
-            publish(order_id, "ada", hours)
-            until(lambda hours=hours: list_hours().get("ada") == [hour + timedelta(hours=hours)] * 2, 60)
 
 
 @pytest.mark.trial

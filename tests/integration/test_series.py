@@ -213,7 +213,7 @@ async def test_streamed_series_merge_with_written_ones(cassandra: CassandraSetti
         assert await catalogue.try_load(parts, TODAY)
         assert catalogue.find_new(insert, "time", columns, np.arange(len(keys))) is None
         await catalogue.write_all("streamed", [keys[1:2]], np.array([TODAY - HOUR]), np.array([TODAY]))
-        delete_series(session, tables.keyspace, "streamed", {keys.pop(3): TODAY})
+        delete_series(session, tables.keyspace, "streamed", keys.pop(3), TODAY)
         partitions = f"series_catalogue WHERE table_name = 'streamed' AND shard IN {tuple(range(SHARDS))}"
         rows = list(session.execute(f"SELECT series, first_seen, last_seen FROM {partitions}"))
     hours = {row.series: (ms_from_datetime(row.first_seen), ms_from_datetime(row.last_seen)) for row in rows}

@@ -116,7 +116,6 @@ class CqlCassandra(SimulatedCassandra):
             rf"SELECT (?P<distinct>DISTINCT )?(?P<columns>.+) FROM {TABLE}(?: WHERE (?P<where>.+?))?"
             r"(?: ORDER BY \w+ (?P<order>ASC|DESC))?(?: LIMIT (?P<limit>\S+))?": self._select,
             rf"INSERT INTO {TABLE} \((?P<columns>.+)\) VALUES \(.+\)(?P<if_new> IF NOT EXISTS)?": self._insert,
-            rf"INSERT INTO {TABLE} \((?P<columns>.+)\) VALUES \(.+\) USING TIMESTAMP \?": self._insert_at_timestamp,
             rf"UPDATE {TABLE} SET (?P<assignments>.+) IF EXISTS": self._update,
             rf"DELETE FROM {TABLE} USING TIMESTAMP \? WHERE (?P<where>.+)": self._delete,
             rf"CREATE TABLE IF NOT EXISTS {TABLE} \( ?(?P<columns>.+), PRIMARY KEY \((?P<key>.+?)\) ?\)"
@@ -188,10 +187,6 @@ class CqlCassandra(SimulatedCassandra):
             self._write(spec, row)
         return Result([(is_applied,)], {})
 
-    def _insert_at_timestamp(self, parameters, *, table, columns) -> None:
-        *values, timestamp = parameters
-        self._write(self._find_table(table), dict(zip(columns.split(", "), values, strict=True)), timestamp)
-
     def _update(self, parameters, *, table, assignments) -> None:
         spec = self._find_table(table)
         row = dict(zip(re.findall(r"(\w+) = \?", assignments), parameters, strict=True))
@@ -207,11 +202,10 @@ class CqlCassandra(SimulatedCassandra):
     def _exists(self, spec: TableSpec, row: Row) -> bool:
         return self._encode_key(spec, row) in self.read(spec.name, self._draw_quorum())
 
-    def _write(self, spec: TableSpec, row: Row, timestamp: int | None = None) -> None:
+    def _write(self, spec: TableSpec, row: Row) -> None:
         self._last_timestamp += 1
-        written = self._last_timestamp if timestamp is None else timestamp
         cells = {
-            name: Cell(written, encode(value, spec.columns[name]), None, is_null=value is None)
+            name: Cell(self._last_timestamp, encode(value, spec.columns[name]), None, is_null=value is None)
             for name, value in row.items()
         }
         for replica in self._draw_quorum():

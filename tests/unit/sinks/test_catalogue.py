@@ -14,7 +14,6 @@ from fluvial.base.formats.columnar.records import RowError
 from fluvial.base.formats.durations import HOUR_MS
 from fluvial.base.query.plan import parse_key
 from fluvial.sinks import series_catalogue as catalogue_module
-from fluvial.sinks.erased_series import MIN_FLOOR_MS, compute_timestamps
 from fluvial.sinks.rows import InsertPlan, RowBatches
 from fluvial.sinks.series_catalogue import SeriesCatalogue
 from support.sink_rows import read_batches
@@ -156,15 +155,3 @@ def test_full_cache_evicts_only_the_series_with_the_oldest_rows(monkeypatch: Any
     assert cassandra.rows == 2 * 42
     add_rows(catalogue, series[:1])
     assert cassandra.rows == 2 * 43
-
-
-@given(
-    hours=st.lists(st.integers(-17_000_000, 70_000_000), min_size=2, unique=True).map(sorted),
-    floor_ms=st.integers(MIN_FLOOR_MS, 70_000_000 * HOUR_MS),
-)
-def test_hours_of_an_erased_series_converge_above_its_tombstone(hours: list[int], floor_ms: int) -> None:
-    first, last = compute_timestamps(np.array([hours, hours]) * HOUR_MS, np.full(len(hours), floor_ms))
-
-    assert min(first.min(), last.min()) > floor_ms * 1_000
-    assert (np.diff(first) < 0).all()
-    assert (np.diff(last) > 0).all()

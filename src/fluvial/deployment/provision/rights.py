@@ -270,8 +270,6 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
                 *(CqlGrant("MODIFY", t) for t in (*tables, SINK_PROGRESS_TABLE)),
                 # To notice lost rows.
                 *(CqlGrant("SELECT", t) for t in (*result_tables, SINK_PROGRESS_TABLE)),
-                # To learn which series were erased.
-                CqlGrant("SELECT", CATALOGUE),
             ),
         ),
         ServiceRights("api", observed, (CqlGrant("SELECT"),)),

@@ -25,7 +25,6 @@ from fluvial.base.query import QueryTable, describe_table, key_text, parse_key
 from fluvial.base.query.table_reader import CqlSelect, read_ahead
 from fluvial.base.query.tables import all_series, catalogues_of
 from fluvial.operations.erase.topics import Subject
-from fluvial.sinks.erased_series import MIN_FLOOR_MS
 from fluvial.sinks.rows import time_buckets
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, read_around_expired, select_partitions
 from fluvial.sinks.series_catalogue import delete_series
@@ -117,8 +116,9 @@ class SubjectTables:
         """Delete rows and series up to a time. Return the highest generation that cannot write them again."""
         delete = self._delete_windows if rows.table.bucket else self._delete_latest
         generation = delete(rows, until_ms, worker_generation)
-        series = dict.fromkeys(rows.series, max(until_ms, MIN_FLOOR_MS))
-        delete_series(self._session, rows.table.keyspace, rows.table.name, series)
+        for text in rows.series:
+            # The catalogue writes first hours with small positive timestamps, so a deletion before 1971 would not cover them.
+            delete_series(self._session, rows.table.keyspace, rows.table.name, text, max(until_ms, 365 * DAY_MS))
         return generation
 
     def _delete_latest(self, rows: ErasedTableRows, until_ms: int, worker_generation: int) -> int:

@@ -58,7 +58,7 @@ def test_sink_may_write_its_tables_only() -> None:
     found = rights(SETTINGS, "sink")
     assert found.grants == (
         *(CqlGrant("MODIFY", table) for table in ("sensor_hour", "series_catalogue", "store_marks")),
-        *(CqlGrant("SELECT", table) for table in ("sensor_hour", "store_marks", "series_catalogue")),
+        *(CqlGrant("SELECT", table) for table in ("sensor_hour", "store_marks")),
     )
     assert Acl("group", ("rows",), ("Read",)) in found.acls
     raw = SETTINGS.model_copy(update={"sink": SinkSettings(raw_readings=True)})

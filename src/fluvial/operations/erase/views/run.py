@@ -48,7 +48,6 @@ from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows, r
 from fluvial.operations.erase.views.former_folders import list_former_folders
 from fluvial.operations.erase.views.frozen import delete_frozen_rows, list_frozen_remains
 from fluvial.operations.erase.views.history import erase_history, open_history
-from fluvial.operations.erase.views.series import erase_series
 from fluvial.operations.erase.views.tables import SubjectView
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.settings import Settings
@@ -308,16 +307,19 @@ class ViewErasure:
         left = []
         self._stored.read_checkpoints()  # for the horizons as of the marks
         with self._connect() as session:
-            tables = self._open_tables(session)
-            for name, table in tables.items():
+            for name, table in self._open_tables(session).items():
                 if views.get(name) in self.awaited and (horizons := self._find_horizons(views[name])):
                     delete_frozen_rows(self._settings, views[name], table, horizons)
-                if name not in views:
+                if name in views:
+                    table.delete_series(
+                        table.find_computed_series(list_computed_keys(views[name], self._subject.field))
+                    )
+                else:
                     table.delete_rows(table.find_rows())
                 if rows := table.find_rows():
                     left.append(Found(name, "rows", len(rows)))
-            computed_keys = {name: list_computed_keys(view, self._subject.field) for name, view in views.items()}
-            erase_series(self._settings, session, tables, computed_keys)
+                else:
+                    table.delete_series(table.find_series())
         with open_registry(self._settings.registry) as registry:
             for view in self.awaited:
                 with open_history(view.result_topic, view.layout, registry) as history:

@@ -4,7 +4,7 @@ Workers delete those of declared views, because only they know all rows that are
 could also hide a row that they consider written. Frozen rows, and tables that no view writes any more, are cleaned here.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,16 +13,15 @@ from cassandra.concurrent import execute_concurrent_with_args
 
 from fluvial.base.cassandra.names import protect_name
 from fluvial.base.formats.columnar.records import Mask
-from fluvial.base.formats.durations import HOUR_MS
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime
 from fluvial.base.query import key_text, parse_key
 from fluvial.base.query.cells import to_driver
 from fluvial.base.query.tables import all_series, catalogues_of
 from fluvial.base.query.views.versions import VERSION, scan_versions
-from fluvial.base.results.layout import CATALOGUED_MS, ViewLayout
-from fluvial.operations.erase.tables import CONCURRENCY
+from fluvial.base.results.layout import ViewLayout
+from fluvial.operations.erase.tables import CONCURRENCY, DAY_MS
 from fluvial.operations.erase.topics import Subject, arrow_has_id
-from fluvial.sinks.series_catalogue import as_bounds
+from fluvial.sinks.series_catalogue import delete_series
 
 
 def find_rows_with_id(cells: pa.Table, columns: Iterable[str], ids: Iterable[str]) -> Mask:
@@ -79,24 +78,12 @@ class SubjectView:
         return self._select_series(self._columns, self._ids.__contains__)
 
     def find_computed_series(self, columns: Sequence[str]) -> dict[str, int]:
-        """Return the same for the entries that name the id in a computed key column."""
-        return self._select_series(columns, self._subject.is_named_in)
-
-    def read_hours(self, series: Collection[str]) -> dict[str, tuple[int, int]]:
-        """Return the first and the last hour (epoch ms) of those of some series that have rows."""
-        layout = self._layout
-        hours: dict[str, tuple[int, int]] = {}
-        if not series or layout.time is None:
-            return hours
-        for cells in scan_versions(self._session, self._session.keyspace, layout, [layout.time]):
-            times = cells[layout.time].to_numpy().astype("datetime64[ms]").view(np.int64)
-            first_hours, last_hours = as_bounds(times // HOUR_MS * HOUR_MS, CATALOGUED_MS)
-            keys = zip(*(cells[name].to_pylist() for name in layout.key), strict=True)
-            for text, first, last in zip(map(key_text, keys), first_hours.tolist(), last_hours.tolist(), strict=True):
-                if text in series:
-                    known_first, known_last = hours.get(text, (first, last))
-                    hours[text] = min(known_first, first), max(known_last, last)
-        return hours
+        """Return the entries that name the id in a computed key column. Those that still have rows are of similar ids."""
+        series = self._select_series(columns, self._subject.is_named_in)
+        for cells in scan_versions(self._session, self._session.keyspace, self._layout) if series else ():
+            for key in zip(*(cells[name].to_pylist() for name in self._layout.key), strict=True):
+                series.pop(key_text(key), None)
+        return series
 
     def _select_series(self, columns: Sequence[str], has_id: Callable[[str], bool]) -> dict[str, int]:
         keyspace = self._session.keyspace
@@ -108,3 +95,9 @@ class SubjectView:
             for text, _, last_seen in all_series(self._session, keyspace, table=self._layout.name)
             if any(has_id(part) for position, part in enumerate(parse_key(text)) if position in positions)
         }
+
+    def delete_series(self, series: Mapping[str, int]) -> None:
+        """Delete such entries."""
+        for text, last_ms in series.items():
+            # The catalogue writes first hours with small positive timestamps, which the deletion must cover too.
+            delete_series(self._session, self._session.keyspace, self._layout.name, text, max(last_ms, 365 * DAY_MS))
