@@ -27,9 +27,9 @@ TOOLS_OF_EXTRAS = ("moto", "flask", "flask-cors", "py-partiql-parser", "pyyaml",
 # Together, they use each library. Paths are in tests/unit/.
 TESTS = (
     "cli/test_console.py",
-    "diagnostics/test_logs.py",
-    "diagnostics/test_metrics.py",
-    "formats/avro/test_registry.py",
+    "base/diagnostics/test_logs.py",
+    "base/diagnostics/test_metrics.py",
+    "base/transport/test_registry.py",
     "producers/convert/test_values.py",
     "producers/feeds/test_feeds.py",
     "producers/files/test_conflicts.py",
@@ -41,18 +41,18 @@ TESTS = (
     "producers/gateway/test_jwt_keys.py",
     "serving/api/test_rows.py",
     "stream_apps/views/tables/test_deletions.py",
-    "transport/test_parse.py",
+    "base/transport/test_parse.py",
 )
 TESTS_OF_EXTRAS = (
-    "diagnostics/test_traces.py",
+    "base/diagnostics/test_traces.py",
     "producers/external/test_registered_formats.py",
     "producers/files/test_input_files.py",
-    "serving/output/test_plot_images.py",
+    "base/output/test_plot_images.py",
     "serving/sql/test_mysql_dialect.py",
     "serving/sql/test_stored_tables.py",
-    "storage/archive/test_iceberg_tables.py",
-    "storage/archive/test_profiles.py",
-    "storage/archive/test_storage.py::test_files_of_tables_are_written_once_listed_and_deleted[s3]",
+    "base/archive/test_iceberg_tables.py",
+    "base/archive/test_profiles.py",
+    "base/archive/test_storage.py::test_files_of_tables_are_written_once_listed_and_deleted[s3]",
 )
 
 IMPORT_ALL_MODULES = """

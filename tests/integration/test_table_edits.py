@@ -133,7 +133,7 @@ def test_edits_can_be_undone_and_overtaken_and_interrupted(cluster_settings, tmp
         assert not plan.has_losses
         editor.replace(check, "")
         editor.publish(t=[{"id": 1, "cents": -5}])
-        with pytest.raises(ChangeError, match="since the plan was made"):
+        with hold_command_lease(views.settings, "test"), pytest.raises(ChangeError, match="since the plan was made"):
             apply_plan(views.settings, catalog, plan)
 
         editor.replace("cents INT", f"cents INT{check}")
