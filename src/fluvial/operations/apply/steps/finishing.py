@@ -120,6 +120,12 @@ class RecordCompletion(Step[Run]):
 
     def run(self, run: Run) -> None:
         discard_optional_rows(run.settings, [view.name for view in self.rebuilt.views])
+        division = run.deployment.division
+        for step in self.rebuilt.tables if division.is_routed else ():
+            # A restore may have left fewer tasks. Whoever reads the lists of the others would count their rows twice.
+            open_checkpoints_for_writing(run.settings).drop_listed_table(
+                step.table.name, first_partition=division.tasks
+            )
         run.set_status(self.rebuilt.names, "done")
         run.record()
 
