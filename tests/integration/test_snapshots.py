@@ -237,7 +237,7 @@ def test_backup_in_s3_is_restored_onto_new_servers(views, tmp_path):
             early.run("init")
             early.run("sql", "INSERT INTO orders VALUES (-1, 'a', now(), 1)")
             early.run("run", "--until-caught-up")
-            restore(early, MANY_ORDERS + 1, "continue its state")
+            restore(early, MANY_ORDERS + 1, "move its rows to the tasks")
 
 
 @pytest.mark.trial
