@@ -154,6 +154,10 @@ def end_refill(session: Any, keyspace: str, view: str) -> None:
     """Record that the table of a view is complete again, also where sinks have noted its loss. Blocking."""
     if progress := read_sink_progress(session, keyspace, view):
         write_sink_progress(session, keyspace, view, dataclasses.replace(progress, written=None))
+    # The saved rows may be of an earlier generation than the written ones, as after a backup during an edit.
+    # Without a record that is as old, the next rebuild would take the keyspace for a new one.
+    if not has_sink_progress(session, keyspace, view, 0):
+        write_sink_progress(session, keyspace, view, SinkProgress(0, {}))
     _refill_note(view).clear(session, keyspace)
 
 
