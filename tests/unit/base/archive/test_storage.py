@@ -160,7 +160,7 @@ def test_second_archiver_stores_nothing_twice(place: str, gone: int) -> None:
 
 def killed(place: str, end: int, point: str) -> None:
     """Archive up to an offset in a process that dies at a failpoint."""
-    code = f"from unit.storage.archive.test_storage import add, begin; add(begin({place!r}), {end})"
+    code = f"from unit.base.archive.test_storage import add, begin; add(begin({place!r}), {end})"
     environment = os.environ | {failpoints.VARIABLE: f"{point}=kill", "PYTHONPATH": os.pathsep.join(sys.path)}
     code = f"import os; from fluvial.base.diagnostics import failpoints; failpoints.arm(os.environ); {code}"
     done = subprocess.run([sys.executable, "-c", code], env=environment, cwd=TESTS, capture_output=True)
