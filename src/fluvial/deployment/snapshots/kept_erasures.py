@@ -99,7 +99,7 @@ class KeptErasure:
 
 
 class ErasureChain:
-    """Those of some records that lead to an erasure number without a break.
+    """The records of erasures that lead to an erasure number without a break.
 
     Attributes:
         links: the oldest first.

@@ -255,10 +255,12 @@ class _EditComparison:
                 continue
             frozen_count += int(is_frozen.sum())
             if can_keep and is_frozen.any():
-                kept = edit.convert_values(cells.filter(is_frozen))
-                kept = kept.filter(~find_expired(edit.view.layout, kept, self._settings.clients.now_ms()))
-                comparison.add("after", kept)
-                kept_count += len(kept)
+                kept_rows = edit.convert_values(cells.filter(is_frozen))
+                kept_rows = kept_rows.filter(
+                    ~find_expired(edit.view.layout, kept_rows, self._settings.clients.now_ms())
+                )
+                comparison.add("after", kept_rows)
+                kept_count += len(kept_rows)
         if frozen is None:
             return None
         return FrozenRowCounts(frozen.column, iso_from_ms(frozen.before_ms), kept_count, frozen_count - kept_count)
