@@ -80,6 +80,7 @@ class Builder:
         variant: the one that it is planning, if any. ``is_varied`` says whether that has made a difference.
         on_expiry: the option of the view whose query it is planning.
         is_compacting: whether it is making the `compact` plan.
+        is_optimizing: whether it is making a plan of version 8.
         combined_totals: the early totals that an aggregate combines with others; see `own_counts`.
         event_times: the columns in which scans have the time of events, or that of the rows of a view.
         identities: for each scan of events, the columns that tell the events of a key apart.
@@ -96,6 +97,7 @@ class Builder:
         self.is_varied = False
         self.on_expiry: OnExpiry | None = None
         self.is_compacting = False
+        self.is_optimizing = False
         self.combined_totals: set[str] = set()
         self.event_times: set[str] = set()
         self.identities: list[set[str]] = []

@@ -196,6 +196,15 @@ class PlannedView:
             self, version=version, nodes=nodes, earlier_plans={**self.earlier_plans, self.version: self.nodes}
         )
 
+    def with_plans(self, version: int, nodes: tuple[Node, ...], compact_nodes: tuple[Node, ...]) -> "PlannedView":
+        """Return itself with the regular and the compact plan of a later version."""
+        former_compact_plan = {self.version: self.compact_nodes} if self.compact_nodes else {}
+        return replace(
+            self.with_plan(version, nodes),
+            compact_nodes=compact_nodes,
+            earlier_compact_plans={**self.earlier_compact_plans, **former_compact_plan},
+        )
+
     def with_division(self, division: Division) -> "PlannedView":
         """Return itself with the topics of a division. Its nodes and its digests stay."""
         if division == self.division:

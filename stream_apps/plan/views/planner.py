@@ -93,11 +93,7 @@ def plan_view(
     """
     builder = Builder()
     builder.on_expiry = view.on_expiry
-    readables = {
-        table.name.lower(): Readable(partial(_describe_table, table), partial(_read_table, builder, table))
-        for table in tables
-    }
-    planner = QueryPlanner(builder, readables)
+    planner = start_planner(builder, tables)
     scannable = [other for other in materialized if view.on_expiry != "keep" or not passes_on_single_events(other)]
     upstream = find_upstream(view.former, [other.former for other in earlier])
     if has_collation([parse_query(other.select) for other in upstream]):
@@ -140,6 +136,15 @@ def plan_view(
     return _add_compact_plan(planner, add_versions_5_and_6(newest, root, materialized))
 
 
+def start_planner(builder: Builder, tables: Sequence[SqlTable]) -> QueryPlanner:
+    """Return a planner that can read some tables."""
+    readables = {
+        table.name.lower(): Readable(partial(_describe_table, table), partial(_read_table, builder, table))
+        for table in tables
+    }
+    return QueryPlanner(builder, readables)
+
+
 def _add_compact_plan(planner: QueryPlanner, view: PlannedView) -> PlannedView:
     """Plan a view of version 6 again, and keep that plan too if it has other steps.
 
@@ -155,7 +160,7 @@ def _add_compact_plan(planner: QueryPlanner, view: PlannedView) -> PlannedView:
     builder.is_compacting = view.declared.on_expiry is None
     scanned = {node.view_name: node.view.compact for node in view.nodes if isinstance(node, ViewScan)}
     try:
-        replanned = _replan(planner, view, scanned)
+        replanned = replan_view(planner, view, scanned)
     except (NotDivisibleError, PlanTooLargeError):
         return view
     if replanned is None:
@@ -184,7 +189,7 @@ def _replan_with_scans(
     planner: QueryPlanner, view: PlannedView, scannable: Sequence[PlannedView]
 ) -> PlannedView | None:
     """Return a view with the nodes of version 4; None if its columns would have other types."""
-    if (corrected := _replan(planner, view, {})) is None:
+    if (corrected := replan_view(planner, view, {})) is None:
         return None
     return _plan_with_scans(planner, corrected, [other.in_version(4) for other in scannable if keeps_types(other)])
 
@@ -313,11 +318,11 @@ def _plan_with_scans(planner: QueryPlanner, view: PlannedView, materialized: Seq
     is_scanned = can_be_scanned if builder.variant == "scanning" else is_worth_scanning
     scanned = {other.name: other for other in materialized if is_scanned(other)}
     builder.is_varied |= not all(map(is_worth_scanning, scanned.values()))
-    scanning = _replan(planner, view, scanned) if scanned else None
+    scanning = replan_view(planner, view, scanned) if scanned else None
     return scanning if scanning and scanning.topics == view.topics else view
 
 
-def _replan(planner: QueryPlanner, view: PlannedView, scanned: Mapping[str, PlannedView]) -> PlannedView | None:
+def replan_view(planner: QueryPlanner, view: PlannedView, scanned: Mapping[str, PlannedView]) -> PlannedView | None:
     """Return a view with new nodes for the same outputs; None if these would have other types."""
     builder = planner.builder
     result = _divide(planner, view.declared, view.upstream, scanned)

@@ -10,6 +10,7 @@ released version never changes. All plans of a view have the same result topic a
 5. Does less work in a backlog, and orders integer keys.
 6. Stores fewer rows, and sorts backlogs. It has a second, `compact` plan for views that would need expired events.
 7. Publishes ids that follow from the unique key of a view. A view skips it unless it has one, or scans a view that has.
+8. Plans joins and subqueries anew, in `version_8`. A view skips it unless that changes its nodes or a scanned view.
 
 Versions 2 to 4 are deployed too: a rebuild chooses one if no newer plan can continue the view's frozen states.
 """
@@ -48,6 +49,11 @@ from fluvial.stream_apps.plan.views.rules.summaries import drop_stored_input, su
 from fluvial.stream_apps.plan.views.rules.unused_columns import prune_unused
 from fluvial.stream_apps.plan.views.rules.window_limits import filter_in_window, order_top_rows, put_off_merges
 from fluvial.stream_apps.plan.views.traversal import list_nodes, rewrite_nodes
+
+NEWEST_VERSION = 8
+Rule = Callable[[Builder, Node], Node]
+# Each is applied to all nodes in turn, after the rules of version 6.
+VERSION_8_RULES: tuple[Rule, ...] = ()
 
 
 def add_versions_5_and_6(view: PlannedView, newest_root: Node, upstream: Sequence[PlannedView]) -> PlannedView:
@@ -91,11 +97,7 @@ def add_version_7(view: PlannedView) -> PlannedView:
 
     def upgrade_view(former: PlannedView) -> PlannedView:
         if former not in upgraded:
-            newer = replace(
-                former.with_plan(7, upgrade_nodes(former.nodes)),
-                compact_nodes=upgrade_nodes(former.compact_nodes),
-                earlier_compact_plans={6: former.compact_nodes} if former.compact_nodes else {},
-            )
+            newer = former.with_plans(7, upgrade_nodes(former.nodes), upgrade_nodes(former.compact_nodes))
             has_id_key = any(part.id_key is not None for part in (*newer.parts, *newer.compact.parts))
             upgraded[former] = newer if has_id_key else former
         return upgraded[former]
@@ -103,11 +105,22 @@ def add_version_7(view: PlannedView) -> PlannedView:
     return upgrade_view(view)
 
 
+def finish_regular_plan(builder: Builder, view: PlannedView) -> tuple[Node, ...]:
+    """Apply the rules from version 5 on to a view that was planned again."""
+    return list_nodes(add_keys_to_ids(view, _apply_later_rules(builder, view.nodes[-1])))
+
+
 def finish_compact_plan(builder: Builder, view: PlannedView) -> tuple[Node, ...]:
-    """Apply the rules of versions 5 and 6 to a view whose nodes were planned with `Builder.is_compacting`."""
-    root = _apply(builder, view.nodes[-1], partial(_prepare_for_backlogs, 5))
-    root = _apply(builder, _plan_version_6(builder, root), partial(_prepare_for_backlogs, 6))
+    """Like `finish_regular_plan`, for the compact plan."""
+    root = _apply_later_rules(builder, view.nodes[-1])
     return list_nodes(add_keys_to_ids(view, rewrite_nodes(root, partial(store_scope, builder.types))))
+
+
+def _apply_later_rules(builder: Builder, root: Node) -> Node:
+    root = _plan_version_6(builder, _apply(builder, root, partial(_prepare_for_backlogs, 5)))
+    if builder.is_optimizing:
+        root = _apply(builder, root, *VERSION_8_RULES)
+    return _apply(builder, root, partial(_prepare_for_backlogs, 6))
 
 
 def _prepare_for_backlogs(version: int, builder: Builder, node: Node) -> Node:
@@ -157,7 +170,7 @@ def _plan_version_6(builder: Builder, root: Node) -> Node:
     return _apply(builder, root, bound_top, limit_filtered_ranks, limit_sorted_ranks, guard_expressions)
 
 
-def _apply(builder: Builder, root: Node, *rules: Callable[[Builder, Node], Node]) -> Node:
+def _apply(builder: Builder, root: Node, *rules: Rule) -> Node:
     for rule in rules:
         root = rewrite_nodes(root, partial(rule, builder))
     return root

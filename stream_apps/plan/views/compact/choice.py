@@ -21,6 +21,24 @@ def find_suitable_plan(view: PlannedView) -> PlannedView | None:
     return view if suits_retention(view.in_version(5)) else replace(view, oldest_version=view.version)
 
 
+def add_suitable_version(chosen: PlannedView, newest: PlannedView) -> PlannedView:
+    """Return the ``chosen`` plan of a view with its counterpart in version 8, unless that needs expired events.
+
+    ``newest`` has all plans of the view, whether they suit the retention or not.
+    """
+    if newest.version < 8:
+        return chosen
+    is_regular = chosen.in_version(6).nodes == newest.in_version(6).nodes
+    counterpart = newest if is_regular else newest.compact
+    if counterpart.digest == chosen.digest or not suits_retention(counterpart):
+        return chosen
+    compact_nodes = chosen.compact_nodes
+    if compact_nodes and suits_retention(newest.compact):
+        compact_nodes = newest.compact_nodes
+    chosen = replace(chosen, types=newest.types, labels=newest.labels, combined_totals=newest.combined_totals)
+    return chosen.with_plans(8, counterpart.nodes, compact_nodes)
+
+
 def suits_retention(view: PlannedView) -> bool:
     """Return whether no node of a plan needs expired events, also in the views that it scans."""
     return not any(map(find_need, view.parts))

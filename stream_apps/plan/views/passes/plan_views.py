@@ -14,6 +14,7 @@ from fluvial.errors import PipelineError
 from fluvial.stream_apps.declare.sql.definitions import OnExpiry, View
 from fluvial.stream_apps.declare.sql.renames import resolve_renames
 from fluvial.stream_apps.plan.drafts import GraphDraft
+from fluvial.stream_apps.plan.views.nodes import ViewScan
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError
 from fluvial.stream_apps.plan.views.planned import PlannedView, Variant
 
@@ -69,14 +70,15 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
     from fluvial.stream_apps.plan.views.reading_hints import describe_lost_order
     from fluvial.stream_apps.plan.views.rereads import describe_slow_steps
     from fluvial.stream_apps.plan.views.syntax import PlanTooLargeError
+    from fluvial.stream_apps.plan.views.version_8 import add_version_8
     from fluvial.stream_apps.plan.views.versions import add_version_7
 
     by_name = {view.name: view for view in views}
 
-    @cache
     def plan(name: str) -> PlannedView:
         return plan_with_option(name, by_name[name].on_expiry)
 
+    @cache
     def plan_with_option(name: str, on_expiry: OnExpiry | None) -> PlannedView:
         result_topic = graph.kafka.topic(f"fluvial.{name}")
         with refusing_oversized(by_name[name]):
@@ -84,6 +86,12 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
             materialized = [plan(other.name) for other in resolved.upstream if other.name in by_name]
             view = replace(resolved.view, on_expiry=on_expiry)
             return load_or_plan_view(view, resolved.tables, resolved.upstream, result_topic, materialized)
+
+    @cache
+    def upgrade(view: PlannedView) -> PlannedView:
+        """Return a view of version 6 with the later plans."""
+        scanned = {node.view_name: upgrade(node.view) for node in view.nodes if isinstance(node, ViewScan)}
+        return add_version_8(add_version_7(view), resolver.resolve(by_name[view.name]).tables, scanned)
 
     def list_readers(name: str) -> list[str]:
         readers = []
@@ -104,23 +112,32 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
         return plan(name)
 
     def plan_variants(name: str) -> list[PlannedView]:
-        plans = (plan_variant(name, variant) for variant in get_args(Variant))
-        former = [one for varied in plans if varied.variant for one in dict.fromkeys((varied, varied.compact))]
-        return list(dict.fromkeys([*map(add_version_7, former), *former]))
+        plans = [varied for variant in get_args(Variant) if (varied := plan_variant(name, variant)).variant]
+        newest = [one for varied in map(upgrade, plans) if varied.version >= 8 for one in (varied, varied.compact)]
+        former = [one for varied in plans for one in dict.fromkeys((varied, varied.compact))]
+        return list(dict.fromkeys([*newest, *map(add_version_7, former), *former]))
+
+    def choose_for_retention(view: PlannedView) -> PlannedView:
+        # These load Numba and Kafka's clients.
+        from fluvial.stream_apps.plan.views.compact.choice import add_suitable_version
+        from fluvial.stream_apps.plan.views.expiry.choices import choose_plan, describe_unused_option
+
+        chosen = choose_plan(view, partial(plan_with_option, view.name), partial(list_readers, view.name))
+        graph.add_notices([view.name], describe_unused_option(chosen))
+        newest = upgrade(plan_with_option(view.name, chosen.declared.on_expiry))
+        return add_suitable_version(add_version_7(chosen), newest)
 
     def add_view(view: View) -> None:
         planned = plan(view.name)
         resolve_renames(view.renames, [column.name for column in planned.columns])  # reports their mistakes
         if any(table.retention_ms for table in planned.tables.values()):
-            # This loads Numba and Kafka's clients.
-            from fluvial.stream_apps.plan.views.expiry.choices import choose_plan, describe_unused_option
-
-            planned = choose_plan(planned, partial(plan_with_option, view.name), partial(list_readers, view.name))
-            graph.add_notices([view.name], describe_unused_option(planned))
+            planned = choose_for_retention(planned)
+        else:
+            planned = upgrade(planned)
         for describe in (describe_slow_steps, describe_partition_risks, describe_lost_order, describe_unstored_order):
             graph.add_notices([view.name], (f"{view.location}: view {view.name} {risk}" for risk in describe(planned)))
         graph.views[view.name] = replace(
-            add_version_7(planned),
+            planned,
             event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},
             plan_variants=partial(plan_variants, view.name),
         )

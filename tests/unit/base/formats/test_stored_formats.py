@@ -44,7 +44,7 @@ from fluvial.stream_apps.checkpoints.format import Manifest, StoredArray, decode
 from fluvial.stream_apps.checkpoints.index import StoredRecord
 from fluvial.stream_apps.checkpoints.registration import require_same_storage
 from fluvial.stream_apps.checkpoints.table_lists import select_listed
-from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.versions import NEWEST_VERSION
 from fluvial.stream_apps.views.freshness.positions import decode_positions, decode_table_digest
 from fluvial.stream_apps.views.messages.bundles import route_bundles
 from fluvial.stream_apps.views.messages.shuffle import Sender, decode_message
@@ -202,10 +202,8 @@ def test_newer_client_buffer_is_refused(tmp_path):
 
 
 def test_page_has_the_newest_version_of_each_format():
-    sql = TABLE + "CREATE MATERIALIZED VIEW means AS SELECT city, avg(id) AS mean FROM orders GROUP BY city;"
-    [view] = Catalog([Declaration.from_sql(sql)]).views
     newest_versions = {name: stored_format.newest for name, stored_format in FORMATS.items()} | {
-        "view plan": view.version,
+        "view plan": NEWEST_VERSION,
         "copier position": positions.VERSION,
         "archive file": max(map(int, archive_reader.FORMATS.values())),
         "client buffer": outbox.VERSION,

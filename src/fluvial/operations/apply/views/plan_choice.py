@@ -39,8 +39,9 @@ def choose_plan(
 
     plans = [view, *filter(suits_retention, [choose_sharing_version(view, digests)])]
     plans += [plan for plan in view.variant_plans if suits_retention(plan) and (table is not None or plan.parts[:-1])]
-    if table is not None:
-        earlier = reversed(view.deployable_plans[:-1])
-        plans += [plan for plan in earlier if any(events.list_continued_nodes(plan) for events in expired)]
+    earlier = list(reversed(view.deployable_plans[:-1]))
+    if table is None:  # other views may have the frozen states of the version before
+        earlier = [view.in_version(7)] if view.version >= 8 else []
+    plans += [plan for plan in earlier if any(events.list_continued_nodes(plan) for events in expired)]
     # A variant does more work, so it must lose less than the compact plan too.
     return min(plans, key=lambda plan: (rank(plan), plan is not view and plan is not view.compact))

@@ -64,7 +64,9 @@ def test_views_equal_sql_over_all_events_and_keep_few_rows(names):
 
 def list_digests(catalog):
     return [
-        f"{view.name} {plan.digest}" for view in catalog.views for plan in dict.fromkeys((view.in_version(6), view))
+        f"{view.name} {plan.digest}"
+        for view in catalog.views
+        for plan in dict.fromkeys((view.in_version(6), view.in_version(7), view))
     ]
 
 
