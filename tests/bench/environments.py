@@ -1,4 +1,4 @@
-"""Virtual environments of the compared Python systems, whose dependencies conflict with fluvial's.
+"""Virtual environments of the compared Python systems and of tools, whose dependencies conflict with fluvial's.
 
 ``python tests/bench/environments.py`` creates all of them, for a benchmark without network.
 """
@@ -17,6 +17,8 @@ PACKAGES = {
     "pathway": ("pathway==0.33.0", "opentelemetry-sdk==1.38.0", "opentelemetry-exporter-otlp-proto-grpc==1.38.0"),
     "csp": ("csp==0.19.1",),
     "bytewax": ("bytewax[kafka]==0.21.1", "fastavro==1.14.0"),
+    # The generator of TPC-H's data, and a release of DuckDB that includes its queries.
+    "tpch": ("tpchgen-cli==4.0.0", "duckdb==1.1.3"),
 }
 
 

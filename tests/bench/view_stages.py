@@ -3,6 +3,7 @@
 import json
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
@@ -21,6 +22,7 @@ from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.stream_apps.views.storage.workspace import open_workspace
@@ -36,18 +38,14 @@ REFRESHES = 25
 THREADS = 2
 
 
-class Stages:
-    """One partition of a table and of its view's topic. ``cpu_seconds`` counts decoding, computing and encoding."""
+class ViewStages(ABC):
+    """One partition of each topic of some tables and views. ``cpu_seconds`` counts decoding, computing and encoding."""
 
-    def __init__(self, log: Log) -> None:
-        self.log = log
-        self.records = 0
+    def __init__(self, declarations: str) -> None:
         self.now_ms = ANY_TIME_MS
         self.cpu_seconds = 0.0
-        self.checksum = 0
-        catalog = Catalog([Declaration.from_sql(log.workload.declarations)])
-        self._deployment = Deployment(catalog)
-        self._topic = catalog.tables[log.workload.table].topic
+        self.catalog = Catalog([Declaration.from_sql(declarations)])
+        self._deployment = Deployment(self.catalog)
         self._partitions = dict.fromkeys(self._deployment.schemas, 1)
         self.stages = {
             topic: PartitionStage(
@@ -62,8 +60,8 @@ class Stages:
             for topic, plan in self._deployment.plans.items()
         }
 
-    def append(self, topic: str, rows: pa.Table) -> None:
-        """Process rows of any table, without a refresh."""
+    def append(self, topic: str, rows: pa.Table) -> int:
+        """Process rows of any table, without a refresh. Return the bytes of their record values."""
         encoded = encode_table_rows(rows, self._deployment.schemas[topic], self._deployment.ids[topic])
         offsets = self.stages[topic].next_offset + np.arange(len(rows))
         times = np.full(len(rows), self.now_ms)
@@ -71,12 +69,14 @@ class Stages:
         self._process(
             RecordColumns(topic, 0, offsets, times, encoded.keys, encoded.values, no_headers, int(offsets[-1]) + 1)
         )
+        return int(encoded.values.length.sum())
 
-    def send(self, count: int) -> None:
-        """Process the next records of the log, and refresh the view."""
-        for rows in self.log.read(self.records, self.records + count):
-            self.append(self._topic, rows)
-        self.records += count
+    @abstractmethod
+    def note_changes(self, view: PlannedView, changes: pa.Table) -> None:
+        """Take the signed rows that a view publishes."""
+
+    def end_epoch(self) -> None:
+        """Write marks until the views have published everything."""
         self._deliver(ExpiryPacer().list_marks(self.stages.values(), self._partitions, self.now_ms))
         is_dirty = True
         while is_dirty:
@@ -98,7 +98,7 @@ class Stages:
         parts = encode_output(output, stage.plan, self._deployment.writers, self._partitions)
         self.cpu_seconds += time.thread_time() - started
         for changes in output.changes:
-            self.checksum += sum_hashes(changes.rows, [column.name for column in changes.view.columns], SIGN)
+            self.note_changes(changes.view, changes.rows)
         self._deliver(parts)
 
     def _deliver(self, parts: Sequence[object]) -> None:
@@ -110,6 +110,27 @@ class Stages:
                     for offset, record in enumerate(part.records, first)
                 ]
                 self._process(columns_of(part.topic, 0, records, first + len(records)))
+
+
+class Stages(ViewStages):
+    """The stages of a workload's view, and a checksum of its rows."""
+
+    def __init__(self, log: Log) -> None:
+        super().__init__(log.workload.declarations)
+        self.log = log
+        self.records = 0
+        self.checksum = 0
+        self._topic = self.catalog.tables[log.workload.table].topic
+
+    def send(self, count: int) -> None:
+        """Process the next records of the log, and refresh the view."""
+        for rows in self.log.read(self.records, self.records + count):
+            self.append(self._topic, rows)
+        self.records += count
+        self.end_epoch()
+
+    def note_changes(self, view: PlannedView, changes: pa.Table) -> None:
+        self.checksum += sum_hashes(changes, [column.name for column in view.columns], SIGN)
 
 
 def measure_cost(name: str, history: int) -> Result:
