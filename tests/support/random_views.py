@@ -243,6 +243,95 @@ class IncrementalGrammar(Grammar):
         return f"SELECT {columns} FROM {sides} ON {self._pick('k = k2', 'n = n2', 'n = x2')} GROUP BY 1, 2"
 
 
+class CorrelatedGrammar(Grammar):
+    """Draws the subqueries that become joins, and some that nearly do."""
+
+    def draw_query(self, depth):
+        if depth <= 0:
+            return self._pick(*SOURCES)
+        productions = (
+            self._lateral,
+            self._lateral,
+            self._select_value,
+            self._compare,
+            self._find_latest,
+            self._recurse,
+        )
+        return self._pick(*productions)(depth - 1)
+
+    def _key(self):
+        return self._pick(
+            "b.k = a.k",
+            "a.k = b.k",
+            "a.n % 3 = b.n % 3",
+            "a.n = b.x",
+            "a.k IS NOT DISTINCT FROM b.k AND a.n % 2 = b.n % 2",
+        )
+
+    def _matches(self, source):
+        further = self._pick(self._condition("b."), self._condition("a."), "b.t > a.t", "b.t <= a.t", "b.n <> a.n")
+        return f"FROM {source} b WHERE {self._key()}{self._pick('', f' AND {further}')}"
+
+    def _first_rows(self):
+        return f"ORDER BY {self._pick(self._total_order(), 't DESC, k, n, x')} LIMIT"
+
+    def _lateral(self, depth):
+        left, right = self._inputs(depth)
+        matches = self._matches(right)
+        nearest = self._pick("b.t <= a.t ORDER BY t DESC", "a.t < b.t ORDER BY 1")
+        subquery = self._pick(
+            f"SELECT t, n, x {matches} {self._first_rows()} {self._pick(1, 1, 3, '1 OFFSET 1')}",
+            f"SELECT t, coalesce(n, a.n, 0) AS n, x - a.x AS x {matches} AND b.n % 4 = 1",
+            f"SELECT max(t) AS t, {self._aggregates()} {matches}",
+            f"SELECT {self._pick(*BUCKETS)} AS t, {self._aggregates()} {matches} GROUP BY {self._pick(1, 'ALL')} "
+            f"{self._pick('', 'HAVING count(*) > 1', 'HAVING max(b.n) > a.n')} {self._pick('', 'ORDER BY 2, 1 LIMIT 2')}",
+            f"SELECT t, 1::BIGINT AS n, a.x FROM {right} b WHERE {self._key()} AND {nearest} LIMIT 1",
+        )
+        on = self._pick("true", "true", "l.n > 1", "l.x < a.x", "l.x IS NULL")
+        where = self._pick("", "", f"WHERE {self._condition('a.')}", "WHERE l.n < 3")
+        return f"SELECT a.k, l.t, l.n, l.x FROM {left} a {self._pick('', 'LEFT')} JOIN LATERAL ({subquery}) l ON {on} {where}"
+
+    def _value(self, source):
+        matches = self._matches(source)
+        return self._pick(
+            f"(SELECT {self._aggregate(INTEGER_AGGREGATES)} {matches})",
+            f"(SELECT count(*) - coalesce(max(n), a.n) {matches})",
+            f"(SELECT sum(n * a.n) {matches})",
+            f"(SELECT {self._pick('n', 'coalesce(n, 0)')} {matches} {self._first_rows()} 1)",
+            f"(EXISTS ({matches}))::BIGINT",
+            "(SELECT amount::BIGINT FROM orders WHERE id = a.n)",
+        )
+
+    def _select_value(self, depth):
+        left, right = self._inputs(depth)
+        return f"SELECT k, t, {self._value(right)}::BIGINT AS n, x FROM {left} a"
+
+    def _compare(self, depth):
+        left, right = self._inputs(depth)
+        value = self._value(right)
+        condition = self._pick(
+            f"n = {value}", f"n > {value} / 2", f"{value} < 3", f"{value} IS NULL", f"n <= {value} OR x > 2"
+        )
+        return f"FROM {left} a WHERE {condition}"
+
+    def _find_latest(self, depth):
+        source = self._input(depth)
+        others = self._pick(source, source, source, self._input(0))
+        column = self._pick(*"ttnx")
+        is_later = f"a.k = b.k AND b.{column} {self._pick('>', '>', '<', '>=')} a.{column}"
+        return self._pick(
+            f"FROM {source} a WHERE NOT EXISTS (FROM {others} b WHERE {is_later}) AND {self._condition()}",
+            f"FROM {source} a {self._pick('ANTI', 'ANTI', 'SEMI')} JOIN {others} b ON {is_later}",
+            f"SELECT a.k, a.t, a.n, b.x FROM {source} a LEFT JOIN {others} b ON {is_later} WHERE b.k IS NULL",
+            f"FROM {source} a WHERE {column} = (SELECT max({column}) FROM {others} b WHERE a.k = b.k)",
+        )
+
+    def _recurse(self, depth):
+        step = "SELECT b.k, a.t, b.n, a.x FROM walk a JOIN edges b ON b.n = a.n + 1 AND a.k = b.k AND b.n < 4"
+        walk = f"FROM edges WHERE n = 1 UNION {self._pick('', 'ALL')} {step}"
+        return f"WITH RECURSIVE edges AS ({self.draw_query(depth)}), walk(k, t, n, x) AS ({walk}) FROM walk"
+
+
 class ClockGrammar(Grammar):
     """Rows of each input come and go every few seconds, so that a short run sees many of these changes."""
 

@@ -91,6 +91,12 @@ def digest_plan(parts: Sequence[object], column_types: Mapping[str, str]) -> str
     return add_suffix(digest, SUFFIX.findall(text))
 
 
+def digest_nodes(plan: Sequence[nodes.Node], column_types: Mapping[str, str]) -> str:
+    """Return a digest that is equal for plans which only differ in the names of their columns."""
+    edges = [[plan.index(source) for source in node.inputs] for node in plan]
+    return digest_plan([plan, edges], column_types)
+
+
 def as_stored(value: object) -> object:
     """Return a part of a plan as plain values."""
     if is_dataclass(value):

@@ -9,6 +9,7 @@ import duckdb
 
 from fluvial.stream_apps.plan.views.builder import Builder, columns_of
 from fluvial.stream_apps.plan.views.database import MACRO_PARAMETERS
+from fluvial.stream_apps.plan.views.decorrelation import Decorrelated
 from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.filters import plan_filter, split_condition
 from fluvial.stream_apps.plan.views.joins import plan_join, plan_lateral
@@ -16,6 +17,7 @@ from fluvial.stream_apps.plan.views.names import Field, Namespace, Relation, fin
 from fluvial.stream_apps.plan.views.nodes import Node
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.stream_apps.plan.views.row_by_row import as_single_row, describe_lateral, multiply_rows, plan_row_by_row
+from fluvial.stream_apps.plan.views.subquery_joins import join_subquery
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     arguments_of,
@@ -43,12 +45,14 @@ class Correlated:
         query: the subquery with resolved names, over ``__input1``.
         conditions: what such a row and the outer row must meet for it to be read.
         names: those of its columns; empty for an expression without an alias.
+        decorrelated: its rows for all outer rows, if a join can take its place.
     """
 
     node: Node
     query: Tree
     conditions: Sequence[Tree] = ()
     names: Sequence[str] = ()
+    decorrelated: Decorrelated | None = None
 
 
 class Subqueries(Protocol):
@@ -237,6 +241,9 @@ def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relat
         items = {column: f"items.{column}" for column in right.columns}
         if lateral is None:
             node = multiply_rows(left.node, source, items)
+        elif lateral.decorrelated:
+            conditions += take_conditions(builder, fields, where)
+            node = join_subquery(builder, left.node, lateral.decorrelated, right.columns, kind, conditions)
         else:
             node = plan_lateral(builder, (left.node, lateral.node), items, f"FROM {source}", lateral.conditions)
     else:

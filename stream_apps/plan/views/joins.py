@@ -66,7 +66,7 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
     left, right, conditions = _call_functions_of_keys(builder, left, right, conditions)
     # A `DeltaJoin` evaluates its condition again for a removal, which a function might answer differently.
     calling = list(filter(calls_function, conditions))
-    if kind == "INNER" and calling and any(_split_equality(builder, left, right, one) for one in conditions):
+    if kind == "INNER" and calling and any(split_equality(builder, left, right, one) for one in conditions):
         plain = [condition for condition in conditions if condition not in calling]
         return filter_here(builder, plan_join(builder, left, right, kind, plain), calling)
     sides = _gather_sides(builder, left, right, conditions)
@@ -129,7 +129,7 @@ def _call_functions_of_keys(
     """Return sides with columns for the equated values that call Python functions, and conditions that compare these."""
     compared = []
     for condition in conditions:
-        if calls_function(condition) and (pair := _split_equality(builder, left, right, condition)):
+        if calls_function(condition) and (pair := split_equality(builder, left, right, condition)):
             left, [left_column] = builder.compute(left, pair[:1])
             right, [right_column] = builder.compute(right, pair[1:])
             compared.append(condition | {"left": reference(left_column), "right": reference(right_column)})
@@ -182,7 +182,7 @@ def _gather_sides(builder: Builder, left: Node, right: Node, conditions: Sequenc
     pairs = []
     others = []
     for condition in conditions:
-        if pair := _split_equality(builder, left, right, condition):
+        if pair := split_equality(builder, left, right, condition):
             pairs.append(pair)
         else:
             others.append(condition)
@@ -198,7 +198,7 @@ def _gather_sides(builder: Builder, left: Node, right: Node, conditions: Sequenc
     return _Sides(nodes, (tuple(left_key), tuple(right_key)), others)
 
 
-def _split_equality(builder: Builder, left: Node, right: Node, condition: Tree) -> list[Tree] | None:
+def split_equality(builder: Builder, left: Node, right: Node, condition: Tree) -> list[Tree] | None:
     """Return the expressions of both sides that a condition equates, converted to one type."""
     if condition["type"] not in ("COMPARE_EQUAL", "COMPARE_NOT_DISTINCT_FROM"):
         return None

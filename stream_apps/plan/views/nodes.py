@@ -255,7 +255,9 @@ class Recompute(Node):
         accesses: one for each input.
         has_rows_without_input: whether it must be computed before any row has arrived, like ``SELECT count(*)``.
         event_times: the columns of its inputs by which it freezes the rows of expired events; see `expiry.event_times`.
+        identifying_columns: those whose values are part of the id of a row, like the columns of `IDENTITY`.
         fallback: why it runs a whole query, if it does.
+        has_single_row: whether that query never has several rows.
         grouping_sets: the columns of each, if it is an aggregate.
         merges_rarely: whether its stores put off large merges, because most reads end in the newest run.
         batches_backlogs: whether it puts off the work that the next records of a backlog would make it repeat.
@@ -277,7 +279,9 @@ class Recompute(Node):
     batches_backlogs: bool = False
     sorts_backlogs: bool = False
     event_times: tuple[str, ...] = ()
+    identifying_columns: tuple[str, ...] = ()
     fallback: Fallback | None = field(default=None, repr=False)
+    has_single_row: bool = field(default=False, repr=False)
     grouping_sets: Sequence[Sequence[str]] = field(default=(), repr=False)
     rank_limit: int = field(default=0, repr=False)
     reads_top_rows: bool = field(default=False, repr=False)

@@ -23,6 +23,7 @@ from fluvial.stream_apps.plan.views.expiry.kept_events import keep_events, passe
 from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.from_clause import tables_in
 from fluvial.stream_apps.plan.views.function_calls import parse_view
+from fluvial.stream_apps.plan.views.latest_rows import simplify_existence_test
 from fluvial.stream_apps.plan.views.lossy_types import inline_lossy_columns, is_lossy, loses_values
 from fluvial.stream_apps.plan.views.names import Field, Relation
 from fluvial.stream_apps.plan.views.nodes import ID, SHUFFLE, Scan, ViewScan, is_time
@@ -340,6 +341,9 @@ def replan_view(planner: QueryPlanner, view: PlannedView, scanned: Mapping[str, 
         last = drop_unused_items(last, set(sources.values()))
         last = rewrite_nodes(last, partial(limit_filtering_join, builder))
         last = rewrite_nodes(last, partial(keep_first_events, builder))
+    elif builder.is_optimizing:
+        last = drop_unused_items(last, set(sources.values()))
+        last = rewrite_nodes(last, partial(simplify_existence_test, builder))
     last = plan_version_3(plan_version_2(builder, as_tree(last), set(sources.values()), view.tables))
     if not scanned and SHUFFLE in view.topics and last.traits.place != SHUFFLE:
         last = exchange(last, (ID,))  # the newest plan decides whether the shuffle topic exists for the others

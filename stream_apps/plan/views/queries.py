@@ -17,6 +17,7 @@ from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SHUFFLE, A
 from fluvial.stream_apps.plan.views.obstacles import Fallback, NotDivisibleError, Obstacle
 from fluvial.stream_apps.plan.views.row_by_row import as_single_row, is_row_by_row, plan_row_by_row
 from fluvial.stream_apps.plan.views.selects import SelectPlanner
+from fluvial.stream_apps.plan.views.single_rows import returns_single_row
 from fluvial.stream_apps.plan.views.subqueries import SubqueryPlanner
 from fluvial.stream_apps.plan.views.syntax import (
     PlanTooLargeError,
@@ -187,6 +188,7 @@ class QueryPlanner:
         node = Recompute(
             kind="whole query" if fallback else "constant",
             fallback=fallback,
+            has_single_row=returns_single_row(query, set()),
             inputs=tuple(exchange(relation.node, ()) for relation in inputs.values()),
             columns=columns,
             traits=Traits(SHUFFLE, ()),

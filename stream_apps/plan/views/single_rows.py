@@ -24,7 +24,7 @@ def find_single_row_queries(root: Tree) -> Iterator[Tree]:
 
 def _add_common_table(single_tables: Set[str], entry: Tree) -> Set[str]:
     name = {entry["key"].lower()}
-    is_single = _returns_single_row(entry["value"]["query_node"], single_tables)
+    is_single = returns_single_row(entry["value"]["query_node"], single_tables)
     return single_tables | name if is_single else single_tables - name
 
 
@@ -33,7 +33,8 @@ def _has_limit(query: Tree, rows: int) -> bool:
     return any(integer_of(modifier["limit"]) == rows for modifier in limits)
 
 
-def _returns_single_row(query: Tree, single_tables: Set[str]) -> bool:
+def returns_single_row(query: Tree, single_tables: Set[str]) -> bool:
+    """Return whether a query has at most one row, if the ``single_tables`` have."""
     for entry in query["cte_map"]["map"]:
         single_tables = _add_common_table(single_tables, entry)
     return _has_limit(query, 1) or _selects_single_row(query, single_tables)
@@ -58,5 +59,5 @@ def _is_single_row(table: Tree, single_tables: Set[str]) -> bool:
     if table["type"] == "JOIN" and table["join_type"] not in ("FULL", "OUTER"):
         return all(_is_single_row(table[side], single_tables) for side in ("left", "right"))
     if table["type"] == "SUBQUERY":
-        return _returns_single_row(table["subquery"]["node"], single_tables)
+        return returns_single_row(table["subquery"]["node"], single_tables)
     return table["type"] == "EMPTY" or table.get("table_name", "").lower() in single_tables

@@ -4,8 +4,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from fluvial.stream_apps.plan.views.clock import reads_clock
 from fluvial.stream_apps.plan.views.clock_flags import plan_flags
 from fluvial.stream_apps.plan.views.compact.correlated import compact_correlated, compact_existence
+from fluvial.stream_apps.plan.views.decorrelation import Decorrelated, decorrelate
 from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.filters import filter_here, plan_filter, split_condition
 from fluvial.stream_apps.plan.views.from_clause import Correlated, Environment, plan_from, tables_in, take_conditions
@@ -14,6 +16,7 @@ from fluvial.stream_apps.plan.views.names import Namespace, Relation, find_shado
 from fluvial.stream_apps.plan.views.nodes import Node
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.stream_apps.plan.views.rules.unused_columns import can_fail
+from fluvial.stream_apps.plan.views.subquery_joins import is_null_without, join_subquery
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     arguments_of,
@@ -95,7 +98,13 @@ class SubqueryPlanner:
         resolved = rewrite(query | dict.fromkeys(clauses), namespace.resolve) | clauses
         rows, resolved = plan_flags(self._builder, inner.node, resolved, is_aggregate)
         plan = Correlated(rows, resolved, conditions, names)
-        return compact_correlated(self._builder, plan) if self._builder.is_compacting else plan
+        if self._builder.is_compacting:
+            return compact_correlated(self._builder, plan)
+        if not self._builder.is_optimizing:
+            return plan
+        if decorrelated := decorrelate(self._builder, rows, resolved, conditions):
+            return replace(plan, decorrelated=decorrelated)
+        return compact_correlated(self._builder, plan)
 
     def filter_early(self, relation: Relation, conditions: list[Tree]) -> Relation:
         """Apply the conditions that name only a relation's columns, and remove them from the list."""
@@ -112,9 +121,36 @@ class SubqueryPlanner:
         node = plan_filter(self._builder, node, plain)
         for condition in conditions:
             if condition not in plain:
-                node, columns = self.lift(node, condition)
-                node = filter_here(self._builder, node, [substitute(condition, columns)])
+                node = self._filter_by_join(node, condition) or self._filter_by_columns(node, condition)
         return node
+
+    def _filter_by_columns(self, node: Node, condition: Tree) -> Node:
+        node, columns = self.lift(node, condition)
+        return filter_here(self._builder, node, [substitute(condition, columns)])
+
+    def _filter_by_join(self, node: Node, condition: Tree) -> Node | None:
+        """Return an inner join for a condition that needs the value of one decorrelated subquery."""
+        expression, *others = find(condition, is_subquery)
+        if others or reads_clock(condition) or (subquery := self._find_single_value(expression)) is None:
+            return None
+        result = self._add_result(node, expression)
+        on = substitute(condition, {signature(expression): result})
+        if not is_null_without([result], on):
+            return None
+        return join_subquery(self._builder, node, subquery, [result], "INNER", [on])
+
+    def _find_single_value(self, expression: Tree) -> Decorrelated | None:
+        """Return the rows of a scalar subquery, if it is decorrelated and can never have several rows."""
+        if _PLAN not in expression or expression["subquery_type"] != "SCALAR":
+            return None
+        subquery = self._plans[expression[_PLAN]].decorrelated
+        return subquery if subquery and subquery.has_single_rows else None
+
+    def _add_result(self, node: Node, expression: Tree) -> str:
+        """Return a new column for the value of a subquery."""
+        inputs = [node, self._plans[expression[_PLAN]].node]
+        [result] = self._builder.new_columns(inputs, [print_expression(expression)], "FROM __input0")
+        return result
 
     def lift(self, node: Node, tree: object) -> tuple[Node, dict[str, str]]:
         """Return a node that has a column for each subquery in a tree, and these columns by `signature`."""
@@ -122,7 +158,13 @@ class SubqueryPlanner:
         for key, expression in {signature(part): part for part in find(tree, lambda part: _PLAN in part)}.items():
             if find(expression["child"], lambda part: is_subquery(part) or is_window(part)):
                 raise NotDivisibleError(Obstacle.OPERAND_OF_IN)
+            if subquery := self._find_single_value(expression):
+                columns[key] = self._add_result(node, expression)
+                node = join_subquery(self._builder, node, subquery, [columns[key]], "LEFT", [])
+                continue
             plan = self._plans[expression[_PLAN]]
+            if expression["subquery_type"] == "EXISTS" and plan.decorrelated and plan.decorrelated.conditions:
+                plan = compact_existence(self._builder, plan) if has_only_where(plan.query) else plan
             not_null = node.traits.not_null | plan.node.traits.not_null
             # In IN, unequal rows only decide between false and null, which is the same to a whole condition.
             pairs = [pair for pair in _pair_members(expression) if expression is tree or set(pair) <= not_null]

@@ -10,11 +10,13 @@ from functools import partial
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.declare.sql.plan_cache import load_or_compute
 from fluvial.stream_apps.plan.views.builder import Builder
-from fluvial.stream_apps.plan.views.digests import digest_plan
+from fluvial.stream_apps.plan.views.clock_checks import ClockError
+from fluvial.stream_apps.plan.views.digests import digest_nodes
 from fluvial.stream_apps.plan.views.nodes import Map, Node, Recompute, freezes_matches
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.planner import replan_view, start_planner
+from fluvial.stream_apps.plan.views.rules.stable_ids import list_identifying_columns
 from fluvial.stream_apps.plan.views.syntax import PlanTooLargeError
 from fluvial.stream_apps.plan.views.traversal import list_nodes
 from fluvial.stream_apps.plan.views.versions import NEWEST_VERSION, finish_compact_plan, finish_regular_plan
@@ -51,7 +53,8 @@ def _may_improve(view: PlannedView) -> bool:
     # The order of its joins decides which matches are frozen, and which columns are kept.
     if view.declared.on_expiry or any(map(freezes_matches, view.nodes)):
         return False
-    return any(isinstance(node, Recompute) and (len(node.inputs) > 1 or node.fallback) for node in view.nodes)
+    stateful = (node for node in view.nodes if isinstance(node, Recompute))
+    return any(len(node.inputs) > 1 or list_identifying_columns(node) for node in stateful)
 
 
 def _load_or_plan(view: PlannedView, tables: Sequence[SqlTable], scanned: Mapping[str, PlannedView]) -> _Plans:
@@ -92,17 +95,21 @@ def _plan_nodes(
     """Return new nodes for a view; none if they are like its present ones, or cannot replace these."""
     try:
         replanned = replan_view(start_planner(builder, tables), view, scanned)
-    except (NotDivisibleError, PlanTooLargeError):
+    except (ClockError, NotDivisibleError, PlanTooLargeError):
         return ()
-    if replanned is None:
+    if replanned is None or _count_fallbacks(replanned) > _count_fallbacks(view):
         return ()
     replanned = replace(replanned, nodes=finish_plan(builder, replanned))
-    if replanned.topics != view.topics or _digest_nodes(builder, replanned) == _digest_nodes(builder, view):
+    if replanned.topics != view.topics or _digest_steps(builder, replanned) == _digest_steps(builder, view):
         return ()
     return replanned.nodes
 
 
-def _digest_nodes(builder: Builder, view: PlannedView) -> str:
+def _count_fallbacks(view: PlannedView) -> int:
+    return sum(isinstance(node, Recompute) and node.fallback is not None for node in view.nodes)
+
+
+def _digest_steps(builder: Builder, view: PlannedView) -> str:
     """Return a digest that ignores the steps which give a further plan the outputs of the first one."""
     outputs = (*view.outputs, *view.alert_columns, *view.place_columns)
     sources = {f"output{number}": column for number, column in enumerate(outputs)}
@@ -110,6 +117,4 @@ def _digest_nodes(builder: Builder, view: PlannedView) -> str:
     while isinstance(last, Map) and not last.where and set(last.computed.values()) <= set(last.inputs[0].columns):
         sources = {output: last.computed.get(column, column) for output, column in sources.items()}
         last = last.inputs[0]
-    nodes = list_nodes(rename_outputs(last, sources))
-    edges = [[nodes.index(source) for source in node.inputs] for node in nodes]
-    return digest_plan([nodes, edges], builder.types)
+    return digest_nodes(list_nodes(rename_outputs(last, sources)), builder.types)

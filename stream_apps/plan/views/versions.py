@@ -45,6 +45,7 @@ from fluvial.stream_apps.plan.views.rules.partial_results import keep_partial_re
 from fluvial.stream_apps.plan.views.rules.rank_filters import limit_filtered_ranks, limit_sorted_ranks
 from fluvial.stream_apps.plan.views.rules.running_values import carry_running_values
 from fluvial.stream_apps.plan.views.rules.shared_subplans import share_subplans
+from fluvial.stream_apps.plan.views.rules.stable_ids import identify_by_values
 from fluvial.stream_apps.plan.views.rules.summaries import drop_stored_input, summarize
 from fluvial.stream_apps.plan.views.rules.unused_columns import prune_unused
 from fluvial.stream_apps.plan.views.rules.window_limits import filter_in_window, order_top_rows, put_off_merges
@@ -53,7 +54,7 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes, rewrite_nodes
 NEWEST_VERSION = 8
 Rule = Callable[[Builder, Node], Node]
 # Each is applied to all nodes in turn, after the rules of version 6.
-VERSION_8_RULES: tuple[Rule, ...] = ()
+VERSION_8_RULES: tuple[Rule, ...] = (identify_by_values,)
 
 
 def add_versions_5_and_6(view: PlannedView, newest_root: Node, upstream: Sequence[PlannedView]) -> PlannedView:

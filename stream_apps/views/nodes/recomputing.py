@@ -86,6 +86,7 @@ class RecomputeRunner(NodeRunner):
         # Whether its output can have many times the rows of its inputs.
         self._multiplies = isinstance(node, Join)
         self._identity = [column for column in node.select if column.startswith(IDENTITY)]
+        self._identity += node.identifying_columns
         self._values = [column for column in node.select if column in types and column not in KEY_COLUMNS]
         self._query = f"SELECT {select_list(node.select, types)} {node.clauses}"
         self._isolator = FailureIsolator(node, types, workspace)

@@ -32,12 +32,13 @@ def limit_filtering_join(builder: Builder, node: Node) -> Node:
     """Replace the events in a join of an unpruned plan, if the result only has rows with or rows without a match."""
     if isinstance(node, Join) and node.join_type in ("SEMI", "ANTI"):
         return _limit_second_input(builder, node)
-    if isinstance(node, Map) and isinstance(join := node.inputs[0], Join) and _drops_matches(node, join):
+    if isinstance(node, Map) and isinstance(join := node.inputs[0], Join) and drops_matches(node, join):
         return replace(node, inputs=(_limit_second_input(builder, join),))
     return node
 
 
-def _drops_matches(mapping: Map, join: Join) -> bool:
+def drops_matches(mapping: Map, join: Join) -> bool:
+    """Return whether a filter after a left join only passes the rows without a match."""
     if join.join_type != "LEFT" or not mapping.where:
         return False
     known_columns = {*join.inputs[1].traits.not_null, *(join.accesses[1].scope if join.has_strict_keys else ())}

@@ -14,6 +14,7 @@ from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by
 from support.view_runs import check_views, plan_catalog
 
 HOURS = "(SELECT meter, date_trunc('hour', t) AS h, count(*) AS c FROM readings GROUP BY ALL)"
+OF_ORDER = "FROM readings WHERE site = o.meter"
 QUESTIONS = {
     "arg_max": "SELECT meter, arg_max(power, t), count(*) FROM readings GROUP BY ALL",
     "arg_max of a view": f"SELECT meter, arg_max(c, h) FROM {HOURS} GROUP BY ALL",
@@ -27,6 +28,19 @@ QUESTIONS = {
     "not in events": "SELECT id FROM orders WHERE meter NOT IN (SELECT site FROM readings)",
     "events not in": "SELECT t FROM readings WHERE site NOT IN (SELECT site FROM readings WHERE n = 0)",
     "running total": "SELECT t, sum(power) OVER (PARTITION BY meter ORDER BY t) FROM readings",
+    "lateral limit": f"SELECT id, l.* FROM orders o, LATERAL (SELECT power {OF_ORDER} ORDER BY t DESC LIMIT 2) l",
+    "lateral rows": f"SELECT id, sum(l.n + id) FROM orders o, LATERAL (SELECT n {OF_ORDER}) l GROUP BY id",
+    "lateral groups": f"FROM orders o LEFT JOIN LATERAL (SELECT n, avg(power) {OF_ORDER} GROUP BY n) ON true",
+    "scalar limit": f"SELECT id, (SELECT power {OF_ORDER} ORDER BY t DESC LIMIT 1) FROM orders o",
+    "scalar total": f"SELECT id, (SELECT count(*) {OF_ORDER}) FROM orders o",
+    "scalar total of a product": f"SELECT id, (SELECT sum(n * id) {OF_ORDER}) FROM orders o",
+    "limit since a time": f"SELECT id, (SELECT power {OF_ORDER} AND t > placed ORDER BY t DESC LIMIT 1) FROM orders o",
+    "exists since a time": f"SELECT id, EXISTS ({OF_ORDER} AND t > placed) FROM orders o",
+    "join since a time": "FROM orders o ANTI JOIN readings r ON site = o.meter AND t > placed",
+    "time of the maximum": "FROM readings r WHERE t = (SELECT max(t) FROM readings WHERE meter = r.meter)",
+    "in maxima": "FROM readings WHERE (meter, t) IN (SELECT meter, max(t) FROM readings GROUP BY meter)",
+    "no later match": "SELECT a.* FROM readings a LEFT JOIN readings b ON a.meter = b.meter AND b.t > a.t WHERE b.t IS NULL",
+    "previous row": "SELECT (SELECT n FROM readings WHERE meter = r.meter AND t < r.t ORDER BY t DESC LIMIT 1) FROM readings r",
 }
 
 
@@ -39,7 +53,7 @@ def make_readings(powers, first=0):
 
 def count_rows_read_by_next_event(view, history, monkeypatch):
     partitions = Partitions(view)
-    partitions.send("orders", [{"id": 1, "version": 1, "meter": "north"}])
+    partitions.send("orders", [{"id": 1, "version": 1, "meter": "north", "placed": START}])
     partitions.send("readings", make_readings(range(history)))
     partitions.settle()
     counts = []
@@ -60,7 +74,7 @@ def count_rows_read_by_next_event(view, history, monkeypatch):
 @pytest.mark.extended
 @pytest.mark.parametrize("name", QUESTIONS)
 def test_new_event_reads_the_same_at_ten_times_the_history(name, monkeypatch):
-    view = plan(QUESTIONS[name])
+    [view] = plan_catalog({"v": QUESTIONS[name]}).views
     short, long = (count_rows_read_by_next_event(view, history, monkeypatch) for history in (39, 399))
     assert 0 < short == long
     assert list(describe_rereads(view)) == []

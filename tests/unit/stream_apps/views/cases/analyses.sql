@@ -3,7 +3,7 @@ SELECT meter, avg(best) OVER (PARTITION BY meter ORDER BY placed ROWS 3 PRECEDIN
 SELECT strftime(t, '%x') AS day, count(DISTINCT meter) FILTER (WHERE power < 1) AS low, count(*) AS c FROM readings GROUP BY strftime(t, '%x'); -- total total exchange merge
 SELECT site, sum(n * power) AS s FROM readings GROUP BY site HAVING sum(n * power) > (SELECT sum(n * power) * 0.1 FROM readings) ORDER BY s DESC; -- total exchange merge exchange total exchange merge subquery
 SELECT c, count(*) AS orders FROM (SELECT id, count(t) FROM orders LEFT OUTER JOIN readings ON id = n AND site NOT LIKE '%ou%' GROUP BY id) AS q (id, c) GROUP BY c; -- exchange total exchange join total total exchange merge
-SELECT a.meter, count(*) AS c FROM readings a, orders WHERE id = a.n AND EXISTS (SELECT * FROM readings b WHERE b.n = a.n AND b.meter <> a.meter) AND NOT EXISTS (SELECT * FROM readings c WHERE c.n = a.n AND c.power > a.power + 5) GROUP BY 1 ORDER BY c DESC, 1 FETCH FIRST 2 ROWS ONLY; -- exchange exchange join exchange exchange subquery exchange subquery total exchange merge top exchange top
+SELECT a.meter, count(*) AS c FROM readings a, orders WHERE id = a.n AND EXISTS (SELECT * FROM readings b WHERE b.n = a.n AND b.meter <> a.meter) AND NOT EXISTS (SELECT * FROM readings c WHERE c.n = a.n AND c.power > a.power + 5) GROUP BY 1 ORDER BY c DESC, 1 FETCH FIRST 2 ROWS ONLY; -- exchange exchange join exchange top exchange subquery top exchange subquery total exchange merge top exchange top
 SELECT meter, sum(sum(n)) OVER (ORDER BY meter) AS s, 100.0 * count(*) / sum(count(*)) OVER () AS share FROM readings GROUP BY meter; -- total exchange window window
 SELECT ALL - + COUNT ( * ) * - 7 + CAST ( NULL AS INTEGER ) col0, + SUM ( DISTINCT - 3 ) col1, MIN ( ALL - n ) col2 FROM readings AS cor0 CROSS JOIN orders cor1 WHERE NOT NULL IS NOT NULL; -- exchange exchange join aggregate
 SELECT DISTINCT - 4 AS a FROM readings, orders, orders b WHERE NOT ( NULL ) BETWEEN n AND b.id OR 1 IN ( n, b.id ); -- exchange exchange join exchange join total
@@ -13,8 +13,8 @@ SELECT id, t FROM orders FULL JOIN readings ON false; -- exchange exchange join
 SELECT id, c FROM orders LEFT JOIN (SELECT n, 1 AS c FROM readings) ON NULL OR n = id WHERE c IS NULL; -- exchange exchange join
 SELECT a.id, t FROM orders a LEFT JOIN (readings JOIN orders b ON n = b.id) ON a.meter = b.meter; -- exchange exchange exchange join exchange join
 SELECT id FROM orders o WHERE EXISTS (FROM readings r WHERE n = id AND EXISTS (FROM orders x WHERE x.meter = r.meter AND x.amount > o.amount)); -- exchange exchange whole
-SELECT id, (SELECT max(n) FROM readings WHERE meter = o.meter GROUP BY site ORDER BY count(*), site LIMIT 1) AS m FROM orders o; -- exchange exchange subquery
-SELECT sum((SELECT count(*) FROM readings WHERE n = id)) AS s FROM orders GROUP BY id IN (SELECT n FROM readings); -- exchange total exchange total subquery total subquery exchange exchange subquery total exchange merge
+SELECT id, (SELECT max(n) FROM readings WHERE meter = o.meter GROUP BY site ORDER BY count(*), site LIMIT 1) AS m FROM orders o; -- exchange total top exchange join
+SELECT sum((SELECT count(*) FROM readings WHERE n = id)) AS s FROM orders GROUP BY id IN (SELECT n FROM readings); -- exchange total exchange total subquery total subquery exchange total exchange merge join total exchange merge
 SELECT meter, (SELECT count(*) FROM orders WHERE id < max(n)) AS c FROM readings GROUP BY meter; -- exchange exchange whole
 SELECT t, nth_value(n, 2) OVER w AS a, percent_rank() OVER w AS b, sum(n) OVER (w ROWS n PRECEDING) AS c FROM readings WHERE n >= 0 WINDOW w AS (PARTITION BY tags ORDER BY t); -- exchange window
 SELECT id, g FROM orders, generate_series(1, id % 3) s(g) ORDER BY id, g LIMIT 0; -- top exchange top

@@ -8,7 +8,7 @@ SELECT t, id FROM orders o ASOF JOIN readings r ON r.meter = o.meter AND t >= pl
 SELECT t FROM readings ANTI JOIN orders ON n = id; -- exchange exchange join
 SELECT t FROM readings WHERE n IN (SELECT id FROM orders); -- exchange exchange subquery
 SELECT id FROM orders WHERE id NOT IN (SELECT n FROM readings WHERE n < 5); -- exchange total exchange total subquery total subquery
-SELECT t FROM readings r WHERE power > (SELECT avg(power) FROM readings WHERE meter = r.meter); -- subquery
+SELECT t FROM readings r WHERE power > (SELECT avg(power) FROM readings WHERE meter = r.meter); -- total join
 SELECT id, EXISTS (FROM readings WHERE n = id) AS e FROM orders; -- exchange total exchange subquery
 SELECT meter, count(*) / (SELECT count(*) FROM readings) AS share FROM readings GROUP BY meter; -- total exchange total exchange merge subquery
 SELECT i, count(id) AS c FROM range(4) r(i) LEFT JOIN orders ON id = i GROUP BY i; -- constant exchange exchange join total
