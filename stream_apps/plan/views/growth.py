@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from fluvial.stream_apps.plan.views.nodes import ClockFilter, Distinct, Node, Recompute, Scan, is_time
+from fluvial.stream_apps.plan.views.nodes import ClockFilter, Distinct, Join, Node, Recompute, Scan, is_time
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.syntax import Tree, column_of, is_aggregate, parse_query, walk
 
@@ -36,7 +36,7 @@ def estimate_growth(view: PlannedView) -> Growth:
     for part in view.parts:
         for node in part.nodes:
             has_events = isinstance(node, Scan) and not node.traits.is_changing
-            row_sources = node.sources[:1] if _is_bounded_subquery(node) else node.sources
+            row_sources = node.sources[:1] if _is_bounded_subquery(node) or _has_one_match(node) else node.sources
             has_growing_source = not growth.growing.isdisjoint(row_sources)
             has_recent_source = not growth.recent.isdisjoint(row_sources)
             if _drops_old_rows(node) or (has_recent_source and not has_growing_source):
@@ -46,6 +46,10 @@ def estimate_growth(view: PlannedView) -> Growth:
             if has_events or (not growth.busy.isdisjoint(node.sources) and not isinstance(node, Distinct)):
                 growth.busy.add(node)
     return growth
+
+
+def _has_one_match(node: Node) -> bool:
+    return isinstance(node, Join) and (node.is_filter or node.join_type in ("ASOF INNER", "ASOF LEFT"))
 
 
 def _has_timeless_groups(view: PlannedView, node: Node) -> bool:

@@ -1,10 +1,20 @@
-"""Finds the steps that read many rows for each change, so that a declaration can warn about them."""
+"""Finds the steps that read many rows for each change, or store many for each row, so that a declaration can warn about them."""
 
 from collections.abc import Iterator
 
 from fluvial.stream_apps.plan.views.costs import Cost, describe_node, estimate_costs
 from fluvial.stream_apps.plan.views.growth import estimate_growth
-from fluvial.stream_apps.plan.views.nodes import DeltaJoin, Join, Recompute, is_unique_in
+from fluvial.stream_apps.plan.views.nodes import (
+    DeltaJoin,
+    Exchange,
+    Join,
+    Map,
+    Node,
+    Recompute,
+    Scan,
+    is_time,
+    is_unique_in,
+)
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
@@ -20,15 +30,46 @@ def describe_slow_steps(view: PlannedView) -> Iterator[str]:
         yield f"keeps all rows of a step in one partition: {cause} {reference}"
     elif comparison := next(_describe_pairwise_steps(view), None):
         yield f"compares all pairs of rows again and again: {comparison} {reference}"
+    elif pairs := next(_describe_stored_pairs(view), None):
+        yield f"can store far more rows than its tables have: {pairs} {reference}"
 
 
 def _list_unlimited_costs(view: PlannedView) -> Iterator[tuple[Recompute, Cost]]:
-    """Yield the usual costs that their own step does not limit in time. Joins on equal keys read only their result."""
+    """Yield the usual costs that their own step does not limit in time."""
     for node in view.nodes:
-        if isinstance(node, Recompute) and type(node) is not DeltaJoin and not node.fallback:
-            yield from (
-                (node, cost) for cost in estimate_costs(view, node) if cost.grows_with_history and not cost.is_rare
-            )
+        if not isinstance(node, Recompute) or node.fallback or _matches_details(view, node):
+            continue
+        for cost in estimate_costs(view, node):
+            if cost.grows_with_history and not cost.is_rare and not _reads_only_new_matches(view, node, cost):
+                yield node, cost
+
+
+def _reads_only_new_matches(view: PlannedView, node: Recompute, cost: Cost) -> bool:
+    """Return whether a change in a join on equal keys meets other rows than the change before it.
+
+    The total of a key meets all rows of that key again. In a join on the key and its maximum, it meets those with the new value.
+    """
+    if not isinstance(node, DeltaJoin):
+        return False
+    [changed] = cost.changed_inputs
+    access = node.accesses[node.inputs.index(changed)]
+    if not is_unique_in(changed, access):
+        return type(node) is DeltaJoin
+    return any(view.types[column] != "BOOLEAN" for column in set(access.scope) - set(changed.traits.key))
+
+
+def _matches_details(view: PlannedView, node: Recompute) -> bool:
+    """Return whether a node only matches the parts of one whole, like the items of an order, which are few.
+
+    These share the first column of a primary key that has no time.
+    """
+    first_columns = set()
+    for scan in (one for one in view.nodes if isinstance(one, Scan)):
+        table = view.tables[scan.table]
+        has_time_in_key = any(is_time(column.type) for column in table.columns if column.name in table.primary_key)
+        if table.primary_key and not has_time_in_key:
+            first_columns |= {column for column, name in scan.fields.items() if name == table.primary_key[0]}
+    return len(node.accesses) == 2 and all(first_columns.intersection(access.scope) for access in node.accesses)
 
 
 def _describe_cost(view: PlannedView, node: Recompute, cost: Cost) -> str:
@@ -58,6 +99,31 @@ def _describe_pairwise_steps(view: PlannedView) -> Iterator[str]:
                 f"{_describe_cost(view, node, cost)}; unless these are few, add an equality to its condition, "
                 "or use a window function such as rank()"
             )
+
+
+def _describe_stored_pairs(view: PlannedView) -> Iterator[str]:
+    """Yield each join whose pairs are stored, if the keys of both sides say that a row can have many matches."""
+    for node in view.nodes:
+        if (
+            not isinstance(node, Join)
+            or node.is_filter
+            or node.join_type.startswith("ASOF")
+            or _matches_details(view, node)
+        ):
+            continue
+        has_known_keys = all(source.traits.is_unique for source in node.inputs)
+        is_many_to_many = has_known_keys and not any(map(is_unique_in, node.inputs, node.accesses))
+        is_unlimited = all(cost.grows_with_history for cost in estimate_costs(view, node))
+        if is_many_to_many and is_unlimited and (node.stores_output or _is_stored_later(view, node)):
+            yield (
+                f"in step {view.nodes.index(node) + 1} ({describe_node(view, node)}), the rows of both sides can have "
+                "many matches, and all these pairs are stored; unless they are few, filter or aggregate before the join"
+            )
+
+
+def _is_stored_later(view: PlannedView, rows: Node) -> bool:
+    readers = (node for node in view.nodes if rows in node.inputs)
+    return any(_is_stored_later(view, one) if isinstance(one, Map | Exchange) else one.stores_input for one in readers)
 
 
 def _describe_unkeyed_steps(view: PlannedView) -> Iterator[str]:

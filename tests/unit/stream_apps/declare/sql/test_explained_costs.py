@@ -8,7 +8,8 @@ from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.plan.graph import Catalog
 
 TABLES = """CREATE TABLE r (meter TEXT NOT NULL, t TIMESTAMPTZ NOT NULL, power DOUBLE) WITH (key = 'meter', time = 't');
-CREATE TABLE m (meter TEXT PRIMARY KEY, site TEXT, floor INT, area DOUBLE);"""
+CREATE TABLE m (meter TEXT PRIMARY KEY, site TEXT, floor INT, area DOUBLE);
+CREATE TABLE items (sale INT, line INT, product TEXT, PRIMARY KEY (sale, line));"""
 HISTORY = "the rows with the same meter, however old"
 REMOVALS = "the rows with the same site (after some removals), however old"
 
@@ -54,7 +55,7 @@ def test_growth(select, expected):
 def test_undivided_query_has_a_notice():
     catalog = plan("WITH RECURSIVE n(i) AS (SELECT floor FROM m UNION SELECT i // 2 FROM n) FROM n")
     [notice] = catalog.notices
-    assert notice.startswith("<sql>:3:31: view v recomputes a whole query, because of WITH RECURSIVE")
+    assert notice.startswith("<sql>:4:31: view v recomputes a whole query, because of WITH RECURSIVE")
     assert describe_view(catalog.views[0], WorkerSettings())["grows_with"] == ["step 3: all rows, however old"]
 
 
@@ -69,6 +70,11 @@ def test_undivided_query_has_a_notice():
         ("SELECT median(area) FROM m", False),
         ("SELECT median(peak) FROM (SELECT max(power) AS peak FROM r GROUP BY meter)", False),
         ("FROM r LEFT JOIN m USING (meter)", False),
+        ("SELECT power - mean FROM r JOIN (SELECT meter, avg(power) AS mean FROM r GROUP BY ALL) USING (meter)", True),
+        ("FROM r a WHERE power = (SELECT max(power) FROM r WHERE meter = a.meter)", False),
+        ("FROM r a ANTI JOIN r b ON a.meter = b.meter AND b.power > a.power", False),
+        ("FROM m, LATERAL (FROM r WHERE meter = m.meter ORDER BY t DESC LIMIT 1)", False),
+        ("FROM m, LATERAL (FROM r WHERE meter = m.meter ORDER BY abs(power - area) LIMIT 1)", True),
         ("FROM r a ASOF JOIN r b ON a.meter = b.meter AND a.t > b.t", False),
     ],
 )
@@ -115,12 +121,28 @@ def test_view_with_a_time_limit_is_not_told_to_add_one(condition, keeps_old_rows
         ("SELECT a.meter, count(*) FROM totals a JOIN totals b ON b.n >= a.n GROUP BY ALL", True),
         ("SELECT a.meter, count(*) FROM m a JOIN m b ON a.site = b.site AND b.area >= a.area GROUP BY ALL", False),
         ("SELECT meter, rank() OVER (ORDER BY n DESC) FROM totals", False),
+        ("FROM items a WHERE EXISTS (FROM items b WHERE b.sale = a.sale AND b.product <> a.product)", False),
+        ("FROM items a WHERE EXISTS (FROM items b WHERE b.product = a.product AND b.sale <> a.sale)", True),
         ("FROM totals WHERE n > (SELECT avg(n) FROM totals)", False),
     ],
 )
 def test_comparing_all_pairs_for_each_change_has_a_notice(select, is_warned):
     notices = plan(f"WITH totals AS (SELECT meter, count(*) AS n FROM r GROUP BY ALL) {select}").notices
     assert ["compares all pairs" in notice for notice in notices] == [True] * is_warned
+
+
+@pytest.mark.parametrize(
+    ("select", "is_warned"),
+    [
+        ("FROM m a JOIN m b USING (site) QUALIFY row_number() OVER (PARTITION BY a.meter ORDER BY b.area) <= 3", True),
+        ("SELECT a.meter, median(b.area) FROM m a JOIN m b USING (site) GROUP BY ALL", True),
+        ("SELECT a.meter, count(*) FROM m a JOIN m b USING (site) GROUP BY ALL", False),
+        ("SELECT site, median(line) FROM items JOIN m ON product = meter GROUP BY ALL", False),
+        ("SELECT a.product, median(b.line) FROM items a JOIN items b USING (sale) GROUP BY ALL", False),
+    ],
+)
+def test_storing_the_pairs_of_a_join_has_a_notice(select, is_warned):
+    assert ["far more rows than its tables" in notice for notice in plan(select).notices] == [True] * is_warned
 
 
 @pytest.mark.parametrize(("limit", "is_warned"), [("ORDER BY t DESC LIMIT 1", False), ("", True)])
