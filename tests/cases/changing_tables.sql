@@ -7,6 +7,8 @@ CREATE MATERIALIZED VIEW tag_mood AS
 SELECT tag, count(*) AS posts, avg(sentiment(body)) AS mood FROM posts, unnest(regexp_extract_all(body, '#\w+')) AS tags(tag) GROUP BY tag;
 CREATE MATERIALIZED VIEW most_liked WITH (order = 'likes DESC, post') AS
 SELECT post, count(*) AS likes FROM likes WHERE post IN (SELECT post FROM posts) GROUP BY post ORDER BY likes DESC, post LIMIT 2;
+CREATE MATERIALIZED VIEW long_posts AS
+SELECT post, length(body) AS letters FROM posts WHERE length(body) > (SELECT avg(length(body)) - 2.5 FROM posts);
 
 INSERT INTO posts VALUES
   ('p1', 1, false, 'love #tea'), ('p2', 2, false, 'bad #tea #rain'), ('p3', 1, false, NULL), ('p2', 1, false, 'outdated #never'),
@@ -18,3 +20,4 @@ INSERT INTO likes VALUES
 
 EXPECT tag_mood VALUES ('#rain', 2, -2.5), ('#sun', 2, 2.25), ('#tea', 1, 2.5);
 EXPECT most_liked VALUES ('p1', 2), ('p5', 2);
+EXPECT long_posts VALUES ('p1', 19), ('p6', 10);

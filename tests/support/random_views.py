@@ -183,6 +183,27 @@ class Grammar:
             f"LATERAL ({matches} ORDER BY {self._total_order()} LIMIT 2) l ON true",
         )
 
+    def _compare_globally(self, depth):
+        left, right = self._inputs(depth)
+        value, items = self._pick(
+            (self._pick("n", "x", "n + x"), ("avg(x)", "median(n)", "max(n) - 1", "count(*) % 5", "sum(x) / 9")),
+            ("t", ("max(t) - INTERVAL 45 MINUTE", "min(t) + INTERVAL 20 MINUTE", "max(t)::DATE")),
+        )
+        item = self._pick(*items)
+        # Each can be null, and some have no row.
+        rest = f"FROM {right} WHERE {self._condition()} {self._pick('', '', 'HAVING count(*) % 4 > 0')}"
+        first, second = f"(SELECT {item} {rest})", f"(SELECT {self._pick(*items)} FROM {left})"
+        operator = self._pick("<", "<=", ">", ">=", "=", "<>", "IS DISTINCT FROM")
+        having = f"HAVING max({value}) {operator} {first}"
+        return self._pick(
+            f"FROM {left} WHERE {value} {operator} {first}",
+            f"FROM {left} WHERE coalesce({first}, {second}) {operator} {value}",
+            f"FROM {left} WHERE {value} {self._pick('', 'NOT')} BETWEEN {first} AND {second}",
+            f"FROM {left} WHERE {value} {operator} {first} {self._pick('AND', 'OR')} {self._condition()}",
+            f"SELECT k, min(t) AS t, count(*) AS n, min(x) AS x FROM {left} GROUP BY k, n {having}",
+            f"SELECT a.* FROM {left} a, (SELECT {item} AS bound {rest}) WHERE {value} {operator} bound",
+        )
+
     def _combine(self, depth):
         columns = "k, date_trunc('day', t) AS t, n % 2 AS n, sign(x)::DOUBLE AS x"
         operator = f" {self._pick('UNION', 'EXCEPT', 'INTERSECT')} {self._pick('', 'ALL')} "
@@ -204,7 +225,7 @@ class IncrementalGrammar(Grammar):
         if depth <= 0:
             return self._pick(*SOURCES)
         productions = (self._group, self._group, self._slide, self._share, self._run, self._test, self._group_join)
-        return self._pick(*productions)(depth - 1)
+        return self._pick(*productions, self._compare_globally)(depth - 1)
 
     def _aggregates(self):
         integers = (
@@ -330,6 +351,13 @@ class CorrelatedGrammar(Grammar):
         step = "SELECT b.k, a.t, b.n, a.x FROM walk a JOIN edges b ON b.n = a.n + 1 AND a.k = b.k AND b.n < 4"
         walk = f"FROM edges WHERE n = 1 UNION {self._pick('', 'ALL')} {step}"
         return f"WITH RECURSIVE edges AS ({self.draw_query(depth)}), walk(k, t, n, x) AS ({walk}) FROM walk"
+
+
+class GlobalValueGrammar(Grammar):
+    """Alternates comparisons with a global value and ordinary productions."""
+
+    def draw_query(self, depth):
+        return self._compare_globally(depth - 1) if depth > 0 and depth % 2 else super().draw_query(depth)
 
 
 class ClockGrammar(Grammar):

@@ -17,6 +17,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     ClockFilter,
     DeltaJoin,
     Distinct,
+    DynamicFilter,
     Exchange,
     Fold,
     KeptEvents,
@@ -77,6 +78,8 @@ def describe_node(view: PlannedView, node: Node) -> str:
         return f"repartition by {_list_columns(view, node.key)}" if node.key else "repartition to one partition"
     if isinstance(node, ClockFilter):
         return f"compare {view.describe_column(node.accesses[0].position or '')} with the clock"
+    if isinstance(node, DynamicFilter):
+        return f"compare {view.describe_column(node.accesses[0].position or '')} with a global value"
     if isinstance(node, KeptEvents):
         return "keep the events beyond their retention"
     if isinstance(node, Distinct):
@@ -93,7 +96,7 @@ def name_strategy(node: Node) -> str:
     """Return how a node finds its changed rows."""
     if isinstance(node, Fold):
         return "compiled"
-    if isinstance(node, Total | Merge | Leaders | DeltaJoin | RunningWindow | ClockFilter | KeptEvents):
+    if isinstance(node, Total | Merge | Leaders | DeltaJoin | RunningWindow | ClockFilter | DynamicFilter | KeptEvents):
         return "incremental"
     return "recomputed" if isinstance(node, Recompute) else "per batch"
 
@@ -114,6 +117,8 @@ def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
         return list(_total_costs(view, node))
     if isinstance(node, ClockFilter):
         return [Cost("a change reads nothing, and an epoch reads the rows that are due")]
+    if isinstance(node, DynamicFilter):
+        return [Cost("a change reads nothing, and a new global value reads the rows between it and the old one")]
     if isinstance(node, KeptEvents):
         return [Cost("a change reads nothing")]
     if node.kind == "merge":

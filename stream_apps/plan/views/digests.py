@@ -23,6 +23,7 @@ STORED_CLASSES: Mapping[type, str] = {
     nodes.ClockFilter: "ClockFilter",
     nodes.DeltaJoin: "DeltaJoin",
     nodes.Distinct: "Distinct",
+    nodes.DynamicFilter: "DynamicFilter",
     nodes.Exchange: "Exchange",
     nodes.Fold: "Fold",
     nodes.Join: "Join",

@@ -464,6 +464,16 @@ class ClockFilter(Recompute):
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
+class DynamicFilter(Recompute):
+    """Passes on the rows of its first input that meet a condition, with their ids. Its position is the value that it compares.
+
+    ``clauses`` also reads the bounds, which are the only row of its second input. Without that row, it passes on nothing.
+    """
+
+    stores_output: ClassVar[bool] = False
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
 class KeptEvents(Recompute):
     """Stores the events of a `Scan` beyond their retention, and passes them on with their ids. It has no statement.
 

@@ -30,6 +30,7 @@ from fluvial.stream_apps.plan.views.rules.changing_tops import bound_top
 from fluvial.stream_apps.plan.views.rules.distinct_counts import split_distinct_counts
 from fluvial.stream_apps.plan.views.rules.distinct_sets import has_distinct_sets, split_distinct_sets
 from fluvial.stream_apps.plan.views.rules.distinct_totals import shorten_distinct_counts
+from fluvial.stream_apps.plan.views.rules.dynamic_filters import filter_dynamically
 from fluvial.stream_apps.plan.views.rules.eager_aggregation import aggregate_before_join
 from fluvial.stream_apps.plan.views.rules.folds import fold_totals
 from fluvial.stream_apps.plan.views.rules.guards import guard_expressions
@@ -54,7 +55,7 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes, rewrite_nodes
 NEWEST_VERSION = 8
 Rule = Callable[[Builder, Node], Node]
 # Each is applied to all nodes in turn, after the rules of version 6.
-VERSION_8_RULES: tuple[Rule, ...] = (identify_by_values,)
+VERSION_8_RULES: tuple[Rule, ...] = (filter_dynamically, identify_by_values)
 
 
 def add_versions_5_and_6(view: PlannedView, newest_root: Node, upstream: Sequence[PlannedView]) -> PlannedView:

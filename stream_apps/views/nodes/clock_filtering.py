@@ -1,7 +1,4 @@
-"""Runs a `ClockFilter`. When the clock advances, only the rows between the old and the new value of a bound can enter or leave.
-
-A *sweep* visits these rows, a portion at each refresh. Changes wait meanwhile, because their rows may lie on either side of it.
-"""
+"""Runs a `ClockFilter`: each advance of the clock starts a sweep."""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Self
@@ -9,26 +6,13 @@ from typing import NamedTuple, Self
 import numpy as np
 import pyarrow as pa
 
-from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
-from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, ClockFilter, columns_in
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN, ClockFilter
 from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerStatus
-from fluvial.stream_apps.views.storage.changes import (
-    ADDED,
-    REMOVED,
-    chain_changes,
-    consolidate,
-    drop_unchanged,
-    numbers_of,
-    take_rows,
-    with_columns,
-)
-from fluvial.stream_apps.views.storage.hashing import LAST, hash_contents, positions_of
-from fluvial.stream_apps.views.storage.portions import count_portion_rows
+from fluvial.stream_apps.views.nodes.sweeping import BoundValues, Sweeper, SweepProgress, find_crossed
+from fluvial.stream_apps.views.storage.changes import chain_changes, consolidate, drop_unchanged
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
-from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace, select_list
 from fluvial.stream_apps.worker.operators.protocol import Arrays
@@ -37,20 +21,14 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 LOOK_AHEAD_MS = (0, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)
 # Before the first epoch. No row passes, so a backlog does not pass on its history only to remove it again.
 _NO_TIME = 0
-# The outcome of a row: the value of its condition as a number, or that the row is not passed on.
-_TRUE = 1
-_NULL = 2
-_ABSENT = -1
-_ALL_ROWS = Regions.of_scopes(np.zeros(1, np.int64))
 
 
 class _Clock(NamedTuple):
-    """The start of the int64 array ``clock``. The key at which a sweep continues follows, if there is one."""
+    """The start of the int64 array ``clock``. The region and any key at which a sweep continues follow."""
 
     target_ms: int = _NO_TIME  # the time to which the node must advance
     time_ms: int = _NO_TIME  # a sweep leads from this time
-    sweep_ms: int = _NO_TIME  # to this one,
-    next_region: int = 0  # and continues in this one of its regions
+    sweep_ms: int = _NO_TIME  # to this one
 
 
 class ClockFilterRunner(NodeRunner):
@@ -67,7 +45,6 @@ class ClockFilterRunner(NodeRunner):
     ) -> None:
         super().__init__(node, types, workspace, logical_partitions)
         [source] = node.inputs
-        self._compared = [column for column in source.columns if column in columns_in(node.clauses)]
         schema = workspace.schema_of([*KEY_COLUMNS, *source.columns, *logical_partitions.columns], types)
         self._store = Store(workspace, schema, is_by_time=True)
         self._waiting = ChangeQueue(workspace, [ID, SIGN, *source.columns, *logical_partitions.columns])
@@ -76,7 +53,7 @@ class ClockFilterRunner(NodeRunner):
         # This only decides when barriers are written, and is in no checkpoint.
         self._due_ms = _NO_TIME
         self._clock = _Clock()
-        self._next_key: Key = ()
+        self._sweeper = Sweeper(node, types, workspace, self._store, self._output_columns)
         self._bounds: dict[int, pa.Table] = {}
 
     @property
@@ -98,11 +75,12 @@ class ClockFilterRunner(NodeRunner):
     def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
         del context  # its statements cannot fail, and no work is worth postponing
         self._waiting.append(inputs[0])
-        outputs = [self._compute_output(self._store.empty, _NO_TIME)]
+        outputs = [self._sweeper.no_changes]
         if self._clock.sweep_ms == self._clock.time_ms:
             self._clock = self._clock._replace(sweep_ms=self._clock.target_ms)
             if self._waiting:
-                outputs.append(self._apply(consolidate(self._waiting.take())))
+                changes = consolidate(self._waiting.take())
+                outputs.append(self._sweeper.apply(changes, self._find_bounds(self._clock.time_ms)))
         if self._clock.sweep_ms != self._clock.time_ms:
             outputs.append(self._sweep())
         self._waiting.spill()
@@ -112,64 +90,17 @@ class ClockFilterRunner(NodeRunner):
 
     def read_output(self, inputs: Sequence[Rows]) -> Rows:
         del inputs
-        for rows in self._store.scan():
-            yield self._compute_output(rows, self._clock.time_ms)
-
-    def _apply(self, changes: pa.Table) -> pa.Table:
-        keys = {SCOPE: np.zeros(len(changes), np.int64), POSITION: positions_of(changes, self._node.accesses[0])}
-        self._store.write(with_columns(changes, keys))
-        return self._compute_output(changes, self._clock.time_ms)
+        return self._sweeper.read_output(self._find_bounds(self._clock.time_ms))
 
     def _sweep(self) -> pa.Table:
-        regions = _ALL_ROWS
-        if self._clock.time_ms != _NO_TIME:
-            bounds = [self._compute_bounds(time_ms)[:1] for time_ms in (self._clock.time_ms, self._clock.sweep_ms)]
-            regions = _find_crossed(pa.concat_tables(bounds))[0].merged()
-        rows = self._store.empty
-        if len(regions):
-            region = regions[self._clock.next_region : self._clock.next_region + 1]
-            rows, self._next_key = self._store.read_page(
-                region, self._next_key, count_portion_rows(self._store.row_bytes)
-            )
-            if not self._next_key:
-                self._clock = self._clock._replace(next_region=self._clock.next_region + 1)
-        changes = self._find_changes(rows, self._clock.time_ms, self._clock.sweep_ms)
-        if self._clock.next_region == len(regions):
+        changes = self._sweeper.sweep(self._find_bounds(self._clock.time_ms), self._find_bounds(self._clock.sweep_ms))
+        if not self._sweeper.is_sweeping:
             self._bounds.pop(self._clock.time_ms, None)
-            self._clock = self._clock._replace(time_ms=self._clock.sweep_ms, next_region=0)
+            self._clock = self._clock._replace(time_ms=self._clock.sweep_ms)
         return changes
 
-    def _compute_output(self, rows: pa.Table, time_ms: int) -> pa.Table:
-        outcomes = self._evaluate(rows, time_ms)
-        return take_rows(self._add_flag(rows, outcomes), outcomes != _ABSENT)
-
-    def _find_changes(self, rows: pa.Table, old_ms: int, new_ms: int) -> pa.Table:
-        """Return how the output of some stored rows changes between two times. A row's removal precedes its addition."""
-        outcomes = np.column_stack([self._evaluate(rows, old_ms), self._evaluate(rows, new_ms)])
-        has_changed = outcomes[:, :1] != outcomes[:, 1:]
-        numbers, is_new = np.nonzero(has_changed & (outcomes != _ABSENT))
-        signs = np.where(is_new, ADDED, REMOVED).astype(np.int8)
-        changes = with_columns(take_rows(rows, np.ascontiguousarray(numbers)), {SIGN: signs})
-        return self._add_flag(changes, outcomes[numbers, is_new])
-
-    def _add_flag(self, rows: pa.Table, outcomes: I64) -> pa.Table:
-        if self._node.flag:
-            rows = with_columns(rows, {self._node.flag: pa.array(outcomes == _TRUE, mask=outcomes == _NULL)})
-        return rows.select(self._output_columns)
-
-    def _evaluate(self, rows: pa.Table, time_ms: int) -> I64:
-        """Return the outcome of each row at a time."""
-        node = self._node
-        outcomes = np.full(len(rows), _ABSENT, np.int64)
-        if len(rows) and time_ms != _NO_TIME:
-            bounds = self._compute_bounds(time_ms).take(np.zeros(len(rows), np.int64))
-            columns = {ID: np.arange(len(rows)), **{name: bounds[name] for name in node.bounds}}
-            numbered = with_columns(rows.select(self._compared), columns)
-            outcome = f"coalesce(try{node.condition}::BIGINT, {_NULL})" if node.flag else f"{_TRUE}::BIGINT"
-            clauses = "FROM __input0" if node.flag else node.clauses
-            present = self._workspace.run(f"SELECT {ID}, {outcome} AS outcome {clauses}", [numbered], self._types)
-            outcomes[numbers_of(present, ID)] = numbers_of(present, "outcome")
-        return outcomes
+    def _find_bounds(self, time_ms: int) -> BoundValues:
+        return None if time_ms == _NO_TIME else self._compute_bounds(time_ms)[:1]
 
     def _compute_bounds(self, time_ms: int) -> pa.Table:
         """Return the bounds at each time of `LOOK_AHEAD_MS` after one."""
@@ -182,28 +113,17 @@ class ClockFilterRunner(NodeRunner):
 
     def _find_due_time(self) -> int:
         """Return the last time ahead through which no row is due. So epochs come closer together as that time approaches."""
-        regions, steps = _find_crossed(self._compute_bounds(self._clock.time_ms))
+        regions, steps = find_crossed(self._compute_bounds(self._clock.time_ms))
         first_step = steps[self._store.count(regions) > 0].min(initial=len(LOOK_AHEAD_MS) - 1)
         return self._clock.time_ms + LOOK_AHEAD_MS[max(int(first_step), 1)]
 
     def state(self) -> State:
-        return super().state() | {"clock": np.array([*self._clock, *self._next_key], np.int64)}
+        region, key = self._sweeper.progress
+        return super().state() | {"clock": np.array([*self._clock, region, *key], np.int64)}
 
     def restore(self, arrays: Arrays) -> None:
         super().restore(arrays)
         numbers = arrays["clock"].tolist()
         self._clock = _Clock(*numbers[: len(_Clock._fields)])
-        self._next_key = tuple(numbers[len(_Clock._fields) :])
-
-
-def _find_crossed(bounds: pa.Table) -> tuple[Regions, I64]:
-    """Return the positions that a bound crosses from one row to the next, and the number of the earlier row for each region."""
-    crossed = []
-    for name in bounds.schema.names:
-        positions = positions_of(bounds, Access(position=name)).tolist()
-        for step in np.flatnonzero(np.diff(hash_contents(bounds, [name]))).tolist():
-            first, last = sorted(positions[step : step + 2])
-            has_null = last == LAST
-            crossed.append((0, -LAST if has_null else first, last, step))
-    scopes, firsts, lasts, steps = np.array(crossed, np.int64).reshape(-1, 4).T.copy()
-    return Regions(scopes, firsts, lasts), steps
+        region, *key = numbers[len(_Clock._fields) :]
+        self._sweeper.progress = SweepProgress(region, tuple(key))

@@ -7,6 +7,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.nodes.accumulating import AccumulateRunner
 from fluvial.stream_apps.views.nodes.backlog_sorting import BacklogSorter, FoldSorter, can_sort
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
+from fluvial.stream_apps.views.nodes.dynamic_filtering import DynamicFilterRunner
 from fluvial.stream_apps.views.nodes.folding import WindowAggregateRunner
 from fluvial.stream_apps.views.nodes.frozen_totals import FrozenTotalRunner
 from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner
@@ -32,6 +33,7 @@ _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
     nodes.ClockFilter: ClockFilterRunner,
     nodes.DeltaJoin: DeltaJoinRunner,
     nodes.Distinct: AccumulateRunner,
+    nodes.DynamicFilter: DynamicFilterRunner,
     nodes.Exchange: ExchangeRunner,
     nodes.Join: RecomputeRunner,
     nodes.KeptEvents: KeptEventsRunner,

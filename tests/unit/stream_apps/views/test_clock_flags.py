@@ -9,7 +9,7 @@ import pytest
 from fluvial import Declaration
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
+from fluvial.stream_apps.views.nodes.sweeping import Sweeper
 from support.dataflows import use_tiny_thresholds
 from support.moving import Resizable
 
@@ -132,13 +132,13 @@ def test_epoch_compares_only_the_totals_that_are_due(monkeypatch):
         cluster.check()
         return sum(compared)
 
-    def find_changes(runner, rows, *times):
+    def find_changes(sweeper, rows, *bounds):
         compared.append(len(rows))
-        return original(runner, rows, *times)
+        return original(sweeper, rows, *bounds)
 
     compared = []
-    original = ClockFilterRunner._find_changes
-    monkeypatch.setattr(ClockFilterRunner, "_find_changes", find_changes)
+    original = Sweeper._find_changes
+    monkeypatch.setattr(Sweeper, "_find_changes", find_changes)
     cluster = Resizable(plan_views({"v": SALES}), 1)
     set_time(cluster, START)
     times = [START + timedelta(hours=hours) for hours in range(-500, 1)]

@@ -31,7 +31,14 @@ UNION ALL SELECT site, stddev(total), arg_min(power, n) FROM running GROUP BY AL
 OUTER = """
 SELECT site, amount, sum(power / 3 + id) AS total FROM readings FULL JOIN orders ON n = id GROUP BY ALL ORDER BY site LIMIT 2
 """
-FIXED_VIEWS = {0: (UNDERDETERMINED, {}), 8: (INCREMENTAL, {}), 9: (MERGEABLE, {}), 10: (OUTER, {})}
+GLOBAL_VALUE = "SELECT meter, t FROM readings WHERE n > (SELECT avg(amount) * 3 FROM orders)"
+FIXED_VIEWS = {
+    0: (UNDERDETERMINED, {}),
+    8: (INCREMENTAL, {}),
+    9: (MERGEABLE, {}),
+    10: (OUTER, {}),
+    11: (GLOBAL_VALUE, {}),
+}
 
 
 def replay(worker, deployment, place, cuts):
@@ -52,7 +59,7 @@ def replay(worker, deployment, place, cuts):
     return published, stage.ledger()
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(11), default=1, unit=0, ci=4))
+@pytest.mark.parametrize("seed", split_seeds(range(12), default=1, unit=0, ci=4))
 def test_output_is_independent_of_batches_and_restores(seed, monkeypatch):
     use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)

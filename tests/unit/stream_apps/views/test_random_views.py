@@ -8,9 +8,17 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import DynamicFilter
 from fluvial.stream_apps.plan.views.obstacles import Obstacle
 from support.dataflows import TABLES, assert_same_rows, plan, random_records, rows_by_sql, use_tiny_thresholds
-from support.random_views import CorrelatedGrammar, Grammar, IncrementalGrammar, UnusualGrammar, draw_view
+from support.random_views import (
+    CorrelatedGrammar,
+    GlobalValueGrammar,
+    Grammar,
+    IncrementalGrammar,
+    UnusualGrammar,
+    draw_view,
+)
 from support.seeds import split_seeds
 from support.view_runs import check_views, plan_catalog, run_views, split_groups
 
@@ -64,6 +72,14 @@ def test_random_subqueries_equal_sql(seeds, monkeypatch):
     for view in check_seeds(seeds, CorrelatedGrammar, depths=(1, 1, 1, 1, 2)):
         fallbacks = [node.fallback.obstacle for node in view.nodes if getattr(node, "fallback", None)]
         assert set(fallbacks) <= {Obstacle.RECURSION}, view.name
+
+
+@pytest.mark.parametrize("seeds", split_by_parity(60, default=6))
+def test_random_comparisons_with_global_values_equal_sql(seeds, monkeypatch):
+    if seeds[0] % 2:
+        use_tiny_thresholds(monkeypatch)
+    views = check_seeds(seeds, GlobalValueGrammar, depths=(1, 1, 1, 1, 3))
+    assert any(isinstance(node, DynamicFilter) for view in views for node in view.nodes)
 
 
 # Seeds 31 and 67 draw productions that the first ones miss.

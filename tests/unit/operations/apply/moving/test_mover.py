@@ -28,7 +28,7 @@ from support.change_data import SOURCE, change_event
 from support.dataflows import ORDERS, READINGS, START, random_records, use_tiny_thresholds
 from support.expiring import MINUTE_MS, RETENTION_MS, START_MS
 from support.moving import Resizable
-from support.random_views import Grammar, IncrementalGrammar
+from support.random_views import GlobalValueGrammar, Grammar, IncrementalGrammar
 
 BENCH = Path(__file__).parents[4] / "bench"
 UP = (1, 4, 2, 3)
@@ -41,6 +41,7 @@ TOTALS = {
     "sites": "SELECT site, count(*) AS c, count(DISTINCT meter) AS m FROM readings GROUP BY site",
     "overall": "SELECT count(*) AS c, max(power) AS p FROM readings",
     "busiest": "SELECT max(c) AS c, sum(p) AS p FROM hours",
+    "above_mean": "SELECT meter, h FROM hours WHERE c > (SELECT avg(c) FROM hours)",
 }
 REMAINDERS = {
     "hours": HOURS,
@@ -55,6 +56,8 @@ REMAINDERS = {
     "active": "SELECT time_bucket(INTERVAL 15 MINUTE, t) AS q, count(DISTINCT meter) AS c FROM readings GROUP BY ALL",
     "joined": "SELECT amount, count(*) AS c FROM readings JOIN orders USING (meter) GROUP BY amount",
     "united": "SELECT meter, count(*) AS c FROM (SELECT meter FROM readings UNION ALL SELECT meter FROM orders) GROUP BY 1",
+    "last_hours": "SELECT meter, h, c FROM hours WHERE h >= (SELECT max(h) FROM hours) - INTERVAL 1 HOUR",
+    "peaks": "SELECT meter, h FROM hours WHERE c = (SELECT max(c) FROM hours)",
 }
 WITHOUT_KEYS = {
     "steps": f"SELECT t, lag(n) {BY_METER} AS a, lead(n) {BY_METER} AS b FROM readings",
@@ -134,7 +137,7 @@ def test_views_equal_sql_after_expiry(selects, counts, monkeypatch):
 
 
 @pytest.mark.trial
-@pytest.mark.parametrize(("grammar_class", "version"), [(Grammar, 1), (IncrementalGrammar, 6)])
+@pytest.mark.parametrize(("grammar_class", "version"), [(Grammar, 1), (IncrementalGrammar, 6), (GlobalValueGrammar, 8)])
 def test_random_views_equal_sql(grammar_class, version):
     selects = {}
     for seed in range(5):

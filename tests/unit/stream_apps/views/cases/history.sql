@@ -25,4 +25,4 @@ SELECT t, site, lag(site) OVER (PARTITION BY meter ORDER BY t) AS before FROM re
 SELECT amount, date_trunc('hour', t) AS h, count(*) AS c, avg(power) AS p, max(t) AS l FROM readings JOIN orders USING (meter) GROUP BY ALL; -- total exchange exchange join total exchange merge
 SELECT upper(o.meter) AS m, count(site) AS c, sum(n) FILTER (power > 0) AS s, bool_or(power > 9) AS b FROM orders o JOIN readings ON id = n GROUP BY ALL; -- exchange total exchange join total exchange merge
 WITH hours AS (SELECT meter, date_trunc('hour', t) AS h, sum(n) AS s, max(power) AS p FROM readings GROUP BY ALL) SELECT a.meter, a.h, a.s, b.p FROM hours a LEFT JOIN hours b ON a.meter = b.meter AND b.h = a.h + INTERVAL 1 HOUR; -- total join
-WITH sites AS (SELECT site, median(power) AS m FROM readings GROUP BY ALL) FROM sites WHERE m >= (SELECT avg(m) FROM sites) UNION ALL FROM sites; -- exchange aggregate exchange total exchange merge subquery
+WITH sites AS (SELECT site, median(power) AS m FROM readings GROUP BY ALL) FROM sites WHERE m >= (SELECT avg(m) FROM sites) UNION ALL FROM sites; -- exchange aggregate exchange constant total exchange merge subquery subquery

@@ -10,7 +10,7 @@ SELECT id FROM orders WHERE (meter, id) IN (SELECT meter, n FROM readings); -- e
 SELECT t, meter NOT IN (SELECT meter FROM readings WHERE power > 9) AS a, n IN (SELECT amount FROM orders) AS b FROM readings; -- total subquery exchange total exchange subquery total subquery
 SELECT id FROM orders o WHERE id > ALL (SELECT n FROM readings WHERE meter = o.meter AND n IN (SELECT id FROM orders)); -- exchange exchange exchange subquery exchange subquery
 SELECT id, t FROM orders o JOIN readings r ON o.meter = r.meter AND t = (SELECT max(t) FROM readings WHERE meter = o.meter); -- exchange exchange join exchange total exchange join
-SELECT id, t FROM orders o LEFT JOIN readings r ON n = id AND power > (SELECT avg(power) FROM readings); -- exchange exchange total exchange merge subquery exchange join
+SELECT id, t FROM orders o LEFT JOIN readings r ON n = id AND power > (SELECT avg(power) FROM readings); -- exchange exchange constant total exchange merge subquery subquery exchange join
 SELECT meter, (SELECT count(*) FROM orders WHERE meter = r.meter) AS c FROM readings r GROUP BY meter HAVING max(n) IN (SELECT id FROM orders); -- total exchange exchange subquery exchange total exchange merge join
 SELECT id, ARRAY(SELECT t FROM readings WHERE n = id ORDER BY t) AS times FROM orders; -- exchange exchange whole
 SELECT a.id, b.id AS other FROM orders a, orders b, readings r WHERE a.id = n AND b.meter = r.meter AND a.amount > 0; -- exchange exchange join exchange exchange join
@@ -22,3 +22,6 @@ WITH RECURSIVE s(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM s WHERE i < 4) SELE
 FROM (SELECT n * 2 AS m, row_number() OVER (PARTITION BY meter ORDER BY t DESC) AS r FROM readings) WHERE r <= 2; -- top
 FROM (SELECT t, n, power FROM readings) UNPIVOT (value FOR name IN (n, power)); --
 FROM readings PIVOT (sum(n) FOR site IN ('north', 'south') GROUP BY meter); -- exchange whole
+SELECT id FROM orders WHERE amount BETWEEN (SELECT min(n) FROM readings) AND 0.5 * (SELECT max(amount) FROM orders); -- exchange constant total exchange merge subquery total exchange merge subquery subquery
+SELECT t FROM readings WHERE site = (SELECT min(site) FROM readings WHERE n = 3); -- exchange constant total exchange merge subquery join
+SELECT id FROM orders, (SELECT max(t) AS newest FROM readings) WHERE placed < newest - INTERVAL 1 HOUR; -- exchange total exchange merge subquery
