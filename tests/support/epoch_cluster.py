@@ -18,11 +18,11 @@ BROKER_TIME_MS = 1_900_000_000_000
 class Cluster(MemoryWorker):
     """Each record has a later broker time. ``finished`` has the rows of view v at the end of each epoch, by partition."""
 
-    def __init__(self, declaration):
+    def __init__(self, declaration, partitions=PARTITIONS):
         self.deployment = Deployment(Catalog([declaration]))
-        super().__init__(self.deployment)
+        super().__init__(self.deployment, partitions=partitions)
         self.now_ms = BROKER_TIME_MS
-        self.pacer = EpochPacer(self.deployment.plans, dict.fromkeys(self.deployment.plans, PARTITIONS))
+        self.pacer = EpochPacer(self.deployment.plans, dict.fromkeys(self.deployment.plans, partitions))
         self.changed_views = set()
         self.finished = defaultdict(dict)
         self._rows = defaultdict(dict)
@@ -77,7 +77,7 @@ class Cluster(MemoryWorker):
         [view] = self.deployment.catalog.select_views(name)
         plans = [self.deployment.plans[topic] for topic in view.table_topics.values()]
         generations = {part.name: 0 for part in view.parts}
-        marks = ((plan, partition) for plan in plans for partition in range(PARTITIONS))
+        marks = ((plan, partition) for plan in plans for partition in range(self._partitions))
         return [
             EncodedRecords(plan.topic, [refresh_mark(plan, number, generations, self.now_ms)]) for plan, number in marks
         ]

@@ -51,8 +51,8 @@ class ViewRun(MemoryWorker):
     ``table_keys`` has the primary keys in the table of each view with an `id_key`.
     """
 
-    def __init__(self, catalog):
-        super().__init__(Deployment(catalog), partitions=PARTITIONS)
+    def __init__(self, catalog, partitions=PARTITIONS):
+        super().__init__(Deployment(catalog), partitions=partitions)
         self.now_ms = BROKER_TIME_MS
         self.rows = defaultdict(dict)
         self.failures = []
@@ -147,15 +147,15 @@ class ViewRun(MemoryWorker):
         self.publish(records, 67, None)
         self.read_once(tables)
         self._mark_views()
-        self.read_once([*tables[::PARTITIONS], *shuffles])
+        self.read_once([*tables[:: self._partitions], *shuffles])
         self.restart()
         self.catch_up()
 
 
-def run_views(catalog, records, views=None):
+def run_views(catalog, records, views=None, partitions=PARTITIONS):
     """Return the rows of some views of a catalog, by name. The views that they scan run too, and so are shared."""
     parts = {part.name for view in views or catalog.views for part in view.parts}
-    run = ViewRun(catalog._with_views(tuple(view for view in catalog.views if view.name in parts)))
+    run = ViewRun(catalog._with_views(tuple(view for view in catalog.views if view.name in parts)), partitions)
     with OutputReader().watch() as reader:
         run.feed(records)
     assert not run.failures, run.failures[0]
@@ -166,7 +166,10 @@ def run_views(catalog, records, views=None):
 
 
 def check_views(catalog, seed, views=None, originals=()):
-    """Compare some views, by default all, with SQL. Those among ``originals`` run with their first plans too."""
+    """Compare some views, by default all, with SQL.
+
+    Those among ``originals`` run with their first plans too, and those with local exchanges in a single task.
+    """
     records = random_records(random.Random(seed))
     views = views or catalog.views
     with open_reference(views, records) as reference:
@@ -174,8 +177,14 @@ def check_views(catalog, seed, views=None, originals=()):
         for view in views:
             with naming(view):
                 expected[view.name] = compute_rows(reference, view)
-    for plans, checked in ((catalog, views), (catalog.original, [view.original for view in originals])):
-        rows = run_views(plans, records, checked) if checked else {}
+    local_views = [view for view in views if any(exchange.can_be_local for exchange in view.exchanges.values())]
+    runs = [
+        (catalog, views, PARTITIONS),
+        (catalog.original, [view.original for view in originals], PARTITIONS),
+        (catalog, local_views, 1),
+    ]
+    for plans, checked, partitions in runs:
+        rows = run_views(plans, records, checked, partitions) if checked else {}
         for view in checked:
             with naming(view):
                 assert_same_rows(rows[view.name], expected[view.name])

@@ -225,10 +225,12 @@ class Exchange(Node):
 
     Attributes:
         adds_key_to_ids: whether a row gets another id for each value of its key.
+        can_be_local: whether a single task hands the rows to itself in memory. That changes the offsets of its output.
     """
 
     key: tuple[str, ...]
     adds_key_to_ids: bool = False
+    can_be_local: bool = False
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

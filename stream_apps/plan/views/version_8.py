@@ -16,6 +16,7 @@ from fluvial.stream_apps.plan.views.nodes import Map, Node, Recompute, freezes_m
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.planner import replan_view, start_planner
+from fluvial.stream_apps.plan.views.rules.local_exchanges import is_further_exchange
 from fluvial.stream_apps.plan.views.rules.stable_ids import list_identifying_columns
 from fluvial.stream_apps.plan.views.syntax import PlanTooLargeError
 from fluvial.stream_apps.plan.views.traversal import list_nodes
@@ -53,6 +54,8 @@ def _may_improve(view: PlannedView) -> bool:
     # The order of its joins decides which matches are frozen, and which columns are kept.
     if view.declared.on_expiry or any(map(freezes_matches, view.nodes)):
         return False
+    if any(map(is_further_exchange, view.nodes)):
+        return True
     stateful = (node for node in view.nodes if isinstance(node, Recompute))
     return any(len(node.inputs) > 1 or list_identifying_columns(node) for node in stateful)
 

@@ -38,6 +38,7 @@ from fluvial.stream_apps.plan.views.rules.join_conditions import move_conditions
 from fluvial.stream_apps.plan.views.rules.joined_totals import aggregate_before_joins
 from fluvial.stream_apps.plan.views.rules.key_joins import join_changes
 from fluvial.stream_apps.plan.views.rules.keyed_ids import add_keys_to_ids
+from fluvial.stream_apps.plan.views.rules.local_exchanges import allow_local_exchange
 from fluvial.stream_apps.plan.views.rules.membership import match_distinct_keys, split_nullable_in
 from fluvial.stream_apps.plan.views.rules.merges import accumulate_wide_sums, compile_merge
 from fluvial.stream_apps.plan.views.rules.ordered_scopes import order_scopes
@@ -122,6 +123,7 @@ def _apply_later_rules(builder: Builder, root: Node) -> Node:
     root = _plan_version_6(builder, _apply(builder, root, partial(_prepare_for_backlogs, 5)))
     if builder.is_optimizing:
         root = _apply(builder, root, *VERSION_8_RULES)
+        root = _apply(builder, root, allow_local_exchange)
     return _apply(builder, root, partial(_prepare_for_backlogs, 6))
 
 

@@ -552,11 +552,15 @@ def _can_add_passes(passes: list[Refreshed], count: int) -> bool:
 
 def _chain_passes(passes: list[Refreshed]) -> Refreshed:
     """Return the net effect of successive passes."""
-    refreshed = Refreshed(failures=[failure for one in passes for failure in one.failures])
+    failures = [failure for one in passes for failure in one.failures]
+    refreshed = Refreshed(failures=failures, last_changes=chain_results(passes))
     for number in sorted({number for one in passes for number in one.exchanged}):
         if len(changes := chain_changes([one.exchanged[number] for one in passes if number in one.exchanged])):
             refreshed.exchanged[number] = changes
-    results = [one.last_changes for one in passes if one.last_changes is not None]
-    if results and len(result := chain_changes(results)):
-        refreshed.last_changes = result
     return refreshed
+
+
+def chain_results(passes: Sequence[Refreshed]) -> pa.Table | None:
+    """Return the net changes of the last node in successive passes or refreshes, if it has any."""
+    results = [one.last_changes for one in passes if one.last_changes is not None]
+    return result if results and len(result := chain_changes(results)) else None

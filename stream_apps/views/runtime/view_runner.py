@@ -1,7 +1,7 @@
 """Runs the plan of one view in one partition, and refreshes it at offsets that the log decides.
 
     records ─► EpochInput ─► Dataflow ─┬─► Outbox ─► published rows, and the views that read it
-                                       └─► messages for the shuffle topic
+                                       └─► messages for the shuffle topic, or for its own input if it is the only task
 
 If a clock decided, a worker could publish a row that its successor never computes, and so never deletes. Instead, a worker with
 dirty rows writes a *mark* into its partition, and whoever reads that mark refreshes there. In a backlog, the size of the records
@@ -10,7 +10,7 @@ since the last refresh decides. So all workers publish the same changes with the
 
 import hashlib
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Self
 
@@ -27,7 +27,13 @@ from fluvial.stream_apps.plan.views.graph import Vertex
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE, SIGN
 from fluvial.stream_apps.plan.views.placement import explain_unsafe_ids
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, Refreshed, RefreshRequest, serialize_for_scan
+from fluvial.stream_apps.views.dataflow.dataflow import (
+    Dataflow,
+    Refreshed,
+    RefreshRequest,
+    chain_results,
+    serialize_for_scan,
+)
 from fluvial.stream_apps.views.dataflow.expiry import NodeExpiry, read_horizons
 from fluvial.stream_apps.views.epochs.alignment import read_finished_epoch
 from fluvial.stream_apps.views.epochs.input import EpochInput
@@ -122,6 +128,15 @@ class RunnerOutput:
     has_new_progress: bool = False
 
 
+class _Round(NamedTuple):
+    """One run of the nodes in a refresh. ``barriers`` has the epochs that end after its changes, by exchange."""
+
+    is_due: bool
+    open_channels: frozenset[int]
+    computed: Refreshed
+    barriers: Mapping[int, int]
+
+
 class StoredPosition(NamedTuple):
     """A runner's bytes since its last refresh and its lineage, stored as the array ``part``."""
 
@@ -180,6 +195,11 @@ class ViewRunner:
         self.scanned_names = {scan.view_name for scan in self.input.view_scans.values()}
         self._holds_output = view.has_transient_rows
         self._receiver = Receiver()
+        self._has_local_exchanges = (
+            place == SHUFFLE
+            and any(exchange.can_be_local for exchange in view.exchanges.values())
+            and context.partitions[view.shuffle_topic] == 1
+        )
         self._scan_cutoffs = ScanCutoffs()
         self._checksums = ShuffleChecksums(view) if view.stored_function_names and SHUFFLE in view.topics else None
         self.alerts = None
@@ -447,7 +467,7 @@ class ViewRunner:
         started = self._workspace.cpu_seconds
         # The rows with which a view continues on a new log have the version of offset 0. So its changes wait for another mark.
         if refresh.offset or not self.input.finished_epoch:
-            self._compute(refresh, table, is_backlog=cause is RefreshCause.BACKLOG)
+            self._compute(refresh, table, flow.report_progress, is_backlog=cause is RefreshCause.BACKLOG)
         self.statement_seconds = self._workspace.cpu_seconds - started
         if self.alerts is not None:
             outcome.alerts += self._update_alerts(self.alerts, refresh, alert_mark)
@@ -466,30 +486,27 @@ class ViewRunner:
             self.dataflow.set_memory(memory_mb)
         return AlertMark.read(flow.records, row, self.view.name, self._context.generation) if self.alerts else None
 
-    def _compute(self, refresh: Refresh, table: StoredTable | None, *, is_backlog: bool) -> None:
+    def _compute(
+        self, refresh: Refresh, table: StoredTable | None, report_progress: Callable[[], None], *, is_backlog: bool
+    ) -> None:
         """Run the nodes on a portion of the current epoch, and decide what may be published."""
-        is_due = self.input.admit_portion(is_backlog=is_backlog)
-        can_wait = is_backlog and not is_due
-        open_channels = self.input.list_open_channels()
-        computed = Refreshed()
-        if self.dataflow.is_dirty:
-            request = RefreshRequest(
-                can_wait, open_channels, table, self.input.is_table_ahead, find_frontiers=self._find_frontiers
-            )
-            computed = self.dataflow.refresh(request)
-            self.has_sorted |= self.dataflow.status.is_sorting
-        barriers = self.input.end_exchanges(open_channels) if is_due else {}
+        rounds = [self._run_round(table, is_backlog=is_backlog)]
+        while self._has_local_exchanges and self._receive_own_messages(rounds[-1], refresh.offset):
+            report_progress()
+            rounds.append(self._run_round(table, is_backlog=False))
+        is_due, open_channels, computed, barriers = rounds[-1]
+        last_changes = chain_results([one.computed for one in rounds])
 
         # Rows are consistent once the nodes have processed all input of the epoch. Transient rows must wait until then.
         is_aligned = is_due and not open_channels
         is_consistent = (is_aligned or self.input.is_local) and not self.dataflow.is_dirty
-        should_defer = can_wait and self._expects_replacement(computed.last_changes)
+        should_defer = is_backlog and not is_due and self._expects_replacement(last_changes)
         if is_consistent and not should_defer:
-            refresh.changes = self._outbox.release(computed.last_changes)
+            refresh.changes = self._outbox.release(last_changes)
         elif self._holds_output:
-            self._outbox.hold(computed.last_changes)
+            self._outbox.hold(last_changes)
         else:
-            refresh.changes = computed.last_changes
+            refresh.changes = last_changes
 
         if is_aligned and is_consistent and not self._outbox:
             refresh.ends_purge = self.input.has_purged
@@ -502,8 +519,32 @@ class ViewRunner:
             refresh.remaining_rows = self.dataflow.erasures.take_output()
             if refresh.finished_before is not None:
                 self.dataflow.erasures.end_epoch(time_of(self.input.finished_epoch))
-        refresh.failures = [_locate_failure(failure, table) for failure in computed.failures]
-        refresh.messages = self._list_messages(computed, barriers, refresh.horizons.get(self._place, 0))
+        refresh.failures = [_locate_failure(failure, table) for one in rounds for failure in one.computed.failures]
+        if not self._has_local_exchanges:
+            refresh.messages = self._list_messages(computed, barriers, refresh.horizons.get(self._place, 0))
+
+    def _run_round(self, table: StoredTable | None, *, is_backlog: bool) -> _Round:
+        is_due = self.input.admit_portion(is_backlog=is_backlog)
+        open_channels = self.input.list_open_channels()
+        computed = Refreshed()
+        if self.dataflow.is_dirty:
+            can_wait = is_backlog and not is_due
+            request = RefreshRequest(
+                can_wait, open_channels, table, self.input.is_table_ahead, find_frontiers=self._find_frontiers
+            )
+            computed = self.dataflow.refresh(request)
+            self.has_sorted |= self.dataflow.status.is_sorting
+        barriers = self.input.end_exchanges(open_channels) if is_due else {}
+        return _Round(is_due, open_channels, computed, barriers)
+
+    def _receive_own_messages(self, last_round: _Round, offset: int) -> bool:
+        """Take what a round sends, as if the record at an offset had it. Return whether that makes a further round due."""
+        is_triggered = False
+        for number, messages in self._list_messages(last_round.computed, last_round.barriers, 0).items():
+            for _, message in messages:
+                is_triggered |= self._receive_message(Sender(number), message, offset)
+        last_round.computed.exchanged.clear()  # free the memory early
+        return is_triggered
 
     def _find_frontiers(self) -> Frontiers:
         """Return the frontiers of the last finished epoch. If that was given up, the nodes may not have reached its time."""

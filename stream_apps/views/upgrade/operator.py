@@ -5,7 +5,7 @@ a shuffle topic for each view, and a copy of the table in each view. Version 2 d
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -77,9 +77,11 @@ class _Runner(ViewRunner):
     def _list_mark_generations(self) -> range:
         return range(self._context.generation, self._context.generation + 1)
 
-    def _compute(self, refresh: Refresh, table: StoredTable | None, *, is_backlog: bool) -> None:
+    def _compute(
+        self, refresh: Refresh, table: StoredTable | None, report_progress: Callable[[], None], *, is_backlog: bool
+    ) -> None:
         if self.input.has_epochs:
-            super()._compute(refresh, table, is_backlog=is_backlog)
+            super()._compute(refresh, table, report_progress, is_backlog=is_backlog)
             return
         self.input.admit_portion(is_backlog=is_backlog)
         request = RefreshRequest(is_backlog, table=table, halves_subqueries=True, find_frontiers=self._find_frontiers)

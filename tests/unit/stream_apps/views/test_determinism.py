@@ -49,7 +49,8 @@ def replay(worker, deployment, place, cuts):
     for begin, end in pairwise([0, *cuts, len(log)]):
         output = stage.process(columns_of(*place, log[begin:end], end))
         output.marks.clear()  # when a worker asks for a refresh is its own choice; the log decides where it happens
-        for part in encode_output(output, stage.plan, deployment.writers, dict.fromkeys(deployment.plans, PARTITIONS)):
+        partitions = dict.fromkeys(deployment.plans, worker._partitions)
+        for part in encode_output(output, stage.plan, deployment.writers, partitions):
             published.setdefault(part.topic, []).extend(
                 part.values.tolist() if isinstance(part, EncodedColumns) else part.records
             )
@@ -65,8 +66,8 @@ def test_output_is_independent_of_batches_and_restores(seed, monkeypatch):
     rng = random.Random(seed)
     select, earlier = FIXED_VIEWS.get(seed) or draw_view(100 + seed, depth=1)
     deployment = Deployment(Catalog([declare(select, **earlier)]))
-    worker = MemoryWorker(deployment)
-    events, _ = deployment.read_inputs(random_records(rng, 45))
+    worker = MemoryWorker(deployment, partitions=tasks)
+    events, _ = deployment.read_inputs(random_records(rng, 45), tasks)
     for part in (slice(45), slice(45, None)):
         for topic, some in events.items():
             worker.publish_records(topic, some[part])

@@ -61,15 +61,16 @@ def draw_view_with_barriers(seed):
     return next(one for one in views if (view := plan(one[0], **one[1])).has_barriers and view.has_transient_rows)
 
 
+@pytest.mark.parametrize("tasks", [1, PARTITIONS])
 @pytest.mark.parametrize("seed", split_seeds(range(9), default=2, unit=0, ci=4))
-def test_each_finished_epoch_equals_sql(seed, monkeypatch):
+def test_each_finished_epoch_equals_sql(seed, tasks, monkeypatch):
     """Barriers are late, lost and repeated, and overtake each other."""
     if seed % 3:
         use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)
     select, earlier = FIXED_VIEWS.get(seed) or draw_view_with_barriers(seed)
-    cluster = Cluster(declare(select, **earlier))
-    by_topic, _ = cluster.deployment.read_inputs(random_records(rng, 45))
+    cluster = Cluster(declare(select, **earlier), tasks)
+    by_topic, _ = cluster.deployment.read_inputs(random_records(rng, 45), tasks)
     events = [(topic, event) for topic, own in by_topic.items() for event in own]
     rng.shuffle(events)
     on_their_way = []
@@ -95,14 +96,35 @@ def test_each_finished_epoch_equals_sql(seed, monkeypatch):
     with closing(PrefixQuery(view, cluster._logs, cluster._new_stage)) as query:
         prefixes = query.list_epochs(0)
         for epoch, partitions in cluster.finished.items():
-            if SHUFFLE not in view.topics and len(partitions) < PARTITIONS:
+            if SHUFFLE not in view.topics and len(partitions) < tasks:
                 continue  # its barrier may be missing in the others
             rows = [row for own in partitions.values() for row in own]
             difference = compare_rows(query.compute(prefixes[epoch]), rows)
-            assert not (difference if len(partitions) == PARTITIONS else difference.unexpected), (select, epoch)
+            assert not (difference if len(partitions) == tasks else difference.unexpected), (select, epoch)
         assert query.compute(prefixes[max(cluster.finished)]) == query.compute(query.whole_logs)
-    assert len(cluster.finished[max(cluster.finished)]) == PARTITIONS
+    assert len(cluster.finished[max(cluster.finished)]) == tasks
     assert len(cluster.finished) > 1
+
+
+def test_single_task_passes_through_the_shuffle_topic_once():
+    cluster = Cluster(declare(SHARES), partitions=1)
+    [view] = cluster.deployment.catalog.views
+    for name, records in random_records(random.Random(0), 45).items():
+        if name in view.tables:
+            cluster.publish_events(name, records)
+    cluster.read_logs()
+    cluster._append_copies(cluster.prepare_barrier("v"))
+    for topic in view.table_topics.values():
+        cluster._process((topic, 0))
+    shuffled = cluster._logs[view.shuffle_topic, 0]
+    sent_by_tables = len(shuffled)
+
+    cluster.read_logs()
+
+    assert view.route.count(view.shuffle_topic) > 1
+    assert len(shuffled) == sent_by_tables
+    [rows_by_task] = cluster.finished.values()
+    assert rows_by_task[0]
 
 
 @pytest.fixture

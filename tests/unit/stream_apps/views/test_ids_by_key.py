@@ -108,7 +108,7 @@ def test_deployed_views_keep_their_ids():
 
     sites, reader = catalog.with_versions(digests).views
 
-    assert [view.version for view in catalog.views] == [7, 7]
+    assert [view.version for view in catalog.views] == [7, 8]
     assert sites.id_key is None
     assert reader.parts[0].digest == sites.digest != catalog.views[0].digest
 

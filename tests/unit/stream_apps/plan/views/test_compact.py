@@ -87,7 +87,7 @@ def test_retention_rebuilds_only_the_plans_that_do_not_suit_it():
     assert regular.as_deployed([compact.digest]).digest == compact.digest
 
 
-@pytest.mark.parametrize(("join", "continued_versions"), [("JOIN", [1, 2, 3, 5, 6, 7]), ("LEFT JOIN", [6, 7])])
+@pytest.mark.parametrize(("join", "continued_versions"), [("JOIN", [1, 2, 3, 5, 6, 7, 8]), ("LEFT JOIN", [6, 7, 8])])
 def test_view_keeps_its_regular_plan_if_that_suits_the_retention(join, continued_versions):
     select = f"SELECT town, count(*) AS c FROM sales {join} shops USING (shop) GROUP BY ALL"
     regular = plan(select, retention=None)
