@@ -2,11 +2,12 @@
 
 `AdminClient.list_offsets` takes the leaders from librdkafka's cache, which it does not refresh after a failure. A client that has
 outlived a leader would get errors until the entry expires. If that broker is down, it even gets `OFFSET_INVALID` without
-any error.
+any error. And a client that is still connecting may drop its request for the leaders, and only repeats it after three seconds.
 """
 
 import contextlib
 from collections.abc import Mapping
+from concurrent.futures import wait
 
 from confluent_kafka import OFFSET_INVALID, IsolationLevel, KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ListOffsetsResultInfo, OffsetSpec
@@ -16,6 +17,8 @@ from fluvial.settings import Clients
 PartitionId = tuple[str, int]
 
 RETRY_SECONDS = 0.2
+# An answer that takes longer may be waiting for the leaders.
+SLOW_ANSWER_SECONDS = 0.1
 # A request to a broker that is down waits for its whole time limit. The limit doubles with each attempt, for slow brokers.
 FIRST_ATTEMPT_SECONDS = 5.0
 LEAST_REQUEST_SECONDS = 1.0
@@ -77,6 +80,8 @@ def _ask_leaders(
         return {}
     requests = {TopicPartition(*place): spec for place, spec in specs.items()}
     futures = admin.list_offsets(requests, isolation_level=isolation, request_timeout=timeout_seconds)
+    if wait(futures.values(), SLOW_ANSWER_SECONDS).not_done:
+        _refresh_leaders(admin, {topic for topic, _ in specs}, LEAST_REQUEST_SECONDS)
     answers = {(tp.topic, tp.partition): future.result() for tp, future in futures.items()}
     for (topic, partition), answer in answers.items():
         if answer.offset == OFFSET_INVALID:

@@ -34,6 +34,25 @@ class StaleAdmin:
         return {}
 
 
+class ConnectingAdmin:
+    """Has dropped its request for the leaders, and answers once the topic is described."""
+
+    def __init__(self):
+        self.answer = Future()
+
+    def list_offsets(self, requests, **_):
+        return dict.fromkeys(requests, self.answer)
+
+    def describe_topics(self, topics, **_):
+        self.answer.set_result(SimpleNamespace(offset=42))
+        return {}
+
+
+@pytest.mark.timeout(30)
+def test_new_client_does_not_wait_for_its_next_request_for_leaders():
+    assert KafkaAdmin(ConnectingAdmin(), "broker", 30).end_offsets([PLACE]) == {PLACE: 42}
+
+
 @pytest.mark.parametrize("stale_answer", [OFFSET_INVALID, KafkaError(KafkaError.FENCED_LEADER_EPOCH)])
 def test_new_leader_is_asked(stale_answer):
     assert KafkaAdmin(StaleAdmin(stale_answer), "broker", 30).end_offsets([PLACE]) == {PLACE: 42}
