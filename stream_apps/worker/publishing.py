@@ -35,7 +35,9 @@ class Publishers:
         """Return the publisher of results."""
         if self._main is None:
             context = self._context
-            linger_ms = min(max(LINGER_MS, LINGER_MS_PER_PARTITION * max(context.partitions.values())), MAX_LINGER_MS)
+            # The checkpoint topic may have many partitions although there is only one task.
+            partitions = max((context.partitions[topic] for topic in context.factory.plans), default=1)
+            linger_ms = min(max(LINGER_MS, LINGER_MS_PER_PARTITION * partitions), MAX_LINGER_MS)
             limits = PublisherLimits(linger_ms, MAX_IN_FLIGHT_RECORDS)
             for extension in context.extensions:
                 limits = extension.adjust_publisher(limits)
@@ -65,7 +67,10 @@ class Publishers:
 
     async def publish_and_wait(self, output: Sequence[EncodedColumns | EncodedRecords]) -> None:
         """Publish results, and return when Kafka has acknowledged them."""
-        await wait_for_deliveries(await self.publish(output))
+        deliveries = await self.publish(output)
+        if deliveries:
+            (await self.ensure_main()).hurry()
+        await wait_for_deliveries(deliveries)
 
     async def end_revision(self, unused_topics: Set[str]) -> None:
         """Wait for the results of the former revision, and forget the topics that get no more."""

@@ -178,6 +178,9 @@ class SimulatedPublisher:
     async def __aexit__(self, *_: object) -> None:
         return None
 
+    def hurry(self) -> None:
+        """Do nothing, because no record waits for others."""
+
     async def flush_or_abandon(self, within_seconds: float) -> None:
         return None
 

@@ -166,6 +166,11 @@ class Publisher:
         """Let later records find their topics anew: librdkafka would refuse one that was deleted and created again."""
         self._producer.renew()
 
+    def hurry(self) -> None:
+        """Send what was published so far without waiting for further records."""
+        if self._pending:
+            self._producer.hurry()
+
     async def flush(self) -> None:
         """Wait until everything published so far is acknowledged.
 
