@@ -360,6 +360,83 @@ class GlobalValueGrammar(Grammar):
         return self._compare_globally(depth - 1) if depth > 0 and depth % 2 else super().draw_query(depth)
 
 
+class JoinGrammar(Grammar):
+    """Joins three to five inputs, most of which have a unique key. Each also has a decimal ``d`` and an integer ``r``."""
+
+    KEYED_SOURCES = (
+        "SELECT meter AS k, placed AS t, id AS n, amount::DOUBLE AS x, amount AS d, version % 20 AS r FROM orders",
+        "SELECT meter AS k, placed AS t, id AS n, amount::DOUBLE AS x, amount AS d, (version % 6)::INT AS r FROM orders",
+        "SELECT meter AS k, placed AS t, id AS n, amount::DOUBLE AS x, -amount AS d, nullif(id // 2, 3) AS r FROM orders",
+        "SELECT min(meter) AS k, max(placed) AS t, (id % 9)::INT AS n, max(amount)::DOUBLE AS x, sum(amount) AS d, "
+        "count(*) AS r FROM orders GROUP BY 3",
+    )
+    EVENT_SOURCE = "SELECT meter AS k, t, n, power AS x, power::DECIMAL(4, 2) AS d, minute(t) % 20 AS r FROM readings"
+
+    def draw_query(self, depth):
+        if depth <= 0:
+            return self._pick(*SOURCES)
+        return self._pick(self._join_many, self._join_many, self._join_many, self._rank_matches)(depth - 1)
+
+    def _source(self, depth):
+        if depth > 0 and self._rng.random() < 0.3:
+            return f"(SELECT *, x::DECIMAL(9, 2) AS d, n % 7 AS r FROM {self._input(depth)})"
+        return f"({self._pick(*self.KEYED_SOURCES, *self.KEYED_SOURCES, self.EVENT_SOURCE)})"
+
+    def _link(self, old, new):
+        lookups = (f"{old}.r = {new}.n", f"{new}.r = {old}.n", f"{old}.n = {new}.n")
+        others = (f"{old}.r = {new}.r", f"{old}.n = {new}.n + 1", f"{old}.k = {new}.k AND {old}.d = {new}.d")
+        return self._pick(*lookups, *lookups, *lookups, *others)
+
+    def _test_matches(self, table):
+        rows = f"FROM {self._source(0)} s WHERE {self._condition('s.')}"
+        further = self._pick("", "", f" AND s.k <> {table}.k", f" AND {self._condition(f'{table}.')}")
+        return self._pick("", "NOT ") + self._pick(
+            f"{table}.{self._pick(*'nr')} IN (SELECT {self._pick(*'nr')} {rows})",
+            f"({table}.n, {table}.k) IN (SELECT n, k {rows})",
+            f"EXISTS ({rows} AND {self._link(table, 's')}{further})",
+        )
+
+    def _restrict(self, tables):
+        a, b = self._rng.sample(tables, 2)
+        return self._pick(
+            self._condition(f"{a}."),
+            f"{a}.{self._pick(*'nr')} {self._pick('< 12', 'IN (0, 1, 2, 4, 5, 8)', 'BETWEEN 1 AND 15')}",
+            f"({a}.k = 'a' AND {b}.n > 2 OR {a}.k <> 'a' AND {self._condition(f'{b}.')} OR {self._pick(a, b)}.d > 1)",
+            f"({a}.k = 'a' AND {b}.d >= 0 OR {a}.d < 1 AND {b}.k <> 'e')",
+            self._pick(f"{a}.d <= {b}.d", self._link(a, b)),
+            self._test_matches(a),
+            self._test_matches(a),
+        )
+
+    def _join_many(self, depth):
+        tables = list("abcde"[: self._pick(3, 3, 4, 5)])
+        sources = [f"{self._source(depth)} {table}" for table in tables]
+        links = [self._link(self._pick(*tables[:number]), tables[number]) for number in range(1, len(tables))]
+        conditions = [self._restrict(tables) for _ in range(self._pick(1, 1, 2))]
+        if self._pick(True, False):
+            kinds = (self._pick(*["INNER"] * 6, "LEFT", "LEFT", "RIGHT", "FULL") for _ in links)
+            joined = " ".join([sources[0], *map("{} JOIN {} ON {}".format, kinds, sources[1:], links)])
+        else:
+            joined = ", ".join(self._rng.sample(sources, len(sources)))
+            conditions += links
+        k, t, n, d = (self._pick(*tables) for _ in range(4))
+        return f"SELECT {k}.k, {t}.t, {n}.n::BIGINT AS n, {d}.d::DOUBLE AS x FROM {joined} WHERE {' AND '.join(conditions)}"
+
+    def _rank_matches(self, depth):
+        """Return a top N over a join of many rows with many. Its order is total, or it keeps all ties."""
+        joined = f"{self._source(depth)} a JOIN ({self._pick(*self.KEYED_SOURCES[:3])}) b ON a.r = b.r"
+        joined += self._pick("", "", " JOIN orders c ON c.id = a.n", " AND a.n <> b.n")
+        select = f"SELECT {self._pick(*'abb')}.k, b.t, a.n::BIGINT AS n, b.x FROM {joined}"
+        partition = f"PARTITION BY {self._pick('a.n', 'a.k', 'a.n, b.x')}"
+        tied = f"b.{self._pick(*'tdn')}{self._direction()}"
+        return self._pick(
+            f"{select} QUALIFY rank() OVER ({partition} ORDER BY {tied}) <= {self._pick(1, 3)}",
+            f"SELECT b.k, b.t, a.n::BIGINT AS n, b.x FROM {joined} "
+            f"QUALIFY row_number() OVER (PARTITION BY a.n ORDER BY {tied}, b.n) {self._pick('= 1', '= 2', '<= 2')}",
+            f"SELECT b.k, b.t, b.n, b.x FROM {joined} ORDER BY {tied}, b.n LIMIT 4 OFFSET {self._pick(0, 1)}",
+        )
+
+
 class ClockGrammar(Grammar):
     """Rows of each input come and go every few seconds, so that a short run sees many of these changes."""
 

@@ -12,6 +12,7 @@ from fluvial.stream_apps.plan.views.database import MACRO_PARAMETERS
 from fluvial.stream_apps.plan.views.decorrelation import Decorrelated
 from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.filters import plan_filter, split_condition
+from fluvial.stream_apps.plan.views.join_order.greedy import order_joins
 from fluvial.stream_apps.plan.views.joins import plan_join, plan_lateral
 from fluvial.stream_apps.plan.views.names import Field, Namespace, Relation, find_fields, find_shadowed_tables
 from fluvial.stream_apps.plan.views.nodes import Node
@@ -222,6 +223,9 @@ def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relat
     with_subqueries = [condition for condition in on if find(condition, is_subquery)]
     on = [condition for condition in on if condition not in with_subqueries]
     right, row_source, lateral = _plan_right_side(environment, left, join["right"], kind)
+    if kind != "INNER" or row_source:  # inner joins are only ordered together, when no further one follows
+        left = order_joins(builder, left)
+        right = right if row_source else order_joins(builder, right)
     if kind in ("LEFT", "SEMI", "ANTI") and not row_source:
         ambiguous = _find_ambiguous(builder, with_subqueries, right, join["left"])
         if ambiguous and builder.corrects(PlanFault.TABLE_OR_COLUMN):

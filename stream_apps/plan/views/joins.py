@@ -66,7 +66,7 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
     left, right, conditions = _call_functions_of_keys(builder, left, right, conditions)
     # A `DeltaJoin` evaluates its condition again for a removal, which a function might answer differently.
     calling = list(filter(calls_function, conditions))
-    if kind == "INNER" and calling and any(split_equality(builder, left, right, one) for one in conditions):
+    if kind == "INNER" and calling and has_key(builder, left, right, conditions):
         plain = [condition for condition in conditions if condition not in calling]
         return filter_here(builder, plan_join(builder, left, right, kind, plain), calling)
     sides = _gather_sides(builder, left, right, conditions)
@@ -121,6 +121,11 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
         accesses=tuple(accesses),
     )
     return mark_join(builder, join)
+
+
+def has_key(builder: Builder, left: Node, right: Node, conditions: Sequence[Tree]) -> bool:
+    """Return whether one of the conditions of a join gives it a scope."""
+    return any(split_equality(builder, left, right, condition) for condition in conditions)
 
 
 def _call_functions_of_keys(

@@ -30,6 +30,8 @@ IS_STALE = "__is_stale"  # see `Total`
 SHUFFLE = ""
 # A distance beyond all positions.
 UNLIMITED = 1 << 62
+# Decimals of up to so many digits fit into 64 bits.
+MAX_NARROW_DIGITS = 18
 
 # By the type of a join: the inputs of which it matters whether they have any row with a key.
 OPTIONAL_SIDES = {"LEFT": (1,), "RIGHT": (0,), "FULL": (0, 1), "SEMI": (1,), "ANTI": (1,)}
@@ -489,7 +491,12 @@ class KeptEvents(Recompute):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class DeltaJoin(Join):
-    """A join on equal keys. It stores only its inputs, and joins the changes of each with the rows of the other."""
+    """A join on equal keys. It stores only its inputs, and joins the changes of each with the rows of the other.
+
+    With ``packs_rows``, its stores have a narrower schema than its inputs; see `views.nodes.packing`.
+    """
+
+    packs_rows: bool = False
 
     stores_output: ClassVar[bool] = False
 

@@ -31,6 +31,7 @@ from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError
 from fluvial.stream_apps.plan.views.planned import PlannedView, Variant
 from fluvial.stream_apps.plan.views.pruning import prune_columns
 from fluvial.stream_apps.plan.views.queries import QueryPlanner, Readable
+from fluvial.stream_apps.plan.views.rules.joined_tops import narrow_tops
 from fluvial.stream_apps.plan.views.syntax import (
     PlanTooLargeError,
     Tree,
@@ -344,6 +345,7 @@ def replan_view(planner: QueryPlanner, view: PlannedView, scanned: Mapping[str, 
     elif builder.is_optimizing:
         last = drop_unused_items(last, set(sources.values()))
         last = rewrite_nodes(last, partial(simplify_existence_test, builder))
+        last = narrow_tops(builder, last, set(sources.values()))
     last = plan_version_3(plan_version_2(builder, as_tree(last), set(sources.values()), view.tables))
     if not scanned and SHUFFLE in view.topics and last.traits.place != SHUFFLE:
         last = exchange(last, (ID,))  # the newest plan decides whether the shuffle topic exists for the others

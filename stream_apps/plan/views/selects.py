@@ -60,7 +60,7 @@ class SelectPlanner:
             raise NotDivisibleError(Obstacle.SEVERAL_COLUMNS)
         if is_deep(query | {"select_list": select}) and not is_deep(query):
             raise duckdb.SerializationException("its aliases are too deep to expand")  # as in the deployed plans
-        node = self._subqueries.filter(source.node, [namespace.resolve(part) for part in where])
+        node = self._subqueries.filter_source(source, [namespace.resolve(part) for part in where])
         groups = self._resolve_groups(select, namespace)
         if len(query["group_sets"]) > 1 and not all(map(columns_of, groups)):
             raise NotDivisibleError(Obstacle.GROUPING_CONSTANT)

@@ -11,6 +11,8 @@ from fluvial.stream_apps.plan.views.decorrelation import Decorrelated, decorrela
 from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.filters import filter_here, plan_filter, split_condition
 from fluvial.stream_apps.plan.views.from_clause import Correlated, Environment, plan_from, tables_in, take_conditions
+from fluvial.stream_apps.plan.views.join_order.greedy import order_joins
+from fluvial.stream_apps.plan.views.join_order.semi_joins import SemiJoin
 from fluvial.stream_apps.plan.views.joins import plan_subquery
 from fluvial.stream_apps.plan.views.names import Namespace, Relation, find_shadowed_tables
 from fluvial.stream_apps.plan.views.nodes import Node
@@ -72,7 +74,8 @@ class SubqueryPlanner:
         if query["type"] != "SELECT_NODE" or query["cte_map"]["map"]:
             raise NotDivisibleError(Obstacle.COMPOUND_SUBQUERY)
         where = split_condition(query["where_clause"])
-        inner = self.filter_early(plan_from(self._environment, query["from_table"], where), where)
+        joined = order_joins(self._builder, plan_from(self._environment, query["from_table"], where))
+        inner = self.filter_early(joined, where)
         # The members of an inner column hide an outer table of its name.
         hidden = find_shadowed_tables(query, inner.fields, self._builder.types) & {one.table for one in outer.fields}
         if hidden and self._builder.corrects(PlanFault.TABLE_OR_COLUMN):
@@ -151,6 +154,42 @@ class SubqueryPlanner:
         inputs = [node, self._plans[expression[_PLAN]].node]
         [result] = self._builder.new_columns(inputs, [print_expression(expression)], "FROM __input0")
         return result
+
+    def filter_source(self, source: Relation, conditions: Sequence[Tree]) -> Node:
+        """Like `filter`, for the ``FROM`` of a query. Its joins may change their order, and follow ``IN`` and ``EXISTS``."""
+        if not self._builder.is_optimizing or self._builder.is_compacting:
+            return self.filter(source.node, conditions)
+        plain = [condition for condition in conditions if not find(condition, is_subquery)]
+        semi_joins = []
+        others = []
+        for condition in (condition for condition in conditions if condition not in plain):
+            if semi_join := self._find_semi_join(source.node, condition):
+                semi_joins.append(semi_join)
+            else:
+                others.append(condition)
+        filtered = replace(source, node=plan_filter(self._builder, source.node, plain))
+        return self.filter(order_joins(self._builder, filtered, semi_joins).node, others)
+
+    def _find_semi_join(self, outer: Node, condition: Tree) -> SemiJoin | None:
+        """Return the join that stands for ``[NOT] IN`` or ``[NOT] EXISTS``, if it has a key and cannot fail."""
+        is_negated = condition["type"] == "OPERATOR_NOT"
+        test = condition["children"][0] if is_negated else condition
+        if _PLAN not in test or test["subquery_type"] not in ("ANY", "EXISTS"):
+            return None
+        plan = self._plans[test[_PLAN]]
+        is_plain = all(column_of(item) or item["class"] == "CONSTANT" for item in plan.query["select_list"])
+        if not has_only_where(plan.query) or not is_plain or find(test["child"], is_subquery):
+            return None
+        pairs = _pair_members(test)
+        if test["subquery_type"] == "ANY" and not pairs:
+            return None
+        # With a null, NOT IN also depends on the rows that do not match.
+        not_null = outer.traits.not_null | plan.node.traits.not_null
+        if is_negated and not all(set(pair) <= not_null for pair in pairs):
+            return None
+        conditions = [*plan.conditions, *(parse_expression(" = ".join(pair)) for pair in pairs)]
+        semi_join = SemiJoin("ANTI" if is_negated else "SEMI", plan.node, conditions)
+        return semi_join if semi_join.is_safe(self._builder, outer) else None
 
     def lift(self, node: Node, tree: object) -> tuple[Node, dict[str, str]]:
         """Return a node that has a column for each subquery in a tree, and these columns by `signature`."""

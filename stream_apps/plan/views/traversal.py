@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import is_gathered
-from fluvial.stream_apps.plan.views.nodes import SHUFFLE, Exchange, Node
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE, Exchange, Node, Scan, ViewScan
 
 
 def list_nodes(root: Node) -> tuple[Node, ...]:
@@ -40,6 +40,15 @@ def count_tree_nodes(root: Node) -> int:
     for node in list_nodes(root):
         counts[node] = 1 + sum(counts[source] for source in node.inputs)
     return counts[root]
+
+
+def reads_events(root: Node) -> bool:
+    """Return whether a node depends on a table of events in any way, also through totals and other views."""
+    return any(
+        not node.traits.is_changing if isinstance(node, Scan) else reads_events(node.sources[0])
+        for node in list_nodes(root)
+        if isinstance(node, Scan | ViewScan)
+    )
 
 
 def before_exchange(node: Node) -> Node:

@@ -42,6 +42,7 @@ from fluvial.stream_apps.plan.views.rules.local_exchanges import allow_local_exc
 from fluvial.stream_apps.plan.views.rules.membership import match_distinct_keys, split_nullable_in
 from fluvial.stream_apps.plan.views.rules.merges import accumulate_wide_sums, compile_merge
 from fluvial.stream_apps.plan.views.rules.ordered_scopes import order_scopes
+from fluvial.stream_apps.plan.views.rules.packed_joins import pack_joined_rows
 from fluvial.stream_apps.plan.views.rules.panes import aggregate_panes
 from fluvial.stream_apps.plan.views.rules.partial_results import keep_partial_results, split_grouping_sets
 from fluvial.stream_apps.plan.views.rules.rank_filters import limit_filtered_ranks, limit_sorted_ranks
@@ -56,7 +57,7 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes, rewrite_nodes
 NEWEST_VERSION = 8
 Rule = Callable[[Builder, Node], Node]
 # Each is applied to all nodes in turn, after the rules of version 6.
-VERSION_8_RULES: tuple[Rule, ...] = (filter_dynamically, identify_by_values)
+VERSION_8_RULES: tuple[Rule, ...] = (filter_dynamically, identify_by_values, pack_joined_rows)
 
 
 def add_versions_5_and_6(view: PlannedView, newest_root: Node, upstream: Sequence[PlannedView]) -> PlannedView:

@@ -28,6 +28,7 @@ from fluvial.stream_apps.plan.views.nodes import (
 from fluvial.stream_apps.plan.views.rules.key_joins import compares_only_keys
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
 from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
+from fluvial.stream_apps.views.nodes.packing import NarrowPacking, RowPacking
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerStatus, RunnerTraits
 from fluvial.stream_apps.views.storage.changes import (
@@ -97,7 +98,13 @@ class DeltaJoinRunner(NodeRunner):
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
         schemas = [workspace.schema_of([*KEY_COLUMNS, *one.columns], types) for one in node.inputs]
         policy = WIDE_ROWS.adapt_to(node.accesses[0])
-        self.stores = [Store(workspace, schema, is_by_time=is_by_time, policy=policy) for schema in schemas]
+        self._packings = [
+            NarrowPacking(schema, access) if node.packs_rows else RowPacking(schema)
+            for schema, access in zip(schemas, node.accesses, strict=True)
+        ]
+        self.stores = [
+            Store(workspace, packing.stored_schema, is_by_time=is_by_time, policy=policy) for packing in self._packings
+        ]
         self._waiting = [ChangeQueue(workspace, [ID, SIGN, *one.columns]) for one in node.inputs]
         self._started = [ChangeQueue(workspace, [*schema.names, *self._batch_columns]) for schema in schemas]
         self.queues = [*self._waiting, *self._started]
@@ -131,7 +138,10 @@ class DeltaJoinRunner(NodeRunner):
     def read_output(self, inputs: Sequence[Rows]) -> Rows:
         """The order of the rows follows from these alone."""
         del inputs
-        return self._join_again(self.stores[0].scan())
+        return self._join_again(map(self._packings[0].unpack, self.stores[0].scan()))
+
+    def unpack(self, side: int, stored: pa.Table) -> pa.Table:
+        return self._packings[side].unpack(stored)
 
     def _join_again(self, left_rows: Rows) -> Rows:
         for rows in left_rows:
@@ -159,7 +169,8 @@ class DeltaJoinRunner(NodeRunner):
             if changes[column].null_count:  # null equals nothing
                 changes = changes.filter(changes[column].is_valid())
         keys = {SCOPE: scopes_of(changes, access), POSITION: positions_of(changes, access)}
-        return drop_unchanged(self.stores[side].write(with_columns(changes, keys)))
+        packed = self._packings[side].pack(with_columns(changes, keys))
+        return self.unpack(side, drop_unchanged(self.stores[side].write(packed)))
 
     def _continue_batch(self, failures: list[Failure]) -> pa.Table:
         batch = self._started[self._progress.side].peek()
@@ -185,7 +196,7 @@ class DeltaJoinRunner(NodeRunner):
         page_rows = min(max_rows, 1 + MAX_JOINED_BYTES // measure_rows(changes[: ends[0]]))
         if progress.partner or candidates[0] > page_rows:
             partners, next_partner = other.read_page(regions[:1], progress.partner, page_rows)
-            joined = self._join(progress, changes[: ends[0]], partners, failures)
+            joined = self._join(progress, changes[: ends[0]], self.unpack(1 - side, partners), failures)
             return joined, JoinProgress(side, progress.row + (0 if next_partner else int(ends[0])), next_partner)
         costs = np.cumsum(candidates)
         if self._node.fallible_condition != "true" and costs[-1] > max_rows:
@@ -195,7 +206,7 @@ class DeltaJoinRunner(NodeRunner):
         count = max(int(costs[ends - 1].searchsorted(max_rows, "right")), 1)
         while True:
             end = int(ends[count - 1])
-            partners = other.read(regions[: region_of_change[end - 1] + 1].merged())
+            partners = self.unpack(1 - side, other.read(regions[: region_of_change[end - 1] + 1].merged()))
             try:
                 joined = self._join(progress, changes[:end], partners, failures, max_rows if count > 1 else None)
             except LimitExceededError:

@@ -92,6 +92,11 @@ class NodeRunner:
         del inputs
         return map(self._select_output, self.stores[-1].scan())
 
+    def unpack(self, side: int, stored: pa.Table) -> pa.Table:
+        """Return rows of the store of an input with all columns of that input."""
+        del side
+        return stored
+
     def _select_output(self, rows: pa.Table) -> pa.Table:
         return self._logical_partitions.attach(rows).select(self._output_columns)
 

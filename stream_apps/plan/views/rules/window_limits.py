@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import Builder, columns_of
 from fluvial.stream_apps.plan.views.infallible import cannot_fail
-from fluvial.stream_apps.plan.views.nodes import IDENTITY, POSITION, WHOLE_SCOPE, Access, Map, Node, Recompute
+from fluvial.stream_apps.plan.views.nodes import POSITION, WHOLE_SCOPE, Access, Map, Node, Recompute
 from fluvial.stream_apps.plan.views.syntax import column_of, parse_expression, print_expression, rewrite
 from fluvial.stream_apps.plan.views.windows import order_scope
 
@@ -18,7 +18,7 @@ def order_top_rows(builder: Builder, node: Node) -> Node:
     if type(node) is not Recompute or not node.rank_limit:
         return node
     [access] = node.accesses
-    rank = parse_expression(node.select[IDENTITY])
+    rank = parse_expression(node.top_rank)
     if {column_of(part) for part in rank["partitions"]} != set(access.scope):
         return node
     orders = [order for order in rank["orders"] if column_of(order["expression"]) not in access.scope]

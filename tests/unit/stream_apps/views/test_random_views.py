@@ -16,6 +16,7 @@ from support.random_views import (
     GlobalValueGrammar,
     Grammar,
     IncrementalGrammar,
+    JoinGrammar,
     UnusualGrammar,
     draw_view,
 )
@@ -80,6 +81,14 @@ def test_random_comparisons_with_global_values_equal_sql(seeds, monkeypatch):
         use_tiny_thresholds(monkeypatch)
     views = check_seeds(seeds, GlobalValueGrammar, depths=(1, 1, 1, 1, 3))
     assert any(isinstance(node, DynamicFilter) for view in views for node in view.nodes)
+
+
+@pytest.mark.parametrize("seeds", split_by_parity(120, default=6))
+def test_random_joins_equal_sql(seeds, monkeypatch):
+    if seeds[0] % 2:
+        use_tiny_thresholds(monkeypatch)
+    for view in check_seeds(seeds, JoinGrammar, depths=(1, 1, 2)):
+        assert not [node for node in view.nodes if getattr(node, "fallback", None)], view.name
 
 
 # Seeds 31 and 67 draw productions that the first ones miss.

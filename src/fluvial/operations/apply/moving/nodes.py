@@ -173,7 +173,11 @@ class PartMove:
         node = self.new.view.nodes[number]
         assert isinstance(node, Recompute)
         keys = [find_key(node, side) or () for side in range(max(len(node.inputs), 1))]
-        by_input = [partial(self._choose_by_key, node.traits.place, key) for key in keys]
+
+        def choose_by_input(side: int, stored: pa.Table, partition: int) -> I64:
+            return self._choose_by_key(node.traits.place, keys[side], targets[0].unpack(side, stored), partition)
+
+        by_input = [partial(choose_by_input, side) for side in range(len(keys))]
 
         # A frozen state has less input than its node, and so shows fewer keys.
         with_keys = old.list_runners(number)

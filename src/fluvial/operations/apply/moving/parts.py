@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 import numpy as np
 import pyarrow as pa
@@ -211,7 +211,7 @@ class Part:
             return
         fork = since.fork_runner(number, partition)
         for side, stores in enumerate(zip(before.stores, after.stores, strict=True)):
-            for changes in read_difference(*stores):
+            for changes in map(partial(after.unpack, side), read_difference(*stores)):
                 names = [
                     name
                     for name in (ID, SIGN, *node.inputs[side].columns, LOGICAL_PARTITION)

@@ -28,7 +28,7 @@ from support.change_data import SOURCE, change_event
 from support.dataflows import ORDERS, READINGS, START, random_records, use_tiny_thresholds
 from support.expiring import MINUTE_MS, RETENTION_MS, START_MS
 from support.moving import Resizable
-from support.random_views import GlobalValueGrammar, Grammar, IncrementalGrammar
+from support.random_views import GlobalValueGrammar, Grammar, IncrementalGrammar, JoinGrammar
 
 BENCH = Path(__file__).parents[4] / "bench"
 UP = (1, 4, 2, 3)
@@ -137,7 +137,9 @@ def test_views_equal_sql_after_expiry(selects, counts, monkeypatch):
 
 
 @pytest.mark.trial
-@pytest.mark.parametrize(("grammar_class", "version"), [(Grammar, 1), (IncrementalGrammar, 6), (GlobalValueGrammar, 8)])
+@pytest.mark.parametrize(
+    ("grammar_class", "version"), [(Grammar, 1), (IncrementalGrammar, 6), (GlobalValueGrammar, 8), (JoinGrammar, 8)]
+)
 def test_random_views_equal_sql(grammar_class, version):
     selects = {}
     for seed in range(5):

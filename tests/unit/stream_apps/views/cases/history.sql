@@ -15,7 +15,7 @@ SELECT gone, sum(amount) AS a FROM orders GROUP BY GROUPING SETS ((meter, gone),
 SELECT site, meter, count(*) AS c FROM readings WHERE n > 100 GROUP BY CUBE (site, meter); -- total exchange merge total exchange merge total exchange merge total exchange merge
 SELECT id FROM orders WHERE meter NOT IN (SELECT meter FROM readings); -- exchange total exchange subquery total subquery
 SELECT t, n IN (SELECT amount FROM orders) AS a, n + 1 NOT IN (SELECT id FROM orders) AS b, site IN (SELECT meter FROM orders WHERE id < 0) AS c FROM readings; -- exchange total exchange subquery total subquery total exchange subquery total subquery total exchange subquery total subquery
-SELECT id FROM orders o WHERE NOT EXISTS (FROM readings r WHERE r.meter = o.meter AND n = 3) AND EXISTS (FROM readings); -- exchange total exchange subquery exchange total exchange subquery
+SELECT id FROM orders o WHERE NOT EXISTS (FROM readings r WHERE r.meter = o.meter AND n = 3) AND EXISTS (FROM readings); -- exchange total exchange join exchange total exchange subquery
 SELECT id FROM orders ANTI JOIN readings ON id = n; -- exchange total exchange join
 SELECT t, sum(power) OVER w AS s, avg(n) OVER w AS a, count(*) OVER w AS c, max(power) FILTER (n > 5) OVER w AS m, row_number() OVER w AS r FROM readings WINDOW w AS (PARTITION BY meter ORDER BY t); -- window
 SELECT t, sum(power) OVER w AS s, rank() OVER w AS r, min(t) OVER w AS m FROM readings WINDOW w AS (ORDER BY n DESC, site); -- exchange window

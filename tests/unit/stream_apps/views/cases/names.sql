@@ -10,7 +10,7 @@ SELECT sum(n) AS n, meter FROM readings GROUP BY meter QUALIFY rank() OVER (ORDE
 SELECT t, row_number() OVER (PARTITION BY meter ORDER BY t) AS n FROM readings QUALIFY n = 1; -- ranking
 SELECT t, -n AS n FROM readings QUALIFY rank() OVER (ORDER BY n) = 1; -- top exchange top
 SELECT T, LEAD(N) OVER (PARTITION BY METER ORDER BY T) AS a, "LEAD"(n, 3) OVER (PARTITION BY meter ORDER BY t) AS b FROM READINGS; -- window
-SELECT id FROM orders site WHERE EXISTS (SELECT * FROM readings WHERE n = site.id AND site = 'north'); -- exchange total exchange subquery
+SELECT id FROM orders site WHERE EXISTS (SELECT * FROM readings WHERE n = site.id AND site = 'north'); -- exchange total exchange join
 SELECT t FROM readings, orders site WHERE site.id = n AND site.id > 2; -- exchange exchange join
 SELECT meter, a.meter AS left_meter, c.* FROM (SELECT DISTINCT meter FROM readings) a FULL JOIN orders b USING (meter) FULL JOIN (VALUES ('e'), ('f')) c(meter) USING (meter); -- total exchange exchange join exchange constant exchange join
 SELECT * FROM (SELECT n AS id, t FROM readings) NATURAL RIGHT JOIN orders WHERE id < 9; -- exchange exchange join
@@ -27,8 +27,8 @@ SELECT -sum(n) AS n FROM readings GROUP BY n // 3 ORDER BY n // 3 LIMIT 1; -- to
 SELECT -sum(n) AS n FROM readings GROUP BY n QUALIFY rank() OVER (ORDER BY n) = 1; -- total exchange merge top exchange top
 SELECT -n AS n FROM readings ORDER BY n, t LIMIT 3; -- top exchange top
 SELECT t AS meter, EXISTS (FROM orders WHERE id = r.n AND meter = 'a') AS e FROM readings r WHERE EXISTS (SELECT 1 WHERE meter = 'a'); -- exchange exchange subquery
-SELECT id FROM orders o WHERE id IN (SELECT n AS id FROM readings WHERE id > 2 AND meter = o.meter); -- exchange total exchange subquery
-SELECT id FROM orders o WHERE 4 IN (SELECT n AS id FROM readings WHERE id > 5 AND meter = o.meter); -- exchange exchange subquery
+SELECT id FROM orders o WHERE id IN (SELECT n AS id FROM readings WHERE id > 2 AND meter = o.meter); -- exchange total exchange join
+SELECT id FROM orders o WHERE 4 IN (SELECT n AS id FROM readings WHERE id > 5 AND meter = o.meter); -- exchange total exchange join
 SELECT -n AS m, n AS m2, 5 AS k FROM readings GROUP BY m, m2, k ORDER BY k, 1 LIMIT 2; -- total exchange merge top exchange top
 SELECT -sum(n) AS n FROM readings GROUP BY n // 3 QUALIFY rank() OVER (ORDER BY n // 3) = 1; -- total exchange merge top exchange top
 SELECT n // 3 AS n, count(*) AS c FROM readings GROUP BY 1 HAVING n // 3 = 0; -- total exchange merge

@@ -6,10 +6,10 @@ SELECT id, l.* FROM orders o, LATERAL (SELECT t, -power AS power FROM readings W
 SELECT id, c FROM orders o LEFT JOIN LATERAL (SELECT count(*) AS c FROM readings WHERE meter = o.meter AND t < placed HAVING c > 3) ON true; -- exchange exchange subquery
 SELECT (SELECT max(r.n) FROM orders ORDER BY id LIMIT 1) AS m FROM readings r; -- exchange exchange whole
 SELECT id, (SELECT count(*) FROM orders x WHERE x.amount < orders.amount) AS c FROM orders; -- exchange exchange subquery
-SELECT id FROM orders WHERE (meter, id) IN (SELECT meter, n FROM readings); -- exchange total exchange subquery
+SELECT id FROM orders WHERE (meter, id) IN (SELECT meter, n FROM readings); -- exchange total exchange join
 SELECT t, meter NOT IN (SELECT meter FROM readings WHERE power > 9) AS a, n IN (SELECT amount FROM orders) AS b FROM readings; -- total subquery exchange total exchange subquery total subquery
 SELECT id FROM orders o WHERE id > ALL (SELECT n FROM readings WHERE meter = o.meter AND n IN (SELECT id FROM orders)); -- exchange exchange exchange subquery exchange subquery
-SELECT id, t FROM orders o JOIN readings r ON o.meter = r.meter AND t = (SELECT max(t) FROM readings WHERE meter = o.meter); -- exchange exchange join exchange total exchange join
+SELECT id, t FROM orders o JOIN readings r ON o.meter = r.meter AND t = (SELECT max(t) FROM readings WHERE meter = o.meter); -- exchange total exchange join exchange exchange join
 SELECT id, t FROM orders o LEFT JOIN readings r ON n = id AND power > (SELECT avg(power) FROM readings); -- exchange exchange constant total exchange merge subquery subquery exchange join
 SELECT meter, (SELECT count(*) FROM orders WHERE meter = r.meter) AS c FROM readings r GROUP BY meter HAVING max(n) IN (SELECT id FROM orders); -- total exchange exchange subquery exchange total exchange merge join
 SELECT id, ARRAY(SELECT t FROM readings WHERE n = id ORDER BY t) AS times FROM orders; -- exchange exchange whole
