@@ -44,7 +44,7 @@ def read_records(brokers, topic):
         return consumer.consume(count, 60)
 
 
-def test_the_copy_follows_changes_repetitions_rebuilds_and_a_lost_start(cluster_settings, tmp_path):
+def test_the_copy_follows_changes_repetitions_edits_rebuilds_and_a_lost_start(cluster_settings, tmp_path):
     assert "import fluvial" not in EXAMPLE.read_text()
     assert "from fluvial" not in EXAMPLE.read_text()
     example = runpy.run_path(str(EXAMPLE))
@@ -95,6 +95,17 @@ def test_the_copy_follows_changes_repetitions_rebuilds_and_a_lost_start(cluster_
             update_copy(name)
             repeat_records(name, first_records[name])
             assert_copy_equals_view(name)
+
+        # Each of these edits changes one row, so the copy must keep the others.
+        for condition in ("id <> 2", "id <> 3"):
+            record_count = len(read_records(brokers, topics["totals"]))
+            edited_sql = SQL.replace("FROM orders GROUP BY", f"FROM orders WHERE id <> 2 AND {condition} GROUP BY")
+            (tmp_path / "views.sql").write_text(edited_sql)
+            views.commands.run("apply", "--yes")
+            assert len(read_records(brokers, topics["totals"])) == record_count + 1
+            update_copy("totals")
+            repeat_records("totals", first_records["totals"])
+            assert_copy_equals_view("totals")
 
         views.expire([topics["dearest"]])
         (tmp_path / "dearest").unlink()

@@ -1,4 +1,7 @@
-"""For random edits, `fluvial compare` predicts what `fluvial apply` then changes, and changes nothing itself."""
+"""For random edits, `fluvial compare` predicts what `fluvial apply` then changes, and changes nothing itself.
+
+A view that keeps its columns must publish these changes and no others.
+"""
 
 import json
 import random
@@ -136,21 +139,41 @@ class EditRun(SequenceRun):
     def take_edit(self, view, edit):
         rows_before = self.read_rows()
         alerts_before = self.read_alerts()
+        layouts_before = self.list_layouts()
         self.write_edit(edit)
 
-        prediction = self.compare_without_services(view) if self.rng.random() < 0.3 else self.compare(view)
+        has_services = self.rng.random() >= 0.3
+        prediction = self.compare(view) if has_services else self.compare_without_services(view)
+        records_before = self.count_result_records()
         assert self.run_fluvial("apply --yes --incomplete").exit_code == 0
+        if not has_services:
+            self.site.start_services()
         self.wait_for_views()
 
+        restarts_services = has_services and edit is EDITS["check"][1]  # all rows then get a new generation
+        published_counts = self.count_result_records() - records_before
         rows_after = self.read_rows()
         predicted = {one["view"]: one for one in prediction["views"]}
         assert view in (*predicted, *prediction["unchanged"])
         for name in (*predicted, *prediction["unchanged"]):
             actual = count_differences(name, self.rename(name, rows_before.get(name, [])), rows_after[name])
             assert list_counts(predicted.get(name), len(rows_after[name])) == actual, name
+            if layouts_before.get(name) == self.list_layouts()[name] and not restarts_services:
+                assert published_counts[name] == count_written_keys(name, rows_before[name], rows_after[name]), name
         if ALERT_VIEW in predicted:
             assert list_alert_counts(predicted[ALERT_VIEW]) == count_alerts(alerts_before, self.read_alerts())
         self.predictions += prediction["views"]
+
+    def list_layouts(self):
+        return {view.name: view.layout for view in self.site.catalog.views}
+
+    def count_result_records(self):
+        names = {view.result_topic: view.name for view in self.site.catalog.views}
+        counts = Counter()
+        for place, end in self.site._list_ends().items():
+            if place.topic in names:
+                counts[names[place.topic]] += end
+        return counts
 
     def write_edit(self, edit):
         self.application = edit(self.application, self.rng)
@@ -176,10 +199,6 @@ class EditRun(SequenceRun):
         contents = self.copy_servers()
         prediction = self.compare(view)
         assert self.copy_servers() == contents
-        (site.folder / SQL_FILE).write_text(self.deployed_sql)
-        site.start_services()
-        self.wait_for_views()
-        (site.folder / SQL_FILE).write_text(self.application.write_sql())
         return prediction
 
     def copy_servers(self):
@@ -193,7 +212,6 @@ class EditRun(SequenceRun):
     def wait_for_views(self):
         site = self.site
         site.wait_for_views(list)
-        self.deployed_sql = (site.folder / SQL_FILE).read_text()
         wait_for_views(site.settings, site.catalog, [view.name for view in site.catalog.views], 120)
 
     def read_rows(self):
@@ -230,10 +248,18 @@ class ErasureRun(EditRun):
         self.refusal = self.run_fluvial("compare orders")
 
 
+def index_rows(view, rows):
+    return {tuple(row[name] for name in UNIQUE_KEYS[view]): row for row in rows}
+
+
+def count_written_keys(view, rows_before, rows_after):
+    """Unlike `count_differences`, this also counts sums of doubles that differ in their last digits."""
+    before, after = index_rows(view, rows_before), index_rows(view, rows_after)
+    return sum(before.get(key) != after.get(key) for key in before | after)
+
+
 def count_differences(view, rows_before, rows_after):
-    before, after = (
-        {tuple(row[name] for name in UNIQUE_KEYS[view]): row for row in rows} for rows in (rows_before, rows_after)
-    )
+    before, after = index_rows(view, rows_before), index_rows(view, rows_after)
     changed_columns = [
         [name for name in before[key] | after[key] if compare_rows([[before[key].get(name)]], [[after[key].get(name)]])]
         for key in before.keys() & after.keys()

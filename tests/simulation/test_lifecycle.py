@@ -30,6 +30,8 @@ GIVEN_STEPS = [
         "routed files resize_up edit_view:totals lose:storage",
         "files edit_table:check edit_view:totals lose:storage",
         "edit_table:check undo redrive",
+        "edit_view:join edit_view:join resize_up edit_view:join lose:cassandra",
+        "routed edit_table:check edit_view:totals backup lose:storage edit_view:totals",
         "routed rename:table resize_up rename:table undo:first rebuild:orders",
         "edit_table:widen edit_table:widen undo:first rebuild:orders",
         "files rename:table_reuse rename:table rebuild:orders lose:storage",

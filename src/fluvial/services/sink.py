@@ -95,9 +95,12 @@ class WatchedSink(Sink):
         topics = await asyncio.to_thread(_list_topics, revision, registry, self.pauses.limits)
         for name in deployment.live_former_views:
             if name in catalog.results and (topic := self.topics.get(catalog.results[name].result_topic)):
-                versions = range(version_of(topic.generation, 0), version_of(topic.generation + 1, 0))
-                select_rows = select_versions(catalog.schema_of(topic.name), versions, registry)
-                topics.append(replace(topic, select_rows=select_rows, is_held=True))
+                if deployment.awaits_new_generation(name):
+                    versions = range(version_of(topic.generation, 0), version_of(topic.generation + 1, 0))
+                    select_rows = select_versions(catalog.schema_of(topic.name), versions, registry)
+                    topics.append(replace(topic, select_rows=select_rows, is_held=True))
+                elif all(other.name != topic.name for other in topics):  # it is paused while its rebuild begins
+                    topics.append(topic)
         alerts = self.topics.get(settings.kafka.topic(ALERTS_TOPIC))
         if alerts is not None and all(topic.name != alerts.name for topic in topics):
             topics.append(alerts)  # former versions may still publish some
@@ -175,7 +178,7 @@ def build_sink(
     deployment = deployment or read_deployment(settings)
     require_deployed(settings, catalog, deployment)
     results = catalog.select_results(settings.worker.pipelines)
-    if held_names := [result.name for result in results if deployment.is_held(result.name)]:
+    if held_names := [result.name for result in results if deployment.awaits_new_generation(result.name)]:
         log.info("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held_names))
     ratio, run = settings.worker.dead_letter_ratio, settings.worker.dead_letter_run
     limits = DeadLetterLimits(ratio=ratio, run=run, passed=PassedRanges(settings.kafka))
@@ -218,7 +221,7 @@ def build_sink(
 
 
 def _list_view_generations(catalog: Catalog, deployment: DeploymentRecord) -> dict[str, int]:
-    return {view.result_topic: deployment.generation(view.name) for view in catalog.views}
+    return {view.result_topic: deployment.row_generation(view.name) for view in catalog.views}
 
 
 def _list_topics(revision: Revision, registry: Registry, limits: DeadLetterLimits) -> list[SinkTopic]:
@@ -231,7 +234,7 @@ def _list_topics(revision: Revision, registry: Registry, limits: DeadLetterLimit
     topics = [
         _describe_result_topic(result, revision, registry, write_dead_letters)
         for result in pipelines
-        if not deployment.is_held(result.name)
+        if not deployment.awaits_new_generation(result.name)
     ]
     if any(pipeline.name in catalog.alert_sources.values() for pipeline in pipelines):
         topics.append(
@@ -257,7 +260,7 @@ def _describe_result_topic(
 ) -> SinkTopic:
     deployment = revision.deployment
     schema = revision.catalog.schema_of(result.result_topic)
-    generation = deployment.recorded_generation + deployment.raised_by(result.name)
+    generation = deployment.recorded_generation + deployment.row_raised_by(result.name)
     rebuild = deployment.rebuilds.get(result.name)
     select_rows = None
     if isinstance(rebuild, ViewRebuild) and rebuild.inputs and rebuild.raised_by and rebuild.is_unfinished:
@@ -267,7 +270,7 @@ def _describe_result_topic(
         result.result_topic,
         declared_target(result),
         Decoder(schema, registry),
-        skipping_former_rows(write_dead_letters, schema, deployment.generation(result.name), registry),
+        skipping_former_rows(write_dead_letters, schema, deployment.row_generation(result.name), registry),
         select_rows=select_rows,
         generation=generation,
     )

@@ -28,6 +28,8 @@ log = logging.getLogger(__name__)
 MARK_KEY = b"\0fluvial-views"
 ERASURE_HEADER = "fluvial-erase"
 ALERT_HEADER = "fluvial-alerts"
+# On a refresh mark: the views take over from their former versions here; see `Switchover`.
+SWITCHOVER_HEADER = "fluvial-switchover"
 # Followed by the name of a view. The value is its generation.
 REFRESH_HEADER = "fluvial-refresh."
 # On a refresh mark: the epoch that it ends. The marks of views without epochs lack it.
@@ -63,6 +65,21 @@ def refresh_mark(
     if epoch != LOCAL_EPOCH:
         headers.append((FORMAT_HEADER, BARRIER_FORMAT))
     return ProducerRecord(mark.key, None, (*mark.headers, *headers), partition)
+
+
+def switchover_mark(plan: TopicPlan, partition: int, generations: Mapping[str, int]) -> ProducerRecord:
+    """Return the mark after which some edited views publish their changes. ``generations`` is by their names."""
+    mark = mark_record(plan, partition, SWITCHOVER_HEADER, b"1")
+    headers = [(REFRESH_HEADER + view, b"%d" % generation) for view, generation in generations.items()]
+    return ProducerRecord(mark.key, None, (*mark.headers, *headers), partition)
+
+
+def read_switchover(records: RecordColumns, row: int, view: str) -> int | None:
+    """Return the generation of a view that takes over at one of its refresh marks, if any does."""
+    if header_value(records, row, SWITCHOVER_HEADER) is None:
+        return None
+    generation = header_value(records, row, REFRESH_HEADER + view) or b""
+    return int(generation) if generation.isdigit() else None
 
 
 def add_mark(marks: list[ProducerRecord], mark: ProducerRecord) -> None:

@@ -55,6 +55,8 @@ class ViewChanges(ResultChanges):
     time_ms: int = 0
     # The usage of the view, for which encoding counts.
     usage: Usage = field(default_factory=Usage, compare=False, repr=False)
+    # See `KeptGeneration`.
+    version_base: int = 0
 
     def encode(
         self, encoders: Mapping[str, Encoder], source_topic: str, failures: list[DeadLetter]
@@ -127,7 +129,8 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
         needed_rows = np.flatnonzero(~is_overwritten)
         cells = {name: column.take(needed_rows) for name, column in cells.items()}
         is_removal = is_removal[needed_rows]
-    return cells_to_records(view, cells, changes.generation, division.version_base + changes.offset), is_removal
+    source_offset = division.version_base + changes.version_base + changes.offset
+    return cells_to_records(view, cells, changes.generation, source_offset), is_removal
 
 
 def _compute_published_ids(view: PlannedView, rows: pa.Table) -> I64:

@@ -18,6 +18,7 @@ from fluvial.stream_apps.views.messages.bundles import BundledRecords
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.views.messages.shuffle import Sending, ShuffledRecords
 from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
+from fluvial.stream_apps.views.runtime.switchover import Switchover
 from fluvial.stream_apps.views.runtime.view_runner import Refresh, RunnerOutput, ViewRunner
 from fluvial.stream_apps.views.storage.changes import Failure
 from fluvial.stream_apps.worker.operators.protocol import (
@@ -46,21 +47,36 @@ class _FormerChanges(ResultChanges):
         return self.changes.encode({self.changes.view.result_topic: encoders[self.step_name]}, source_topic, failures)
 
 
-class ViewOutputs:
-    """Adds the output of one view to that of its partition. It has no state."""
+def name_published_rows(view: PlannedView, last_changes: pa.Table) -> pa.Table:
+    """Return changes of the last node as the rows of `ViewChanges`."""
+    rows = name_results(view, last_changes)
+    if LOGICAL_PARTITION in last_changes.schema.names:
+        return rows.append_column(PARTITION, last_changes[LOGICAL_PARTITION])
+    return rows
 
-    def __init__(self, step: ViewStep, context: OperatorContext, usage: Usage) -> None:
+
+class ViewOutputs:
+    """Adds the output of one view to that of its partition, as far as its `Switchover` allows."""
+
+    def __init__(self, step: ViewStep, context: OperatorContext, usage: Usage, switchover: Switchover) -> None:
+        self._switchover = switchover
         self._usage = usage
         self._view = step.view
         self._declared_table = step.view.tables.get(step.place)
         self._step = step
         self._context = context
+        kept = context.deployment.view_rebuild(step.view.name).kept_generation
+        self._row_generation = context.deployment.row_generation(step.view.name) if kept else context.generation
+        self._version_base = context.deployment.version_base(step.view.name)
 
     def add_results(self, output: StageOutput, part: PlannedView, outcome: RunnerOutput) -> None:
         """Add what one of its runners has made of a batch, apart from messages."""
         for refresh in outcome.refreshes.values():
-            if refresh.changes is not None and part.name == self._view.name:
-                self._add_rows(output, refresh.changes, refresh.offset, refresh.time_ms)
+            if part.name == self._view.name:
+                if refresh.changes is not None:
+                    self._add_rows(output, refresh.changes, refresh.offset, refresh.time_ms)
+                if refresh.next_generation is not None:
+                    self._switchover.follow_mark(refresh.next_generation)
             output.failures.extend(self._as_dead_letter(part, one, refresh) for one in refresh.failures)
         output.alerts.extend(outcome.alerts)
 
@@ -73,16 +89,18 @@ class ViewOutputs:
         context = self._context
         if not len(last_changes := drop_frozen(self._view, last_changes, context.deployment)):
             return
+        self._usage.changed_rows += len(last_changes)
+        if not self._switchover.admit(last_changes):
+            return
         signs = last_changes[SIGN].to_numpy()
         for change, sign in _CHANGE_SIGNS.items():
             output.counts.append(
                 (metrics.VIEW_CHANGES, (self._view.name, change), int(np.count_nonzero(signs == sign)))
             )
-        rows = name_results(self._view, last_changes)
-        if LOGICAL_PARTITION in last_changes.schema.names:
-            rows = rows.append_column(PARTITION, last_changes[LOGICAL_PARTITION])
-        self._usage.changed_rows += len(rows)
-        changes = ViewChanges(self._view, rows, context.generation, context.partition, offset, time_ms, self._usage)
+        rows = name_published_rows(self._view, last_changes)
+        changes = ViewChanges(
+            self._view, rows, self._row_generation, context.partition, offset, time_ms, self._usage, self._version_base
+        )
         output.changes.append(_FormerChanges(changes, self._step.name) if self._step.is_former else changes)
 
     def add_messages(self, output: StageOutput, runner: ViewRunner, outcome: RunnerOutput) -> None:

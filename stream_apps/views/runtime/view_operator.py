@@ -28,6 +28,7 @@ from fluvial.stream_apps.views.runtime.mark_requests import MarkRequests
 from fluvial.stream_apps.views.runtime.outputs import ViewOutputs
 from fluvial.stream_apps.views.runtime.progress import ViewProgress
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
+from fluvial.stream_apps.views.runtime.switchover import Switchover
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, apply_slices, open_table, report_outcomes
 from fluvial.stream_apps.views.runtime.view_runner import Refresh, RunnerOutput, ViewRunner
@@ -113,7 +114,8 @@ class ViewOperator(Operator):
         self.paid_runners = self.runners
         steps = {number: Usage() for number, node in enumerate(view.nodes) if node.traits.place == step.place}
         self._meter = context.usage.meters.setdefault(view.name, ViewMeter(view.digest, context.generation, steps))
-        self.outputs = ViewOutputs(step, context, self._meter.total)
+        self._switchover = Switchover(step, context, self.workspace)
+        self.outputs = ViewOutputs(step, context, self._meter.total, self._switchover)
         self._marks = MarkRequests(step, context)
         self.counts = Counter[str]()
         self._newest_event_ms = 0
@@ -369,7 +371,7 @@ class ViewOperator(Operator):
         for number, stores in own.dataflow.list_stores().items():
             self._meter.steps[number].state_bytes = sum(store.size_bytes for store in stores)
         counts = StoredCounts(own.schedule.unrefreshed_bytes, **{name: self.counts[name] for name in _OUTCOMES})
-        state: State = {"counts": np.array(counts, np.int64), **own.state()}
+        state: State = {"counts": np.array(counts, np.int64), **own.state(), **self._switchover.state()}
         if self.table is not None and not self.shares:
             state |= with_prefix(SOURCE, self.table.state())
             state["differs_from"] = np.array([self._differs_from], np.int64)
@@ -379,7 +381,7 @@ class ViewOperator(Operator):
         return state
 
     def summarize(self) -> dict[str, Any]:
-        summary: dict[str, Any] = {}
+        summary: dict[str, Any] = self._switchover.summarize()
         if self.table is not None and not self.shares:
             summary[SOURCE_HISTORY] = self.table.history.to_json()
         if self.table is not None and self.table.history.horizon_ms:
@@ -405,6 +407,7 @@ class ViewOperator(Operator):
                 self._restore_runner(runner, states[runner.view.name])
             if self.table is not None and not self._has_borrowed_table:
                 self.table.restore(part_of(SOURCE, arrays))
+            self._switchover.restore(arrays)
             self._update_progress()
 
     def _restore_runner(self, runner: ViewRunner, arrays: Arrays) -> None:

@@ -47,6 +47,7 @@ from fluvial.stream_apps.views.messages.marks import (
     EpochMark,
     ErasureMark,
     read_memory_limit,
+    read_switchover,
 )
 from fluvial.stream_apps.views.messages.shuffle import (
     Barrier,
@@ -95,6 +96,7 @@ class Refresh:
         ends_purge: whether that epoch has had an erasure.
         remaining_rows: those of the last node after these changes, by mark; see `dataflow.erasures`.
         horizons: those of that epoch, or of the one whose barriers it sends, by table.
+        next_generation: if its record is the mark of a switchover, the generation of the view that takes over.
     """
 
     offset: int
@@ -107,6 +109,7 @@ class Refresh:
     ends_purge: bool = False
     remaining_rows: Mapping[ErasureMark, pa.Table | None] = field(default_factory=dict)
     horizons: Mapping[str, int] = field(default_factory=dict)
+    next_generation: int | None = None
 
 
 @dataclass(slots=True)
@@ -462,7 +465,10 @@ class ViewRunner:
         self, flow: Flow, row: int, cause: RefreshCause, table: StoredTable | None, outcome: RunnerOutput
     ) -> None:
         refresh = outcome.refreshes[row] = Refresh(int(flow.records.offset[row]), int(flow.records.timestamp[row]))
-        alert_mark = self._read_mark(flow, row) if cause is RefreshCause.MARK else None
+        alert_mark = None
+        if cause is RefreshCause.MARK:
+            alert_mark = self._read_mark(flow, row)
+            refresh.next_generation = read_switchover(flow.records, row, self.view.name)
         self._extend_lineage(sum_offsets(np.array([~refresh.offset], np.int64)))
         started = self._workspace.cpu_seconds
         # The rows with which a view continues on a new log have the version of offset 0. So its changes wait for another mark.

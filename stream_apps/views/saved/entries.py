@@ -21,6 +21,7 @@ from fluvial.base.results.rows import cells_to_fields, fields_to_cells, run_quer
 from fluvial.base.transport.deletions import is_deletion
 from fluvial.stream_apps.plan.views.results import view_schema
 from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records
+from fluvial.stream_apps.worker.operators.protocol import TopicColumns
 
 # The MD5 of the primary key in Avro.
 KEY_DIGEST = "fluvial_key_digest"
@@ -54,9 +55,13 @@ def convert_changes(changes: ViewChanges) -> pa.Table:
     """Return the entries of changes that no result topic has."""
     layout = changes.view.layout
     records, is_deleted = changes_to_records(changes)
+    return delete_entries(layout, convert_records(layout, records), is_deleted, changes.time_ms)
+
+
+def convert_records(layout: ViewLayout, records: TopicColumns) -> pa.Table:
+    """Return the entries of upserts that no result topic has."""
     versions = version_of(values_of(records.columns, "generation"), values_of(records.columns, "source_offset"))
-    entries = _build_entries(layout, fields_to_cells(layout, records.columns), versions, 0, np.full(len(versions), -1))
-    return delete_entries(layout, entries, is_deleted, changes.time_ms)
+    return _build_entries(layout, fields_to_cells(layout, records.columns), versions, 0, np.full(len(versions), -1))
 
 
 def convert_scanned_rows(layout: ViewLayout, cells: pa.Table) -> pa.Table:
@@ -83,7 +88,7 @@ def find_tombstones(entries: pa.Table) -> Mask:
 
 def _build_entries(layout: ViewLayout, cells: pa.Table, versions: I64, partition: int, offsets: I64) -> pa.Table:
     columns = {name: cells[name] for name in layout.cql_types} | {
-        KEY_DIGEST: _digest_keys(layout, cells),
+        KEY_DIGEST: digest_cells(layout, cells, (*layout.partition_key, *layout.clustering)),
         VERSION: versions,
         RESULT_PARTITION: np.full(len(cells), partition),
         RESULT_OFFSET: offsets,
@@ -92,17 +97,23 @@ def _build_entries(layout: ViewLayout, cells: pa.Table, versions: I64, partition
     return pa.table(columns).cast(describe_entries(layout))
 
 
-def _digest_keys(layout: ViewLayout, cells: pa.Table) -> pa.ChunkedArray:
-    keys = {name: cells[name] for name in (*layout.partition_key, *layout.clustering)}
-    for name, texts in keys.items():
-        if layout.cql_types[name] == "decimal":  # DuckDB prints no zero before the point, unlike the driver
-            keys[name] = pa.array([f"{Decimal(text).normalize(_EXACT):f}" for text in texts.to_pylist()], pa.string())
-    encoded = _build_key_encoder(layout).encode(cells_to_fields(layout, pa.table(keys)))
+def digest_cells(layout: ViewLayout, cells: pa.Table, names: tuple[str, ...]) -> pa.ChunkedArray:
+    """Return the MD5 of some cells of each row in Avro. It is the same for rows of a result topic and of Cassandra."""
+    columns = {name: cells[name] for name in names}
+    for name, texts in columns.items():
+        if layout.cql_types[name] == "decimal":
+            columns[name] = pa.array(map(_normalize_decimal, texts.to_pylist()), pa.string())
+    encoded = _build_encoder(layout, names).encode(cells_to_fields(layout, pa.table(columns)))
     return run_query("FROM input SELECT unhex(md5(c0))", [spans_to_binary(encoded)])[0]
 
 
+def _normalize_decimal(text: str | None) -> str | None:
+    """DuckDB prints no zero before the point, unlike the driver."""
+    return text and f"{Decimal(text).normalize(_EXACT):f}"
+
+
 @cache
-def _build_key_encoder(layout: ViewLayout) -> Encoder:
+def _build_encoder(layout: ViewLayout, names: tuple[str, ...]) -> Encoder:
     schema = view_schema(layout)
-    names = {layout.fields[name] for name in (*layout.partition_key, *layout.clustering)}
-    return Encoder(schema | {"fields": [field for field in schema["fields"] if field["name"] in names]}, schema_id=0)
+    fields = {layout.fields[name] for name in names}
+    return Encoder(schema | {"fields": [field for field in schema["fields"] if field["name"] in fields]}, schema_id=0)

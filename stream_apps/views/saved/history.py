@@ -18,7 +18,7 @@ from fluvial.base.formats.columnar.records import I64, RecordColumns
 from fluvial.base.formats.row_versions import last_version, version_of
 from fluvial.base.results.layout import VERSION_FIELDS, ViewLayout
 from fluvial.base.transport.deletions import is_deletion
-from fluvial.base.transport.deployment import APPLY_HINT, Rebuild, read_deployment
+from fluvial.base.transport.deployment import APPLY_HINT, Rebuild, ViewRebuild, read_deployment
 from fluvial.base.transport.erased import read_outdated, select_records
 from fluvial.base.transport.messages import columns_of
 from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
@@ -40,12 +40,12 @@ AddEntries = Callable[[pa.Table], None]
 class RowHistory:
     """What is known of the rows of a view at one moment. Methods block, and raise `FluvialError`.
 
-    A rebuild publishes all rows again, also the frozen ones. So once it is done, no earlier generation is needed.
+    A new generation publishes all rows again, also the frozen ones. So once its rebuild is done, no earlier one is needed.
 
     Attributes:
         saved: where the history begins. It has no files if only the topic counts.
         is_same_log: whether ``log`` continues the saved rows. It does not after a loss or a restore of Kafka.
-        generation: the deployed one.
+        generation: that of the deployed rows.
         gap: why changes may be missing; empty if none are.
     """
 
@@ -65,8 +65,8 @@ class RowHistory:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the view is neither being rebuilt nor removed."""
-        return self.rebuild is None or self.rebuild.status == "done"
+        """Whether the view is not removed, and its rows are not on their way into a new generation."""
+        return _is_settled(self.rebuild)
 
     @property
     def unsaved_ranges(self) -> dict[int, tuple[int, int]]:
@@ -147,6 +147,12 @@ def open_saved_rows(
         yield merge.read_rows()
 
 
+def _is_settled(rebuild: Rebuild | None) -> bool:
+    if rebuild is None or rebuild.status == "done":
+        return True
+    return rebuild.is_unfinished and isinstance(rebuild, ViewRebuild) and rebuild.kept_generation is not None
+
+
 def _decode_entries(layout: ViewLayout, content: bytes) -> pa.Table:
     return pq.ParquetFile(pa.BufferReader(content)).read(use_threads=False).cast(describe_entries(layout))
 
@@ -161,7 +167,7 @@ def read_history(
     log = read_logs(settings, [topic]).get(topic, Log())
     deployment = read_deployment(settings)
     rebuild = deployment.rebuilds.get(view)
-    generation = deployment.recorded_generation + deployment.raised_by(view)
+    generation = deployment.recorded_generation + deployment.row_raised_by(view)
     saved = folder.saved if folder else None
     is_same_log = saved is None or (saved.is_continued_by(log) and saved.generation <= generation)
     next_offsets = saved.next_offsets if saved else ()
@@ -171,7 +177,7 @@ def read_history(
     elif log.has_deleted(next_offsets):
         cause = "that were not saved" if storage else "and storage.url is not set"
         gap = (folder.damage if folder else "") or f"Kafka has deleted records of {topic} {cause}"
-    is_rebuilt = rebuild is not None and rebuild.status == "done"
+    is_rebuilt = rebuild is not None and _is_settled(rebuild)
     if saved is None or (is_rebuilt and saved.generation < generation and not gap):
         layout = _read_newest_layout(settings, view, log, generation) or declared
         if layout is None:

@@ -43,6 +43,7 @@ NAMES = frozenset(
         "apply.after-alterations",  # tables and topics are altered, services leave the pipelines out
         "apply.after-seed",  # the state after a part of the archive is stored, services leave the pipelines out
         "apply.after-start",  # the workers may rebuild, the old rows are still there
+        "apply.amid-differences",  # an edited view has replaced its former version, but only some of its rows
         "apply.after-resolutions",  # Kafka has the resolutions of a removed rule's alerts, the table does not
         "apply.after-corrected-rows",  # the tables have the corrected rows of a rebuild, sinks leave the others out
         "apply.amid-replaced-table",  # a table is dropped; the second time, it is created again but lacks its grants

@@ -66,7 +66,7 @@ class StoredFormat:
 # In Kafka.
 CHECKPOINT = StoredFormat("checkpoint", 6, error_class=UnknownCheckpointFormatError)
 STORAGE_REGISTRATION = StoredFormat("storage registration", 1)
-DEPLOYMENT_RECORD = StoredFormat("deployment record", 7, error_class=UnknownDeploymentFormatError)
+DEPLOYMENT_RECORD = StoredFormat("deployment record", 8, error_class=UnknownDeploymentFormatError)
 COMMAND_LEASE = StoredFormat("command lease", 1)
 ERASURE_ENTRY = StoredFormat("erasure entry", 2)
 DEAD_LETTER_RESOLUTION = StoredFormat("dead letter mark", 1)

@@ -31,6 +31,8 @@ CLEARED_FORMAT = 5
 UNDONE_WRITES_FORMAT = 6
 # Of a record in which a renamed column reuses a name. A reader that took it for a new column would lose its values.
 REPLACED_NAME_FORMAT = 7
+# Of a record with a kept generation. A reader that ignored it would begin a new generation with only some of the rows.
+KEPT_GENERATION_FORMAT = 8
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 # In place of the id of a snapshot: a view continues the checkpoints that it had when its rebuild began.
 PRESENT_STATE = "present"
@@ -39,7 +41,11 @@ _TABLE_PREFIX = "table:"
 # They are stored beside the rebuilds, where readers ignore what they do not know.
 _OUTER_ATTRIBUTES = ("losses", "dropped_before_ms")
 # Readers of the first format reject these, so they are left out if they are empty.
-_LATER_ATTRIBUTES = frozenset({"seed", "tables", "frozen_rows", *_EDITED_ATTRIBUTES, *_OUTER_ATTRIBUTES})
+_LATER_ATTRIBUTES = frozenset(
+    {"seed", "tables", "frozen_rows", "kept_generation", *_EDITED_ATTRIBUTES, *_OUTER_ATTRIBUTES}
+)
+# Only the rebuild of a view has these.
+_VIEW_ATTRIBUTES = ("tables", "frozen_rows", "has_restored_rows", "snapshot", "kept_generation", *_OUTER_ATTRIBUTES)
 # Each stored rebuild has these, whatever its kind. The first four are the inputs of a pipeline.
 _FIRST_ATTRIBUTES: Mapping[str, Any] = {
     "topic": "",
@@ -87,6 +93,23 @@ class FrozenRows:
 
     column: str
     before_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class KeptGeneration:
+    """The versions of a view's rows after an edit that has published only their differences.
+
+    Consumers drop all rows when they see a higher generation. So only the state of such a view gets one.
+
+    Attributes:
+        raised_by: what is added to ``worker.generation`` for its rows.
+        version_base: is added to offsets to give their versions. It exceeds all versions of the former view.
+        has_former_ended: whether the workers had read all input of the former view, and had stopped, when the edit began.
+    """
+
+    raised_by: int
+    version_base: int
+    has_former_ended: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,12 +245,19 @@ class ViewRebuild(Rebuild):
         has_restored_rows: whether its frozen rows are published from a snapshot. None of its table's stay then.
         snapshot: until it is done, the id of the one whose state it continues, or `PRESENT_STATE`.
         dropped_before_ms: the time before which an earlier retention has dropped its rows; 0 if it had none.
+        kept_generation: None if it publishes all rows again, in its own generation.
     """
 
     frozen_rows: FrozenRows | None = None
     has_restored_rows: bool = False
     snapshot: str = ""
     dropped_before_ms: int = 0
+    kept_generation: KeptGeneration | None = None
+
+    @property
+    def holds_rows(self) -> bool:
+        """Whether workers keep its first rows in their state, for `fluvial apply` to publish the differences."""
+        return self.is_held and self.kept_generation is not None
 
     def with_status(self, status: Status) -> Self:
         return replace(self, status=status, snapshot="" if status == "done" else self.snapshot)
@@ -354,6 +384,24 @@ class DeploymentRecord:
         rebuild = self.rebuilds.get(pipeline)
         return rebuild.raised_by if rebuild else 0
 
+    def row_generation(self, name: str) -> int:
+        """Return the generation of the published rows. For a view, it may be lower than that of the state."""
+        return self.worker_generation + self.row_raised_by(name)
+
+    def row_raised_by(self, name: str) -> int:
+        """Return what rebuilds have added to the `row_generation`."""
+        kept = self._find_kept_generation(name)
+        return kept.raised_by if kept else self.raised_by(name)
+
+    def version_base(self, view: str) -> int:
+        """Return what edits have added to the offsets in the versions of a view's rows."""
+        kept = self._find_kept_generation(view)
+        return kept.version_base if kept else 0
+
+    def _find_kept_generation(self, name: str) -> KeptGeneration | None:
+        rebuild = self.rebuilds.get(name)
+        return rebuild.kept_generation if isinstance(rebuild, ViewRebuild) else None
+
     def is_removed(self, pipeline: str) -> bool:
         """Return whether `fluvial apply` has removed a pipeline, view or table."""
         return pipeline in self.rebuilds and self.rebuilds[pipeline].status == "removed"
@@ -361,6 +409,10 @@ class DeploymentRecord:
     def is_held(self, pipeline: str) -> bool:
         """Return whether a pipeline's table keeps its former rows for now."""
         return pipeline in self.rebuilds and self.rebuilds[pipeline].is_held
+
+    def awaits_new_generation(self, name: str) -> bool:
+        """Return whether a result topic may have rows that its table must not get yet."""
+        return self.is_held(name) and self._find_kept_generation(name) is None
 
     def horizon(self, pipeline: str) -> Horizon | None:
         """Return how far back the rows of that generation reach; None: as far as the log."""
@@ -424,6 +476,8 @@ def encode_deployment(deployment: DeploymentRecord) -> bytes:
     edits = (edit for rebuild in stored["rebuilds"].values() for edit in rebuild.get("edits", ()))
     if any(edit["columns"].keys() & edit.get("cleared_columns", ()) for edit in edits):
         stored["format"] = REPLACED_NAME_FORMAT
+    if any("kept_generation" in rebuild for rebuild in stored["rebuilds"].values()):
+        stored["format"] = KEPT_GENERATION_FORMAT
     return json.dumps(stored, separators=(",", ":")).encode()
 
 
@@ -473,12 +527,14 @@ def _decode_rebuild(name: str, stored: Mapping[str, Any]) -> Rebuild:
     kind: type[Rebuild] = PipelineRebuild
     if name.startswith(_TABLE_PREFIX):
         kind = TableRebuild
-    elif any(map(stored.get, ("tables", "frozen_rows", "has_restored_rows", "snapshot", *_OUTER_ATTRIBUTES))):
+    elif any(map(stored.get, _VIEW_ATTRIBUTES)):
         kind = ViewRebuild
     values: dict[str, Any] = {key: tuple(value) if isinstance(value, list) else value for key, value in stored.items()}
     values |= {key: Horizon(**stored[key]) for key in ("horizon", "lost_log") if stored[key]}
     if frozen_rows := stored.get("frozen_rows"):
         values["frozen_rows"] = FrozenRows(**frozen_rows)
+    if kept_generation := stored.get("kept_generation"):
+        values["kept_generation"] = KeptGeneration(**kept_generation)
     inputs = stored.get("tables") or [one for one in (stored, stored.get("right")) if one and one["topic"]]
     values["inputs"] = tuple(map(_decode_input, inputs))
     values["edits"] = tuple(RecordedEdit(**edit) for edit in stored.get("edits", ()))

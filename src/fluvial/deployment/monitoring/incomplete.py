@@ -105,7 +105,7 @@ def find_incomplete_views(
         if view.result_topic in unwritten_topics:
             unread.append(f"changes in {view.result_topic} that Kafka has deleted, without which sinks do not run")
         lacks += unread
-        if sink_gaps.get(view.result_topic) == generation:
+        if sink_gaps.get(view.result_topic) == deployment.recorded_generation + deployment.row_raised_by(view.name):
             lacks.append(f"changes in {view.result_topic} that a sink has skipped")
         if lacks:
             incomplete_views.append(IncompleteView(view.name, tuple(dict.fromkeys(lacks)), is_stopped=bool(unread)))

@@ -250,7 +250,7 @@ class StoreCheck:
         self, stored: Mapping[str, SinkProgress], current: Mapping[str, TopicEnds], pipeline: ResultTable
     ) -> list[Loss]:
         """Return the losses of its results, and prepare its progress records. Other threads may check other pipelines."""
-        generation = self._deployment.generation(pipeline.name)
+        generation = self._deployment.row_generation(pipeline.name)
         progress = stored.get(pipeline.name) or SinkProgress(generation, {})
         written, losses = self._check_results(pipeline, progress, current[pipeline.result_topic])
         new_topics = {topic: current[topic] for topic in (*self._inputs(pipeline), pipeline.result_topic)}
@@ -302,7 +302,7 @@ class StoreCheck:
         """Return the progress records by pipeline, except those that a higher generation has outdated."""
         names = [pipeline.name for pipeline in pipelines] if self.is_provisioned else []
         stored = read_all_sink_progress(self._session, self._keyspace, names) if names else {}
-        return {name: m for name, m in stored.items() if m.generation >= self._deployment.generation(name)}
+        return {name: m for name, m in stored.items() if m.generation >= self._deployment.row_generation(name)}
 
     def _inputs(self, pipeline: ResultTable) -> list[str]:
         return [*pipeline.source_topics, self._checkpoint_topic]

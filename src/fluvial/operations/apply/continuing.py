@@ -25,6 +25,7 @@ from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.changes.views.table_rows import continue_partition
 from fluvial.operations.apply.loading.erasures import RepeatedErasures
 from fluvial.operations.apply.loading.loader import select_plans
+from fluvial.operations.apply.loading.rows import choose_rows_topic
 from fluvial.operations.apply.moving.later_tables import follow_tables
 from fluvial.operations.apply.moving.restarting import copy_views, restart_stage
 from fluvial.operations.apply.planning.changes import ChangePlan
@@ -140,7 +141,7 @@ class ContinuedViews:
 
     def collect_rows(self, topic: str) -> dict[str, State]:
         """Return the rows that belong in the seeds of a topic, by view. With them, another run can begin again."""
-        return {view.name: self._source.rows.state(view) for view in self._views if topic == min(view.topics.values())}
+        return {view.name: self._source.rows.state(view) for view in self._views if topic == choose_rows_topic(view)}
 
     def _restart(
         self, factory: StageFactory, former: PartitionStage, settled: Sequence[PartitionStage], log: Log
@@ -167,7 +168,8 @@ class ContinuedViews:
             writers = topic_encoders(self._plans, set(), self._catalog, registry)
         async with open_publisher(self._settings.kafka) as publisher:
             for view in self._views:
-                await self._publish_view(view, writers, publisher)
+                if not self._plan.deployment.view_rebuild(view.name).holds_rows:  # see `HeldRows` for the others
+                    await self._publish_view(view, writers, publisher)
             for topic, plan in self._plans.items():
                 letters = encode_output(StageOutput(dead=self._source.rows.letters[topic]), plan, writers, {})
                 await asyncio.gather(*await publish_output(letters, publisher))

@@ -4,6 +4,7 @@ Only that shows what edited tables, the totals of expired events, and rows that 
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
@@ -88,7 +89,11 @@ class RehearsedRows:
             plan = add_present_views(settings, self._catalog, plan, self._report)
         if plan.seeds.replayed_views is not None:
             self._rows = plan.seeds.replayed_views.rows
-        self.deployment = make_seeds(settings, self._catalog, plan, self._report, self._seeds)
+        seeded = make_seeds(settings, self._catalog, plan, self._report, self._seeds)
+        # A held view would keep its rows in its state.
+        self.deployment = seeded.with_rebuilds(
+            {name: replace(one, is_held=False) for name, one in seeded.rebuilds.items()}
+        )
         self._logs = read_logs(settings, self._plans)
         self._in_flight = self._read_in_flight()
 

@@ -21,6 +21,7 @@ from fluvial.base.transport.command_lease import find_running_command
 from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, FrozenRows
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
+from fluvial.deployment.changes.views.published_rows import PublishedRows
 from fluvial.deployment.journal import Journal
 from fluvial.errors import FluvialError, PipelineError, ViewMemoryError
 from fluvial.operations.apply.planning.changes import Change, ChangePlan
@@ -30,7 +31,6 @@ from fluvial.operations.apply.views.alerts import read_active_alerts
 from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.operations.compare.alerts import AlertComparison
 from fluvial.operations.compare.differences import RowComparison
-from fluvial.operations.compare.published_rows import PublishedRows
 from fluvial.operations.compare.queried_rows import QueriedRows, read_tables
 from fluvial.operations.compare.rehearsed_rows import RehearsedRows
 from fluvial.operations.compare.results import EditPreview, FrozenRowCounts, ViewPreview

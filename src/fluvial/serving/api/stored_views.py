@@ -69,7 +69,8 @@ class _StoredView:
 
     def read_generation(self, max_age_seconds: float) -> ViewGeneration:
         deployment = self.views.read_deployment(max_age_seconds)
-        return ViewGeneration(deployment.generation(self.view.name), deployment.is_held(self.view.name))
+        name = self.view.name
+        return ViewGeneration(deployment.row_generation(name), deployment.awaits_new_generation(name))
 
     def read_rows(self) -> Iterator[Sequence[LiveRow]]:
         from fluvial.base.query.views.versions import VERSION, read_versions  # loads DuckDB

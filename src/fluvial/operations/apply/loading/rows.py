@@ -39,6 +39,11 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 _SEEDED_ROWS = "continued_rows"
 
 
+def choose_rows_topic(view: PlannedView) -> str:
+    """Return the topic whose first seed has the rows of a view."""
+    return min(view.topics.values())
+
+
 class ContinuedRows:
     """Collects the output of a `Settler`. Blocking.
 
@@ -91,7 +96,7 @@ class ContinuedRows:
     def read_cells(self, view: PlannedView) -> Iterator[pa.Table]:
         """Yield the present rows of a view after `collect`, in parts."""
         self._merge_changes(view)
-        return self._read_entries(view)
+        return self.read_entries(view)
 
     def add_output(self, stage: PartitionStage, output: StageOutput) -> None:
         """Keep what a stage has computed."""
@@ -133,7 +138,7 @@ class ContinuedRows:
 
     def _merge_changes(self, view: PlannedView) -> None:
         with open_merge(self._settings) as merge:
-            for entries in chain(self._read_entries(view), self._read_changes(view)):
+            for entries in chain(self.read_entries(view), self._read_changes(view)):
                 merge.add(entries)
             self._entries[view.name] = []
             self._changes[view.name].clear()
@@ -158,12 +163,13 @@ class ContinuedRows:
 
     def _read_newest(self, view: PlannedView) -> Iterator[pa.Table]:
         if view.name in self._entries:
-            yield from self._read_entries(view)
+            yield from self.read_entries(view)
             return
         with open_saved_rows(self._settings, self._saved_views[view.name], self._read_changes(view)) as parts:
             yield from parts
 
-    def _read_entries(self, view: PlannedView) -> Iterator[pa.Table]:
+    def read_entries(self, view: PlannedView) -> Iterator[pa.Table]:
+        """Yield the entries that it has read, merged or restored."""
         return (segment.open().cast(describe_entries(view.layout)) for segment in self._entries[view.name])
 
     def _read_changes(self, view: PlannedView) -> Iterator[pa.Table]:

@@ -183,7 +183,7 @@ class SnapshotViews:
                 yield "the snapshot lacks its rows"
         elif view.name in snapshot.summary.unsaved_views:
             yield "the snapshot lacks its newest rows"
-        elif (saved.rows.layout, saved.rows.generation) != (view.layout, snapshot.deployment.generation(view.name)):
+        elif (saved.rows.layout, saved.rows.generation) != (view.layout, snapshot.deployment.row_generation(view.name)):
             yield "the snapshot has its rows with other columns or options"
 
 

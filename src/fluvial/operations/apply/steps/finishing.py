@@ -10,16 +10,18 @@ from fluvial.base.diagnostics.progress import ProgressUpdate
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.changes.deployed import delete_checkpoints, delete_unused_seeds
 from fluvial.deployment.changes.progress import RebuildProgress
+from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
 from fluvial.operations.apply.executor import Step
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts, has_alerts_topic
 from fluvial.operations.apply.resize.cleanup import delete_other_divisions
 from fluvial.operations.apply.steps.context import Rebuilt, Run
 from fluvial.operations.apply.views.alerts import hand_over_alerts, mark_replacement, read_active_alerts
+from fluvial.operations.apply.views.held_rows import HeldRows, list_ended_views, publish_switchover_marks
 from fluvial.operations.apply.views.old_rows import delete_old_view_rows
 from fluvial.operations.apply.views.optional_rows import discard_optional_rows, repair_optional_rows
 from fluvial.operations.apply.views.own_shuffles import delete_own_shuffles
 from fluvial.operations.apply.views.saved_rows import save_tables
-from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing, remove_unused_files
+from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing, remove_unused_files
 from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
@@ -40,15 +42,45 @@ class WaitForWorkers(Step[Run]):
         run.unit_rebuilds.repeat_first_replays()
 
 
+@dataclass(frozen=True)
+class PublishDifferences(Step[Run]):
+    """Lets edited views take over from their former versions, and publishes the rows in which these differ."""
+
+    views: Sequence[PlannedView]
+
+    def run(self, run: Run) -> None:
+        asyncio.run(publish_switchover_marks(run, self.views))
+        progress = RebuildProgress(run.settings, run.deployment, self.views)
+        progress.merge_rounds()
+        run.services.wait_for_workers(progress, "switchover", [view.name for view in self.views])
+        ended_names = list_ended_views(run, self.views)
+        if len(ended_names) < len(self.views):  # they could still publish rows that would then never be deleted
+            _end_former_views(run)
+        with lease_files(run.settings):
+            checkpoints = FormerCheckpoints(run.settings, run.deployment)
+            for view in self.views:
+                held_rows = HeldRows(run, view, checkpoints)
+                deleted_count = held_rows.publish_differences(has_former_ended=view.name in ended_names)
+                run.applied.deleted_rows[view.name] = deleted_count
+                if view.name not in ended_names:
+                    run.applied.notes.append(
+                        f"all rows of {view.name} were written again, because its former version did not run to its end"
+                    )
+
+
 class EndFormerViews(Step[Run]):
     """Stops the former versions of the views that have caught up."""
 
     def run(self, run: Run) -> None:
-        if run.can_reload:
-            run.deployment = replace(run.deployment, live_former_views=())
-            run.announce_and_wait()
+        _end_former_views(run)
         if run.catalog.shuffle_topic not in run.catalog.plans():
             delete_checkpoints(run.settings, [run.catalog.shuffle_topic])
+
+
+def _end_former_views(run: Run) -> None:
+    if run.can_reload:
+        run.deployment = replace(run.deployment, live_former_views=())
+        run.announce_and_wait()
 
 
 @dataclass(frozen=True)
@@ -83,7 +115,8 @@ class ReplaceOldRows(Step[Run]):
             asyncio.run(mark_replacement(kafka, plan, name, run.deployment.generation(name)))
         run.wait_for_sinks()
         run.unit_rebuilds.finish()
-        for view in (view for view in self.views if view.name not in run.views_without_old_rows):
+        replaced_views = (view for view in self.views if not run.deployment.view_rebuild(view.name).kept_generation)
+        for view in (view for view in replaced_views if view.name not in run.views_without_old_rows):
             report = partial(_report_deleted, run, view.name)
             with run.open_rows("read") as rows:
                 deletion = delete_old_view_rows(kafka, view, run.deployment, rows, run.open_encoder(view), report)
@@ -119,7 +152,10 @@ class RecordCompletion(Step[Run]):
     rebuilt: Rebuilt
 
     def run(self, run: Run) -> None:
-        discard_optional_rows(run.settings, [view.name for view in self.rebuilt.views])
+        names = (view.name for view in self.rebuilt.views)
+        discard_optional_rows(
+            run.settings, [name for name in names if not run.deployment.view_rebuild(name).kept_generation]
+        )
         division = run.deployment.division
         for step in self.rebuilt.tables if division.is_routed else ():
             # A restore may have left fewer tasks. Whoever reads the lists of the others would count their rows twice.

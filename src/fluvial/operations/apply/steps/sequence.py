@@ -73,7 +73,8 @@ class _Sequence:
         if rebuilt.names:
             yield from self._replace_rows(rebuilt)
         if saved_views := [view for view in self._catalog.views if view.name in plan.rows.saved_views]:
-            yield finishing.SaveRows(saved_views, rebuilt.names)
+            replaced_names = [name for name in rebuilt.names if not self._deployment.view_rebuild(name).kept_generation]
+            yield finishing.SaveRows(saved_views, replaced_names)
         if rebuilt.names:
             yield finishing.RecordCompletion(rebuilt)
         views = self._catalog.select_views(self._settings.worker.pipelines)
@@ -138,6 +139,8 @@ class _Sequence:
         # Pipelines read their own rows, so they need their sink at the same time. After a loss, all tables need marks.
         needs_all_tables = self._catalog.engine.pipelines or rebuilt.tables or self._plan.rows.refills
         yield finishing.WaitForWorkers(rebuilt, [] if needs_all_tables else [view.name for view in rebuilt.views])
+        if compared_views := [view for view in rebuilt.views if self._deployment.view_rebuild(view.name).holds_rows]:
+            yield finishing.PublishDifferences(compared_views)
         if held_views := self._list_held(rebuilt.views):
             yield finishing.EndFormerViews()
             yield altering.AlterTables(held_views)

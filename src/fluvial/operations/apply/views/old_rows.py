@@ -42,7 +42,7 @@ async def delete_old_view_rows(
         for rows in stored.scan_view(view.name, layout.cql_types if frozen else ()):
             is_old = numbers(rows, VERSION) <= last_version(generation - 1)
             if frozen is not None:
-                is_kept = is_old & _find_lasting(view, rows, frozen, kafka.clients.now_ms())
+                is_kept = is_old & find_lasting(view, rows, frozen, kafka.clients.now_ms())
                 await publish_frozen_rows(
                     publisher, encoder, view, rows.filter(is_kept).drop_columns(VERSION), generation
                 )
@@ -64,13 +64,13 @@ async def publish_restored_rows(
     assert frozen is not None
     async with open_publisher(kafka) as publisher:
         for entries in parts:
-            cells = entries.filter(_find_lasting(view, entries, frozen, kafka.clients.now_ms())).select(
+            cells = entries.filter(find_lasting(view, entries, frozen, kafka.clients.now_ms())).select(
                 list(view.layout.cql_types)
             )
             await publish_frozen_rows(publisher, encoder, view, cells, deployment.generation(view.name))
 
 
-def _find_lasting(view: PlannedView, cells: pa.Table, frozen: FrozenRows, now_ms: int) -> Mask:
+def find_lasting(view: PlannedView, cells: pa.Table, frozen: FrozenRows, now_ms: int) -> Mask:
     """Return which rows are frozen, and within the view's own retention."""
     times = restore_rows(view.layout, cells.select([frozen.column, EXACT]))
     return find_frozen(times, frozen) & ~find_expired(view.layout, cells, now_ms)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluvial.base.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE, TAKES_TIME_OF_RECEIPT
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, Rebuild, ViewRebuild
+from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, KeptGeneration, Rebuild, ViewRebuild
 from fluvial.deployment.changes.compare import describe_changes, has_state, view_changes
 from fluvial.deployment.changes.rebuilds import plan_view_rebuild
 from fluvial.deployment.changes.views.plan_versions import choose_sharing_version
@@ -33,6 +33,7 @@ from fluvial.operations.apply.views.continuation import plan_continuation, would
 from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.operations.apply.views.edits.view_losses import ViewLosses, describe_replacement
 from fluvial.operations.apply.views.expired_input import ExpiredInput
+from fluvial.operations.apply.views.kept_generation import plan_kept_generation
 from fluvial.operations.apply.views.plan_choice import choose_plan
 from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.plan.digests import SELECT_OF
@@ -53,6 +54,7 @@ _KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the row
 _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
 _FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
 _NEW_IDS = "give its rows ids that later edits keep; this once, readers may see old and new rows side by side"
+_DIFFERENCES = "write only the rows that differ from the former ones"
 _NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
 _READABLE_RECORDS = (
     "columns with which its existing records can be read: new ones must allow null, and Avro must be able to read "
@@ -342,9 +344,13 @@ class ViewPlanner:
         elif self._last.unpublished_state and self._options.snapshot_views is None:
             needs[_FINISHED_REBUILD if self._last.snapshot == PRESENT_STATE else _FINISHED_RESTORE] = None
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
+        kept_generation = self._plan_kept_generation(damage, tables) if keeps_table and not new_losses else None
         if keeps_table:
             effects += [_NEW_IDS] if self._gains_ids_by_key() else []
-            effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
+            if kept_generation is not None:
+                effects.append(_DIFFERENCES)
+            else:
+                effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
             if not self._options.waits:
                 losses.append("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
         elif self._table.replaced_because and not self._is_new:
@@ -362,7 +368,32 @@ class ViewPlanner:
             input_losses = self._find_former_losses()
         input_losses += dict.fromkeys(frozen_losses)
         is_held = self._options.waits and not (self._is_new or self._table.is_missing)
-        return replace(rebuild, is_held=is_held, losses=tuple(input_losses), frozen_rows=expired.frozen_rows), change
+        rebuild = replace(rebuild, is_held=is_held, frozen_rows=expired.frozen_rows, kept_generation=kept_generation)
+        return replace(rebuild, losses=tuple(input_losses)), change
+
+    def _plan_kept_generation(self, damage: Damage, tables: "Sequence[TablePlanner]") -> KeptGeneration | None:
+        if not self._has_comparable_rows(damage, tables):
+            return None
+        restarts_workers = any(table.inputs.recipe.is_rebuilt for table in tables)
+        return plan_kept_generation(
+            self._sources.settings, self._deployed, self.view.name, restarts_workers=restarts_workers
+        )
+
+    def _has_comparable_rows(self, damage: Damage, tables: "Sequence[TablePlanner]") -> bool:
+        """Return whether this is a plain edit, and its published rows are complete and have the new layout.
+
+        Repairs write all rows again. Their user may distrust the published ones, and the offsets of a lost log begin again.
+        """
+        options = self._options
+        name = self.view.name
+        has_same_layout = self._edit is not None and self._edit.former == self.view.layout
+        if not has_same_layout or self._table.alters or self.former_names or not options.waits:
+            return False
+        is_repair = bool(options.restored or options.restored_rows or damage.emptied or damage.widened)
+        is_repair |= name in damage.generations or self._lost_table is not None or self._deployed.is_generation_raised
+        is_repair |= any(table.inputs.recipe.log != "same" for table in tables)
+        is_repair |= any(one.removeprefix(TABLE_PREFIX) in (name, *self.view.tables) for one in options.rebuild)
+        return not is_repair and self._has_state and self._last.status == "done" and not self._has_stopped()
 
     def _gains_ids_by_key(self) -> bool:
         components = list_components(self.view.name, self._deployed)
@@ -402,12 +433,15 @@ class ViewPlanner:
         losses = filter(is_lasting, dict.fromkeys([*gaps, *self._find_earlier_losses()]))
         accepted_gaps = self._list_accepted_gaps(continuation.rebuild, tables)
         new_losses = [loss for loss in losses if loss not in (*known_losses, *accepted_gaps)]
+        is_plain_edit = continuation.snapshot_id == PRESENT_STATE and not new_losses
+        kept_generation = self._plan_kept_generation(damage, tables) if is_plain_edit else None
+        writing = _DIFFERENCES if kept_generation else "write all its rows again"
         change = Change(
             self.view.name,
             "rebuild",
             self._sources.settings.worker.generation + rebuild.raised_by,
             tuple(reasons),
-            (*table_effects(self._table), *self._describe_continuation(continuation)),
+            (*table_effects(self._table), *self._describe_continuation(continuation, writing)),
             losses=(
                 *(f"what follows from {loss.description}" for loss in new_losses),
                 *continuation.gaps.values(),
@@ -420,17 +454,18 @@ class ViewPlanner:
             is_held=self._options.waits and not (self._is_new or self._table.is_missing),
             losses=(*known_losses, *new_losses),
             frozen_rows=continuation.rebuild.frozen_rows,
-            has_restored_rows=continuation.rebuild.frozen_rows is not None,
+            has_restored_rows=continuation.rebuild.frozen_rows is not None and kept_generation is None,
             snapshot=continuation.snapshot_id,
+            kept_generation=kept_generation,
         )
         return rebuild, change
 
-    def _describe_continuation(self, continuation: "Continuation") -> Iterator[str]:
+    def _describe_continuation(self, continuation: "Continuation", writing: str) -> Iterator[str]:
         if continuation.snapshot_id != PRESENT_STATE:
-            yield f"continue its state of snapshot {continuation.snapshot_id}, and write all its rows again"
+            yield f"continue its state of snapshot {continuation.snapshot_id}, and {writing}"
             return
         yield from (f"keep the values of {old} as {new}" for new, old in self.former_names.items())
-        yield "continue its state, which has the results of expired events, and write all its rows again"
+        yield f"continue its state, which has the results of expired events, and {writing}"
         if self.view not in self._sources.catalog.newest.views:
             yield f"keep its earlier plan; `fluvial plan --rebuild {self.view.name} --incomplete` shows what the newest costs"
 

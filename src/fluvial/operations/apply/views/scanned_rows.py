@@ -143,7 +143,7 @@ class ScannedRows:
         # In this order: the table has all records before the offsets, and the log all that the table has.
         positions = GroupProgress(settings.kafka).positions(settings.sink.group, [view.result_topic])
         offsets = tuple(max(position.committed, position.begin) for position in positions)
-        generation = self._recorded.recorded_generation + rebuild.raised_by
+        generation = self._recorded.recorded_generation + self._recorded.row_raised_by(view.name)
         with open_merge(settings) as merge:
             for cells in stored.scan_view(view.name, layout.cql_types):
                 merge.add(convert_scanned_rows(layout, cells))

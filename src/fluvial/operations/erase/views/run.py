@@ -126,7 +126,7 @@ class ViewErasure:
         return self._catalog.division
 
     def refuse_unfinished_operation(self) -> None:
-        """Raise `ErasureError` if a resize or a restore was interrupted.
+        """Raise `ErasureError` if a resize, a restore or an edit with held rows was interrupted.
 
         A resize would drop the marks that follow its seals. A restore still needs the snapshots that an erasure removes.
         """
@@ -135,7 +135,15 @@ class ViewErasure:
                 f"`{operation.command}` is not finished, and it could bring the id back",
                 hint="repeat this command after `fluvial apply` has finished it",
             )
-        if self._marked and read_deployment(self._settings).is_sealed:
+        if not self._marked:
+            return
+        deployment = read_deployment(self._settings)
+        if held_names := [name for name in deployment.rebuilds if deployment.view_rebuild(name).holds_rows]:
+            raise ErasureError(
+                f"the edit of {', '.join(held_names)} is not finished, and it could publish the id again",
+                hint="repeat this command after `fluvial apply` has finished it",
+            )
+        if deployment.is_sealed:
             raise ErasureError(
                 "a resize is not finished, so tables and views may still have the id",
                 hint="repeat this command after `fluvial apply` has finished it",
