@@ -264,19 +264,29 @@ class PlannedView:
         Their order follows its table as far as possible, because an edit may reorder the query.
         """
         traits = self.nodes[-1].traits
-        if not traits.is_unique_by(self.outputs) or not all(can_be_scope(self.types[one]) for one in traits.key):
-            return None
         # The versions of two tasks cannot be compared, so only one may ever write a row.
-        if traits.partitioning is None:
-            is_in_one_task = traits.place != SHUFFLE and bool(self.tables[traits.place].primary_key)
-        else:
-            is_in_one_task = set(traits.partitioning) <= set(traits.key)
-        if not is_in_one_task:
+        deciding_outputs = self._find_deciding_outputs()
+        if not traits.is_unique_by(self.outputs) or deciding_outputs is None:
+            return None
+        key_outputs = [*traits.key, *deciding_outputs]
+        if not all(can_be_scope(self.types[output]) for output in key_outputs):
             return None
         stored_names = [name for name in self.layout.identifying_columns if name in self.output_by_name]
         names = {self.output_by_name[name]: name for name in reversed([*stored_names, *self.output_by_name])}
-        key = [names[output] for output in traits.key]
+        key = [names[output] for output in key_outputs]
         return tuple(dict.fromkeys([*(name for name in stored_names if name in key), *key]))
+
+    def _find_deciding_outputs(self) -> tuple[str, ...] | None:
+        """Return the outputs that decide the task of a row, together with its key. Before version 8, only that key may."""
+        traits = self.nodes[-1].traits
+        if traits.partitioning is None:
+            return () if traits.place != SHUFFLE and self.tables[traits.place].primary_key else None
+        if set(traits.partitioning) <= set(traits.key):
+            return ()
+        deciding_outputs = traits.partitioning
+        if self.declared.alert:  # it is repartitioned by a text of these
+            deciding_outputs = tuple(self.output_by_name[name] for name in self.key)
+        return deciding_outputs if self.version >= 8 and set(deciding_outputs) <= set(self.outputs) else None
 
     @cached_property
     def id_key(self) -> tuple[str, ...] | None:

@@ -41,12 +41,18 @@ def add_version_8(view: PlannedView, tables: Sequence[SqlTable], scanned: Mappin
     ``scanned`` has the newest plans of the views that it scans.
     """
     if not _may_improve(view) and all(other.version < 8 for other in scanned.values()):
-        return view
+        return _add_ids_by_key(view)
     plans = _load_or_plan(view, tables, scanned)
     if not plans.nodes and not plans.compact_nodes:
-        return view
+        return _add_ids_by_key(view)
     view = replace(view, types=plans.types, labels=plans.labels, combined_totals=plans.combined_totals)
     return view.with_plans(NEWEST_VERSION, plans.nodes or view.nodes, plans.compact_nodes or view.compact_nodes)
+
+
+def _add_ids_by_key(view: PlannedView) -> PlannedView:
+    """Return a view with its present nodes in version 8, if only that gives it an `id_key`."""
+    newer = view.with_plans(NEWEST_VERSION, view.nodes, view.compact_nodes)
+    return newer if (newer.id_key, newer.compact.id_key) != (view.id_key, view.compact.id_key) else view
 
 
 def _may_improve(view: PlannedView) -> bool:

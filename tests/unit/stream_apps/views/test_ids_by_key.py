@@ -31,6 +31,10 @@ EDITS = {
         "LEFT JOIN (SELECT meter, sum(amount) AS paid FROM orders GROUP BY ALL) USING (meter)",
     ),
     "time buckets": (HOURS.format("median(n) AS m"), HOURS.format("count(DISTINCT n) AS c, sum(n) AS s")),
+    "join by another column": (
+        "SELECT id, meter, c FROM orders JOIN (SELECT meter, count(*) AS c FROM readings GROUP BY ALL) USING (meter)",
+        "SELECT c, meter, id FROM orders JOIN (SELECT meter, median(n) AS c FROM readings GROUP BY ALL) USING (meter)",
+    ),
     "single row": ("SELECT count(*) AS c FROM readings", "SELECT count(*) AS c, median(n) AS m FROM readings"),
     "changing table": ("SELECT id, amount FROM orders", MATCHED_ORDERS),
 }
@@ -88,7 +92,7 @@ def test_portions_of_an_epoch_keep_the_changes_of_a_key_together(portion_rows, m
         "SELECT site FROM readings",
         "SELECT count(*) AS c FROM readings GROUP BY site",
         "SELECT id, amount FROM orders ORDER BY amount LIMIT 3",
-        # An order can move to the task of another meter.
+        # An order can move to the task of another meter, which the view does not show.
         "SELECT id, c FROM orders JOIN (SELECT meter, count(*) AS c FROM readings GROUP BY ALL) USING (meter)",
     ],
 )
