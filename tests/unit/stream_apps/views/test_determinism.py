@@ -60,8 +60,9 @@ def replay(worker, deployment, place, cuts):
     return published, stage.ledger()
 
 
+@pytest.mark.parametrize("tasks", [1, PARTITIONS])
 @pytest.mark.parametrize("seed", split_seeds(range(12), default=1, unit=0, ci=4))
-def test_output_is_independent_of_batches_and_restores(seed, monkeypatch):
+def test_output_is_independent_of_batches_and_restores(seed, tasks, monkeypatch):
     use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)
     select, earlier = FIXED_VIEWS.get(seed) or draw_view(100 + seed, depth=1)
