@@ -17,12 +17,10 @@ from fluvial.stream_apps.declare.alerts import ALERT_ROW, ALERTS_TOPIC, ROW_HEAD
 from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.operators.protocol import (
-    CollectedRecords,
     Copies,
     EncodedColumns,
     EncodedRecords,
     StageOutput,
-    TopicColumns,
 )
 
 
@@ -53,7 +51,7 @@ def encode_output(
         for keys, columns in output.late
     ]
     encoded += [encode_deletions(p, writers.encoders[p.result_topic], rows) for p, rows in output.deleted]
-    encoded += [_encode_plain(records, writers.encoders[records.topic]) for records in output.plain]
+    encoded += [records.encode(writers.encoders[records.topic].schema_id) for records in output.plain]
     for changes in output.changes:
         encoded += changes.encode(writers.encoders, plan.topic, output.failures)
     if output.marks:
@@ -77,18 +75,6 @@ def _encode_alerts(alerts: Mapping[str, Column], writers: TopicEncoders) -> Enco
         for key, value, row in zip(keys.tolist(), values.tolist(), rows.tolist(), strict=True)
     ]
     return EncodedRecords(writers.alerts, records)
-
-
-def _encode_plain(records: TopicColumns | CollectedRecords, encoder: Encoder) -> EncodedColumns | EncodedRecords:
-    if isinstance(records, CollectedRecords):
-        records = records.as_columns()
-    values = encoder.encode(records.columns)
-    if records.partitions is None:
-        return EncodedColumns(records.topic, records.keys, values)
-    addressed = zip(records.keys.tolist(), values.tolist(), records.partitions, strict=True)
-    return EncodedRecords(
-        records.topic, [ProducerRecord(key, value, partition=partition) for key, value, partition in addressed]
-    )
 
 
 def _encode_copies(

@@ -6,7 +6,7 @@ Which views are in it depends on which run together at that moment. Receivers th
 
 import struct
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
@@ -45,17 +45,17 @@ class _Bundle:
 class BundledRecords(ShuffledRecords):
     """What the views of a task send for one batch, as bundles."""
 
-    def _list_fields(self) -> dict[str, Any]:
-        bundles = list(self._fill_bundles())
-        return {
-            "partition": [bundle.partition for bundle in bundles],
-            "event_time": [bundle.first.event_time for bundle in bundles],
-            "format": [BUNDLE_FORMAT] * len(bundles),
-            "sender": [bundle.first.sender for bundle in bundles],
-            "sender_offset": [bundle.first.sender_offset for bundle in bundles],
-            "addresses": ["\n".join(bundle.lines) for bundle in bundles],
-            "pieces": [b"".join(bundle.chunks) for bundle in bundles],
-        }
+    def list_records(self) -> Iterator[tuple[int, Mapping[str, Any]]]:
+        for bundle in self._fill_bundles():
+            fields = {
+                "event_time": bundle.first.event_time,
+                "format": BUNDLE_FORMAT,
+                "sender": bundle.first.sender,
+                "sender_offset": bundle.first.sender_offset,
+                "addresses": "\n".join(bundle.lines),
+                "pieces": b"".join(bundle.chunks),
+            }
+            yield bundle.partition, fields
 
     def _fill_bundles(self) -> Iterator[_Bundle]:
         """Yield the bundles in the order of their offsets, which keeps that of each runner's pieces."""

@@ -7,24 +7,25 @@ sender. In division 0, each piece is a record; for later divisions, see `bundles
 
 import struct
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
-from fluvial.base.formats.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.base.formats.avro.schema import DatumWriter
 from fluvial.base.formats.columnar.integers import find_remainders
-from fluvial.base.formats.columnar.records import I64, Column
+from fluvial.base.formats.columnar.records import I64
 from fluvial.base.formats.versions import SHUFFLE_MESSAGE
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, rows_as_array
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.storage.file_format import is_arrow_stream, serialize_taken
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.worker.operators.batch import EVENT
-from fluvial.stream_apps.worker.operators.protocol import Arrays, CollectedRecords, Flow, TopicColumns
+from fluvial.stream_apps.worker.operators.protocol import Arrays, CollectedRecords, EncodedRecords, Flow
 
 # Well below Kafka's limit for a record. A row may be larger than this.
 PIECE_BYTES = 512 << 10
@@ -32,6 +33,8 @@ ROWS_PER_STREAM = 20_000
 # A barrier has its first one, two or three fields, as big-endian numbers. Every Arrow stream is longer.
 _BARRIER_LAYOUTS = {8: ">Q", 16: ">QQ", 24: ">QQQ"}
 _MARK_PREFIX = b'{"column":'
+# By the name and the id of a schema.
+_WRITERS: dict[tuple[str, int], DatumWriter] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,24 +221,21 @@ class ShuffledRecords(CollectedRecords):
                 piece = SentPiece(partition, len(self._records) - first, content[begin:end], end >= len(content))
                 self._records.append((sending, piece))
 
-    def as_columns(self) -> TopicColumns:
-        fields = self._list_fields()
-        columns = {one["name"]: _as_column(fields[one["name"]]) for one in self.schema["fields"]}
-        partitions = fields["partition"]
-        return TopicColumns(self.topic, repeat_text(None, len(partitions)), columns, partitions)
+    def encode(self, schema_id: int) -> EncodedRecords:
+        """Encode one record at a time. They are few or large, so the fixed cost of columns would not pay."""
+        key = self.schema["name"], schema_id
+        if key not in _WRITERS:
+            _WRITERS[key] = DatumWriter(self.schema, schema_id)
+        write = _WRITERS[key].write
+        records = [ProducerRecord(None, write(fields), partition=receiver) for receiver, fields in self.list_records()]
+        return EncodedRecords(self.topic, records)
 
-    def _list_fields(self) -> dict[str, Any]:
-        """Return the values of all records by field, and their partitions."""
-        rows = [(*sending, *piece) for sending, piece in self._records]
-        return dict(zip((*Sending._fields, *SentPiece._fields), zip(*rows, strict=True), strict=True))
-
-
-def _as_column(values: Sequence[Any]) -> Column:
-    return (
-        spans_from_strings(values)
-        if isinstance(values[0], str | bytes | memoryview)
-        else longs(np.array(values, np.int64))
-    )
+    def list_records(self) -> Iterator[tuple[int, Mapping[str, Any]]]:
+        """Yield the receiver of each record, and at least the fields of the schema."""
+        for sending, piece in self._records:
+            fields = sending._asdict()
+            fields.update(sequence=piece.sequence, rows=bytes(piece.rows), is_last=piece.is_last)
+            yield piece.partition, fields
 
 
 def name_recipient(view: str, generation: int) -> str:

@@ -19,7 +19,7 @@ workers may briefly run the same partition.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol, Self
 
@@ -70,17 +70,15 @@ class TopicColumns:
     topic: str
     keys: Spans
     columns: Mapping[str, Column]
-    # Without these, the keys decide.
-    partitions: Sequence[int] | None = None
 
 
 class CollectedRecords(ABC):
-    """Records for one topic, to which several operators add. Making columns of them once is cheaper."""
+    """Records for one topic, to which several operators add."""
 
     topic: str
 
     @abstractmethod
-    def as_columns(self) -> TopicColumns:
+    def encode(self, schema_id: int) -> "EncodedRecords":
         """Return all records, after the last operator."""
 
 
@@ -124,7 +122,7 @@ class StageOutput:
     # Rows to delete, as `encoding.encode_deletions` takes them.
     deleted: list[tuple[PipelineOutline, dict[str, Column]]] = field(default_factory=list)
     # Records for any output topic, encoded with that topic's schema. A new operator usually needs only these.
-    plain: list[TopicColumns | CollectedRecords] = field(default_factory=list)
+    plain: list[CollectedRecords] = field(default_factory=list)
     changes: list[ResultChanges] = field(default_factory=list)
     # Increments of counters: the metric, its label values and the amount.
     counts: list[tuple[MetricSpec, tuple[str, ...], int]] = field(default_factory=list)

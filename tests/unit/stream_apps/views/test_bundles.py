@@ -8,7 +8,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.base.formats.columnar.records import EventColumns, take_columns
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.stream_apps.plan.views.planned import BUNDLE_SCHEMA
 from fluvial.stream_apps.views.messages import shuffle
 from fluvial.stream_apps.views.messages.bundles import BundledRecords, route_bundles
@@ -31,11 +32,11 @@ def send(views):
         for offset in OFFSETS:
             sending = Sending(0, 0, node=-2, sender=5, sender_offset=offset, part=view, recipients=f"{view}@0,top@1")
             bundled.add(sending, [(0, message) for message in list_messages(view, offset)])
-    records = bundled.as_columns()
+    decoder = Decoder(BUNDLE_SCHEMA, SimpleNamespace(by_id=lambda _: BUNDLE_SCHEMA))
     flows = []
-    for offsets in np.arange(len(records.partitions)).reshape(-1, 1):
-        events = EventColumns(take_columns(records.columns, offsets), np.ones(1, np.bool_), ())
-        batch = SimpleNamespace(events=events, kind=np.zeros(1), offset=offsets)
+    for offset, record in enumerate(bundled.encode(schema_id=1).records):
+        events = decoder.decode(columns_of("topic", 0, [PlainRecord(offset, 0, None, record.value, ())], offset + 1))
+        batch = SimpleNamespace(events=events, kind=np.zeros(1), offset=np.array([offset]))
         flows.append(SimpleNamespace(batch=batch, records=batch))
     return flows
 
