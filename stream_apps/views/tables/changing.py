@@ -24,6 +24,7 @@ from fluvial.stream_apps.views.storage.changes import (
     with_sign,
 )
 from fluvial.stream_apps.views.storage.hashing import hash_rows
+from fluvial.stream_apps.views.storage.kernels import sort_keys
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
@@ -170,19 +171,21 @@ class ChangingTable(StoredTable):
 
     def _follow_versions(self, versions: pa.Table, reset_rows: I64) -> tuple[I64, pa.Table]:
         """Return the numbers of the versions that change their row, by key and then in order, and the row after each."""
-        in_order = _sort_rows(versions, [SCOPE, ID])
-        by_version = self._sort_by_version(versions, in_order, reset_rows) if self.declared.version else in_order
+        in_order = sort_keys(keys_of(versions))
+        if not self.declared.version:  # each record replaces the row before
+            return in_order, take_rows(_fill_tombstones(versions), in_order)
+        by_version = self._sort_by_version(versions, in_order, reset_rows)
         places = np.arange(len(versions))
         ranks = np.empty_like(places)
         ranks[by_version] = places
         is_newest = ranks[in_order] == np.maximum.accumulate(ranks[in_order])
         # A tombstone without a version deletes all before it.
-        is_burial = versions[TOMBSTONE].fill_null(False).to_numpy()
+        is_burial = _read_flags(versions, TOMBSTONE)
         for name in self.declared.version_beyond_key:
             is_burial = is_burial & versions[name].is_null().to_numpy()
         is_change = is_newest | is_burial[in_order]
         states = take_rows(versions, in_order[np.maximum.accumulate(places * is_newest)[is_change]])
-        is_deleted = pc.or_(states[TOMBSTONE].fill_null(False), ~is_newest[is_change])
+        is_deleted = _read_flags(states, TOMBSTONE) | ~is_newest[is_change]
         return in_order[is_change], with_columns(states, {TOMBSTONE: is_deleted})
 
     def _sort_by_version(self, versions: pa.Table, in_order: I64, reset_rows: I64) -> I64:
@@ -196,18 +199,32 @@ class ChangingTable(StoredTable):
 
     def _count_hidden(self, changes: pa.Table) -> int:
         """Return how many hidden rows some changes add."""
-        return int(pc.sum(changes[SIGN].filter(self._find_hidden(changes)), min_count=0).as_py())
+        return int(numbers_of(changes, SIGN)[self._find_hidden(changes)].sum())
 
     def select_visible(self, changes: pa.Table) -> pa.Table:
         """Return the changes of the store that views see."""
         hidden = [*self._hidden_record_types, *(STATE_TYPES if self.declared.has_change_data else ())]
-        return changes.drop_columns(hidden).filter(pc.invert(self._find_hidden(changes)))
+        return take_rows(changes.drop_columns(hidden), ~self._find_hidden(changes))
 
-    def _find_hidden(self, changes: pa.Table) -> pa.ChunkedArray:
-        is_deleted = pc.or_(changes[TOMBSTONE], changes[self.declared.deleted or TOMBSTONE].fill_null(False))
+    def _find_hidden(self, changes: pa.Table) -> Mask:
+        tombstones = changes[TOMBSTONE]
+        is_deleted: Mask = (tombstones.fill_null(True) if tombstones.null_count else tombstones).to_numpy()
+        if self.declared.deleted:
+            is_deleted = is_deleted | _read_flags(changes, self.declared.deleted)
         # Plans rely on NOT NULL, so such a row waits for its value.
         required = [column.name for column in self.declared.columns if not column.is_nullable]
-        return pc.or_(is_deleted, pa.array(find_unknown_values(changes, required))).fill_null(True)
+        return is_deleted | find_unknown_values(changes, required)
+
+
+def _read_flags(rows: pa.Table, column: str) -> Mask:
+    """Return a boolean column, with false for null."""
+    flags = rows[column]
+    is_set: Mask = (flags.fill_null(False) if flags.null_count else flags).to_numpy()
+    return is_set
+
+
+def _fill_tombstones(rows: pa.Table) -> pa.Table:
+    return with_columns(rows, {TOMBSTONE: _read_flags(rows, TOMBSTONE)}) if rows[TOMBSTONE].null_count else rows
 
 
 def _sort_rows(rows: pa.Table, columns: Sequence[str]) -> I64:

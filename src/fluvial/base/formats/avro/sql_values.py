@@ -127,6 +127,9 @@ def find_misfits(column: Column, sql_type: SqlType) -> Mask:
         return _find_nested_misfits(stored_values(column, sql_type), sql_type)
     if sql_type.bounds is not None:
         least, greatest = sql_type.bounds
+        longest = int(column.length.max(initial=0))
+        if longest <= 8 and 1 << 8 * longest <= min(-least, greatest):  # too short for any misfit
+            return is_misfit
         low_words = decimal_words(column)[:, 0]
         is_misfit = (low_words < max(least, -(2**63))) | (low_words > min(greatest, 2**63 - 1))
         for row in np.flatnonzero(column.length > 8).tolist():

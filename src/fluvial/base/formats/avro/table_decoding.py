@@ -62,10 +62,8 @@ class TableBatch:
         """Return the events, with the further column `RECORD_TIME`. Those that break a rule have an error."""
         if self._rules.primary_key and not self._is_ok.all():
             self._read_tombstones()
-        for name, is_missing in self._rules.find_missing(self._columns):
-            self._reject(np.flatnonzero(is_missing & self._is_ok), "MissingField", f"field {name} is null")
-        for name, is_misfit in self._rules.find_misfits(self._columns):
-            self._reject_misfits(np.flatnonzero(is_misfit & self._is_ok), name)
+        if np.count_nonzero(self._is_ok):  # an unchanged table gets only marks
+            self._reject_invalid_values()
         if self._rules.time_digits:
             self._columns = self._rules.split_time(self._columns)
         if self._rules.checks:
@@ -74,6 +72,14 @@ class TableBatch:
             self._clear_invalid_rows()
         self._columns[RECORD_TIME] = longs(self._records.timestamp, self._is_ok)
         return EventColumns(self._columns, self._is_ok, tuple(sorted(self._errors, key=lambda error: error.row)))
+
+    def _reject_invalid_values(self) -> None:
+        for name, is_missing in self._rules.find_missing(self._columns):
+            if np.count_nonzero(is_missing):
+                self._reject(np.flatnonzero(is_missing & self._is_ok), "MissingField", f"field {name} is null")
+        for name, is_misfit in self._rules.find_misfits(self._columns):
+            if np.count_nonzero(is_misfit):
+                self._reject_misfits(np.flatnonzero(is_misfit & self._is_ok), name)
 
     def _reject_violations(self) -> None:
         from fluvial.base.formats.avro.table_checks import find_violations  # loads DuckDB

@@ -94,9 +94,11 @@ class TableRules:
         return is_unchanged
 
     def find_missing(self, columns: Mapping[str, Column]) -> Iterator[tuple[str, Mask]]:
-        """Yield each column that needs a value, and the rows without one. A deletion needs only its key and version."""
+        """Yield each required column with nulls, and the rows that lack a value. A deletion needs only its key and version."""
         for name in self.not_null:
             is_missing = is_null(columns[name])
+            if not np.count_nonzero(is_missing):
+                continue
             if self.primary_key and name not in self.primary_key:
                 is_missing &= values_of(columns, TOMBSTONE) == 0
                 if self.deleted and name not in (*self.version, *self.record_key):
