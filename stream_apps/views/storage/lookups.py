@@ -61,6 +61,8 @@ class _Search:
 
     def find_hits(self, page: Page, span: slice, rows: SortedRows) -> I64:
         """Return int64[hits, 3]: the number, begin and end of each region that has rows. The next call overwrites it."""
+        if len(self._hits) <= _FEW_REGIONS:  # a backlog reads too much for the page faults to matter
+            rows.keep_resident(page.segment.resident_memory.reserve)
         find = find_few_hits if span.stop - span.start <= _FEW_REGIONS else find_many_hits
         limits = (span.start, span.stop, page.least_position, page.greatest_position)
         return self._hits[: find(rows.scopes, rows.positions, self._array, limits, self._hits)]

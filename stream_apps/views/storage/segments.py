@@ -41,6 +41,7 @@ class Segment(Immutable):
         A sealed one will not be merged. ``block_rows`` is for sorted rows in which keys are looked up; see `block_index`.
         """
         self._cache = workspace.cache
+        self.resident_memory = workspace.resident_memory
         self._entry = CacheEntry(block_rows)
         self._content: pa.Buffer | None = None
         if isinstance(content, StoredFile):

@@ -8,6 +8,10 @@ from fluvial.base.formats.columnar.columns import read_only
 from fluvial.stream_apps.plan.views.nodes import POSITION, SCOPE
 
 
+def _do_nothing() -> None:
+    pass
+
+
 class SortedRows:
     """At least one stored change, in the order of the keys and with the stored schema.
 
@@ -15,7 +19,7 @@ class SortedRows:
         release: must be called after each use. The parts of a mapped file that were read count as memory until then.
     """
 
-    def __init__(self, rows: pa.Table, release: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, rows: pa.Table, release: Callable[[], None] = _do_nothing) -> None:
         batches = rows.to_batches()
         self.batch = batches[0] if len(batches) == 1 else pa.concat_batches(batches)
         self.schema = rows.schema
@@ -23,3 +27,8 @@ class SortedRows:
         self.positions = read_only(self.batch.column(POSITION).to_numpy())
         self.size_bytes: int = self.batch.get_total_buffer_size()
         self.release = release
+
+    def keep_resident(self, reserve: Callable[[int, object], bool]) -> None:
+        """Stop releasing a mapped file if a budget has room for it. Each lookup would cause page faults in every column."""
+        if self.release is not _do_nothing and reserve(self.size_bytes, self):
+            self.release = _do_nothing

@@ -36,7 +36,8 @@ class Workspace:
 
     Attributes:
         memory_bytes: the limit. DuckDB gets three eighths, segments and the indexes of files a sixteenth each, and open pages
-            and blocks half of that each. The rest is for the rows of the two refreshes that a worker runs at a time.
+            and blocks half of that each. An eighth is for mapped files that stay resident, which the system can reclaim.
+            The rest is for the rows of the two refreshes that a worker runs at a time.
     """
 
     def __init__(self, parent: Path | None, memory_bytes: int, disk_bytes: int) -> None:
@@ -44,6 +45,7 @@ class Workspace:
         self.memory_bytes = memory_bytes
         self.segment_memory = Budget(memory_bytes // 16)
         self.page_memory = Budget(memory_bytes // 32)
+        self.resident_memory = Budget(memory_bytes // 8)
         self.restored_segments = WeakValueDictionary[Hashable, object]()
         # DuckDB must not spill to disk: that reorders rows, so sums of doubles and ties would depend on the limit.
         self._open_database = cache(open_database)

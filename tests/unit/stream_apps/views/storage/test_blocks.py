@@ -123,12 +123,13 @@ def list_resident_kilobytes(folder):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("max_mapped", [2, 4])
-def test_decoded_files_stay_mapped_but_not_resident(tmp_path, monkeypatch, max_mapped):
+def test_decoded_files_beyond_the_budget_stay_mapped_but_not_resident(tmp_path, monkeypatch, max_mapped):
     monkeypatch.setattr(cache, "MAX_MAPPED_FILES", max_mapped)
     monkeypatch.setattr(lookups, "MAX_REFERENCED_BYTES", 200_000)
     monkeypatch.setattr(copies, "map_file", Mock(wraps=copies.map_file))
     rows = make_rows(20_000)
     reader, _ = open_store(tmp_path, {})
+    reader.workspace.resident_memory.most_bytes = 0
     reader.write(rows)
     for count in (500, 10, 1):
         assert finds(reader, rows[:count])
@@ -141,6 +142,24 @@ def test_decoded_files_stay_mapped_but_not_resident(tmp_path, monkeypatch, max_m
     reader.drop_before(1)
     assert list_resident_kilobytes(tmp_path) == []
     assert row == rows[:1]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_only_small_lookups_keep_files_resident_within_the_budget(tmp_path):
+    rows = make_rows(20_000)
+    reader, _ = open_store(tmp_path, {})
+    reader.write(rows)
+    budget = reader.workspace.resident_memory
+    budget.most_bytes = max(segment.size_bytes for segment in reader.segments)
+
+    assert finds(reader, rows[:5_000])
+    assert not any(list_resident_kilobytes(tmp_path))
+
+    assert finds(reader, rows[:500])
+    assert np.count_nonzero(list_resident_kilobytes(tmp_path)) == 1
+
+    reader.drop_before(1)
+    assert budget.used_bytes == 0
 
 
 def test_many_small_reads_get_a_file_decoded(tmp_path):
