@@ -93,11 +93,17 @@ def with_sign(rows: pa.Table, sign: int) -> pa.Table:
 def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
     """Return some rows, by their numbers or by a mask."""
     if chosen.dtype == np.bool_:
-        return rows if np.count_nonzero(chosen) == len(rows) else pc.call_function("filter", [rows, pa.array(chosen)])
+        if np.count_nonzero(chosen) == len(rows):
+            return rows
+        if len(rows) > _FEW_ROWS:
+            return pc.call_function("filter", [rows, pa.array(chosen)])
+        [chosen] = chosen.nonzero()
     numbers = chosen.astype(np.int64, copy=False)
     count = len(numbers)
     if count == len(rows) and is_ascending(numbers):
         return rows.combine_chunks()
+    if count and len(rows) <= _FEW_ROWS and isinstance(rows, pa.Table) and (flat := flatten_table(rows)):
+        return flat.take_table(np.array(numbers))
     if count > _FEW_ROWS and len(rows) and rows.num_columns and _is_worth_gathering(rows, count):
         return gather_rows(rows, numbers)
     # Arrow checks the bounds for each column, which takes longer than copying many numbers.
