@@ -8,19 +8,22 @@ from unittest.mock import Mock
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.avro.table_decoding import TableBatch
 from fluvial.base.formats.division import Division
 from fluvial.operations.audit.views.reference import compare_rows
 from fluvial.settings.services import WorkerSettings
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
-from fluvial.stream_apps.views.messages.marks import REFRESH_HEADER
+from fluvial.stream_apps.views.messages.marks import REFRESH_HEADER, ErasureMark
+from fluvial.stream_apps.views.runtime.progress import list_progress
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.scheduling import pacing
 from fluvial.stream_apps.views.scheduling.rounds import Round
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
 from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.testing.memory import PARTITIONS
 from fluvial.testing.view_epochs import PrefixQuery
-from support.dataflows import START, declare, plan, random_records, use_tiny_thresholds
+from support.dataflows import START, assert_same_rows, declare, plan, random_records, rows_by_sql, use_tiny_thresholds
 from support.epoch_cluster import Cluster
 from support.random_views import draw_view
 from support.seeds import split_seeds
@@ -125,6 +128,39 @@ def test_single_task_passes_through_the_shuffle_topic_once():
     assert len(shuffled) == sent_by_tables
     [rows_by_task] = cluster.finished.values()
     assert rows_by_task[0]
+
+
+def test_erasure_follows_the_rows_that_a_single_task_hands_to_itself():
+    select = "SELECT site, readings, rank() OVER (ORDER BY readings, site) AS place FROM ({})".format(SITES["sites"])
+    cluster = Cluster(declare(select), partitions=1)
+    [view] = cluster.deployment.catalog.views
+    readings = random_records(random.Random(0), 45)["readings"]
+    cluster.publish_events("readings", readings)
+    cluster.run()
+    assert "north" in [site for site, *_ in cluster.finished[max(cluster.finished)][0]]
+
+    mark = ErasureMark.of("site", ["north"]).as_record(cluster.deployment.plans["readings"], 0)
+    cluster._append_copies([EncodedRecords("readings", [mark])])
+    cluster.run()
+
+    assert any(exchange.can_be_local for exchange in view.exchanges.values())
+    remaining = {"readings": [row for row in readings if row["site"] != "north"]}
+    assert_same_rows(cluster.finished[max(cluster.finished)][0], rows_by_sql(view, remaining))
+    components = [one for stage in cluster._stages.values() for one in stage.state()["components"].values()]
+    assert not [name for one in components for name, array in one["arrays"].items() if b"north" in array.tobytes()]
+
+
+def test_marks_of_an_unchanged_table_are_not_decoded(books, monkeypatch):
+    books._append_copies(books.prepare_barrier("unpaid"))
+    books.read_logs()
+    monkeypatch.setattr(TableBatch, "finish", Mock())
+    finished_epoch = max(progress.finished_epoch for progress in list_progress(books._stages.values()))
+
+    books._append_copies(books.prepare_barrier("unpaid"))
+    books.read_logs()
+
+    TableBatch.finish.assert_not_called()
+    assert max(progress.finished_epoch for progress in list_progress(books._stages.values())) > finished_epoch
 
 
 @pytest.fixture

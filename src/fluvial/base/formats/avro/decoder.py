@@ -42,6 +42,7 @@ from fluvial.base.formats.columnar.records import (
     Spans,
     StringLists,
 )
+from fluvial.base.formats.record_batches import TICK_HEADER, null_value_longs
 from fluvial.errors import SchemaError
 
 
@@ -89,6 +90,8 @@ class Decoder:
             self._layout = column_layout(self._reader)
         self._program = DecodeProgram(self._layout)
         self._lock = Lock()
+        # By the number of marks, which is 0 or 1.
+        self._blank_events: dict[int, EventColumns] = {}
         self._snapshot = _Snapshot(np.zeros(0, np.int64), np.zeros(0, np.uint8), {}, 0, False, {}, {})
 
     @property
@@ -114,6 +117,14 @@ class Decoder:
         Raises:
             RegistryUnavailableError: a writer schema is not known yet, and the registry is unavailable.
         """
+        if self._table is None or len(records) > 1 or not null_value_longs(records, TICK_HEADER).valid.all():
+            return self._decode(records)
+        # An unchanged table gets only a mark in each epoch, and its columns are always the same.
+        if len(records) not in self._blank_events:
+            self._blank_events[len(records)] = self._decode(records)
+        return self._blank_events[len(records)]
+
+    def _decode(self, records: RecordColumns) -> EventColumns:
         value, writer_ids, errors = self._schemas.framed(records, STAGE)
         if self._transcoder is not None:
             value, transcoding_errors = self._transcoder.transcode(value, writer_ids)
