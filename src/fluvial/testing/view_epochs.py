@@ -12,11 +12,12 @@ import pyarrow as pa
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.base.results.layout import PARTITION, carrier_type
-from fluvial.base.results.rows import fields_to_cells, restore_rows
+from fluvial.base.results.rows import fields_to_cells, restore_rows, run_query
 from fluvial.base.transport.deletions import DELETED_HEADER
 from fluvial.base.transport.format_header import FORMAT_HEADER
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.operations.audit.views.reference import OFFSET, Row, ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.plan.views.alerts import write_alert_key
 from fluvial.stream_apps.plan.views.database import open_database
 from fluvial.stream_apps.plan.views.function_registry import install_functions
 from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError
@@ -141,9 +142,16 @@ class PrefixQuery:
         view = self._view
         traits = view.nodes[-1].traits
         assert traits.partitioning is not None
+        count = self._partition_counts[view.topics[traits.place]]
+        if view.declared.alert:
+            columns = (
+                values.select(list(view.key)).columns or values.columns
+            )  # without a key, they only give the length
+            key_text = write_alert_key([f"c{number}" for number in range(len(view.key))])
+            texts = run_query(f"FROM input SELECT {key_text}", columns)[0]
+            return hash_rows(pa.table({"key": texts}), ["key"]) % count
         names = {output: name for name, output in view.output_by_name.items()}
         key = [names[column] for column in traits.partitioning]
-        count = self._partition_counts[view.topics[traits.place]]
         if traits.place == SHUFFLE or not key:
             return hash_rows(values, key) % count
         return find_by_record_key(LogicalPartitions(count), key, values)
