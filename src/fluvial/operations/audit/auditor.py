@@ -1,8 +1,9 @@
 """Audits: comparing the ledger with the log, and the rows with recomputed ones."""
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -95,12 +96,28 @@ class Auditor:
         Raises:
             FluvialError: a server does not answer, or there is no checkpoint yet.
         """
-        audit = self._audit_pipelines(rows) if rows and self._pipelines else self.audit_ledger()
-        with closing(AuditWorkspace(self._settings)) as workspace:
-            views = tuple(self._audit_views(rows, workspace))
+        with self._begin_audit_of_logs(rows) as finish_audit:
+            with closing(AuditWorkspace(self._settings)) as workspace:
+                views = tuple(self._audit_views(rows, workspace))
+            audit = finish_audit()
         audited_names = {view.view for view in views}
         uncompared = tuple(view.name for view in self._views if view.name not in audited_names)
         return replace(audit, copies=self._audit_copies(), views=views, uncompared_views=uncompared)
+
+    @contextmanager
+    def _begin_audit_of_logs(self, rows: RowAuditOptions | None) -> Iterator[Callable[[], Audit]]:
+        """Provide a function that returns all but the audits of views. These mostly wait for DuckDB and Cassandra."""
+        if not rows or self._pipelines or not self._settings.clients.has_parallel_threads:
+            audit = self._audit_pipelines(rows) if rows and self._pipelines else self.audit_ledger()
+            yield lambda: audit
+            return
+        ledger = self._ledger()  # without a checkpoint, there is nothing to compare either
+        with ThreadPoolExecutor(1, "fluvial-audit") as pool:
+            try:
+                yield pool.submit(self._check_ledger, ledger).result
+            except BaseException:
+                self._log.stop()
+                raise
 
     def _audit_views(self, rows: RowAuditOptions | None, workspace: AuditWorkspace) -> Iterator[AuditedView]:
         incomplete_views = {one.view: one for one in find_incomplete_views(self._settings, self._views)}
@@ -135,7 +152,10 @@ class Auditor:
 
     def audit_ledger(self) -> Audit:
         """Compare only the ledger with the log, and look for split keys."""
-        ledger, positions = self._ledger(), self._sources()
+        return self._check_ledger(self._ledger())
+
+    def _check_ledger(self, ledger: Mapping[tuple[str, int, str], LedgerLine]) -> Audit:
+        positions = self._sources()
         accounts = self._check_accounts(ledger, positions, self._count_records(ledger, positions))
         return Audit(tuple(accounts), split_topics=self._split_topics())
 

@@ -104,6 +104,11 @@ class AuditReader:
             "group.id": settings.kafka.id("oracle")
         }
         self.schemas = _schemas(settings.registry)
+        self._is_stopped = False
+
+    def stop(self) -> None:
+        """Let the reading in another thread fail soon, because nobody waits for its result."""
+        self._is_stopped = True
 
     @cached_property
     def erased(self) -> ErasedOffsets:
@@ -131,6 +136,8 @@ class AuditReader:
             for messages in read_message_lists(
                 self._connection, topic, partition, begin=begin, until=until, open_consumer=self._open_consumer
             ):
+                if self._is_stopped:
+                    raise AuditError(f"the audit has ended before {topic}[{partition}] was read", hint="repeat it")
                 yield [message for message in messages if message.offset() not in ignored] if ignored else messages
 
     def count(self, topic: str, partition: int, begin: int, until: int, meter: ProgressMeter) -> int:
