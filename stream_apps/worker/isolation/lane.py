@@ -8,7 +8,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -28,6 +28,7 @@ from fluvial.stream_apps.worker.isolation.suspending import restore_suspended, r
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
 from fluvial.stream_apps.worker.partition_state import PartitionState
+from fluvial.stream_apps.worker.spare_thread import offer_threads
 from fluvial.stream_apps.worker.stage import Branch, PartitionStage
 from fluvial.stream_apps.worker.tasks.file_retries import BatchFileWaiter
 
@@ -222,9 +223,14 @@ class Lane:
             )
             stage.stopwatch = self.stopwatch
             if batch is not None:
-                with self._path.watching(stage, self._require_running):
+                with self._path.watching(stage, self._require_running), self._offer_thread():
                     output = stage.advance(before_offset(self._path.parse(batch), live_offset), batch.log_end)
             return _Outcome(stage.save(stage.branches), output, self._path.encode(stage, output))
+
+    def _offer_thread(self) -> AbstractContextManager[None]:
+        """Somebody waits for a view that is being built. A slow or failing one must leave the threads to the others."""
+        can_share = self.kind == LaneKind() and self._context.clients.has_parallel_threads
+        return offer_threads(self._path.threads.pool) if can_share else nullcontext()
 
     def _require_running(self) -> None:
         if self.has_ended:
