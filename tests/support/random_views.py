@@ -275,6 +275,7 @@ class CorrelatedGrammar(Grammar):
             self._lateral,
             self._select_value,
             self._compare,
+            self._compare_with_group,
             self._find_latest,
             self._recurse,
         )
@@ -334,6 +335,20 @@ class CorrelatedGrammar(Grammar):
             f"n = {value}", f"n > {value} / 2", f"{value} < 3", f"{value} IS NULL", f"n <= {value} OR x > 2"
         )
         return f"FROM {left} a WHERE {condition}"
+
+    def _compare_with_group(self, depth):
+        left, right = self._inputs(depth)
+        value, total = self._pick(
+            (self._pick("n", "x", "n + x"), self._pick("avg(x)", "median(n)", "max(n) - 1", "sum(x) / 9")),
+            ("t", self._pick("max(t) - INTERVAL 45 MINUTE", "max(t)::DATE")),
+        )
+        operator = self._pick("<", "<=", ">", ">=", "<>")
+        totals = f"(SELECT k, {total} AS low, max({value}) AS high FROM {right} GROUP BY k)"
+        return self._pick(
+            f"FROM {left} a WHERE {value} {operator} (SELECT {total} FROM {right} b WHERE {self._key()})",
+            f"SELECT a.* FROM {left} a JOIN {totals} USING (k) WHERE {value} BETWEEN low AND high",
+            f"SELECT a.* FROM {totals} b JOIN {left} a ON a.k = b.k AND low {operator} {value} AND {value} < high",
+        )
 
     def _find_latest(self, depth):
         source = self._input(depth)

@@ -66,6 +66,7 @@ SELECTS = {
     "running total": "SELECT meter, t, sum(n) OVER (PARTITION BY meter ORDER BY t) AS total FROM readings",
     "ordered scopes": "SELECT n, t, amount FROM readings JOIN orders ON n = id",
     "clock": "SELECT meter, max(t) AS seen FROM readings GROUP BY meter HAVING seen < now() - INTERVAL 1 HOUR",
+    "group total": "SELECT t FROM readings r WHERE power > (SELECT avg(amount) FROM orders WHERE meter = r.meter)",
     "global value": "SELECT meter, t FROM readings WHERE power > (SELECT avg(amount) FROM orders)",
     "failures": "SELECT meter, t, (SELECT b.t FROM readings b WHERE b.power = a.power) AS same FROM readings a",
 }

@@ -21,6 +21,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     Exchange,
     Fold,
     KeptEvents,
+    KeyedFilter,
     Leaders,
     Map,
     Merge,
@@ -80,6 +81,11 @@ def describe_node(view: PlannedView, node: Node) -> str:
         return f"compare {view.describe_column(node.accesses[0].position or '')} with the clock"
     if isinstance(node, DynamicFilter):
         return f"compare {view.describe_column(node.accesses[0].position or '')} with a global value"
+    if isinstance(node, KeyedFilter):
+        [access, _] = node.accesses
+        return (
+            f"compare {view.describe_column(access.position or '')} with a total by {_list_columns(view, access.scope)}"
+        )
     if isinstance(node, KeptEvents):
         return "keep the events beyond their retention"
     if isinstance(node, Distinct):
@@ -119,6 +125,8 @@ def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
         return [Cost("a change reads nothing, and an epoch reads the rows that are due")]
     if isinstance(node, DynamicFilter):
         return [Cost("a change reads nothing, and a new global value reads the rows between it and the old one")]
+    if isinstance(node, KeyedFilter):
+        return [Cost("a change reads the total of its key, and a new total reads the rows between it and the old one")]
     if isinstance(node, KeptEvents):
         return [Cost("a change reads nothing")]
     if node.kind == "merge":

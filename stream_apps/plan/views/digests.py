@@ -28,6 +28,7 @@ STORED_CLASSES: Mapping[type, str] = {
     nodes.Fold: "Fold",
     nodes.Join: "Join",
     nodes.KeptEvents: "KeptEvents",
+    nodes.KeyedFilter: "KeyedFilter",
     nodes.Leaders: "Leaders",
     nodes.Map: "Map",
     nodes.Merge: "Merge",

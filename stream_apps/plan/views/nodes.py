@@ -506,6 +506,13 @@ class OuterJoin(DeltaJoin):
     """A join with `OPTIONAL_SIDES`, and no other condition than equal keys. Any other `DeltaJoin` is an inner join."""
 
 
+@dataclass(frozen=True, eq=False, kw_only=True)
+class KeyedFilter(Join):
+    """A semi join that compares the position of each row with the columns ``bounds`` of the one row with its key."""
+
+    bounds: tuple[str, ...]
+
+
 def freezes_matches(node: Node) -> bool:
     """Return whether a node is a join or subquery in which expired events keep their matches."""
     return isinstance(node, Recompute) and node.kind in ("join", "subquery") and bool(node.event_times)

@@ -72,6 +72,8 @@ def is_null_without(columns: Collection[str], expression: Tree) -> bool:
         return column in columns
     if expression["type"] in _STRICT_COMPARISONS:
         operands = [expression["left"], expression["right"]]
+    elif expression["class"] == "BETWEEN":
+        operands = [expression["input"]]
     elif expression["class"] == "CAST":
         operands = [expression["child"]]
     else:

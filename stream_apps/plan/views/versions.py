@@ -37,6 +37,7 @@ from fluvial.stream_apps.plan.views.rules.guards import guard_expressions
 from fluvial.stream_apps.plan.views.rules.join_conditions import move_conditions_into_key
 from fluvial.stream_apps.plan.views.rules.joined_totals import aggregate_before_joins
 from fluvial.stream_apps.plan.views.rules.key_joins import join_changes
+from fluvial.stream_apps.plan.views.rules.keyed_filters import filter_by_totals
 from fluvial.stream_apps.plan.views.rules.keyed_ids import add_keys_to_ids
 from fluvial.stream_apps.plan.views.rules.local_exchanges import allow_local_exchange
 from fluvial.stream_apps.plan.views.rules.membership import match_distinct_keys, split_nullable_in
@@ -57,7 +58,7 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes, rewrite_nodes
 NEWEST_VERSION = 8
 Rule = Callable[[Builder, Node], Node]
 # Each is applied to all nodes in turn, after the rules of version 6.
-VERSION_8_RULES: tuple[Rule, ...] = (filter_dynamically, identify_by_values, pack_joined_rows)
+VERSION_8_RULES: tuple[Rule, ...] = (filter_dynamically, filter_by_totals, identify_by_values, pack_joined_rows)
 
 
 def add_versions_5_and_6(view: PlannedView, newest_root: Node, upstream: Sequence[PlannedView]) -> PlannedView:

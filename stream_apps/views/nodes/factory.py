@@ -12,6 +12,7 @@ from fluvial.stream_apps.views.nodes.folding import WindowAggregateRunner
 from fluvial.stream_apps.views.nodes.frozen_totals import FrozenTotalRunner
 from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner
 from fluvial.stream_apps.views.nodes.keeping import KeptEventsRunner
+from fluvial.stream_apps.views.nodes.keyed_filtering import KeyedFilterRunner
 from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.map_queue import MapRunner
 from fluvial.stream_apps.views.nodes.merging import MergeRunner
@@ -37,6 +38,7 @@ _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
     nodes.Exchange: ExchangeRunner,
     nodes.Join: RecomputeRunner,
     nodes.KeptEvents: KeptEventsRunner,
+    nodes.KeyedFilter: KeyedFilterRunner,
     nodes.Leaders: AppendOnlyTopNRunner,
     nodes.Map: MapRunner,
     nodes.Merge: MergeRunner,

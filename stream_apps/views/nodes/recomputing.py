@@ -144,7 +144,7 @@ class RecomputeRunner(NodeRunner):
                 outputs.append(updates)
             else:
                 self._observe_keys(changes, access)
-                affected = self._shared.widen(find_affected(store, access, list_changed(store, access, changes)))
+                affected = self._shared.widen(self._find_affected(store, access, changes))
                 self.dirty |= affected
         self._credit += READS_PER_CHANGE * changed_rows
         self.rows_read = 0
@@ -164,6 +164,10 @@ class RecomputeRunner(NodeRunner):
     def _write_input(self, store: Store, access: Access, changes: pa.Table) -> pa.Table:
         keys = {SCOPE: hash_rows(changes, access.scope), POSITION: positions_of(changes, access)}
         return store.write(with_columns(changes, keys))
+
+    def _find_affected(self, store: Store, access: Access, changes: pa.Table) -> Regions:
+        """Return the positions of the output that depends on some changes, which an input's store already has."""
+        return find_affected(store, access, list_changed(store, access, changes))
 
     def _take_growing(self, affected: Regions) -> Regions:
         """Remove and return the dirty groups that have just got rows. The next records of a backlog will add more."""

@@ -54,7 +54,7 @@ _MAX_DIGITS = 38
 
 
 @dataclass(frozen=True, slots=True)
-class _Operands:
+class Operands:
     """The parts of a condition: a ``value`` of each row, which it compares with ``bounds``, and ``other_terms`` of the row."""
 
     value: Tree
@@ -132,7 +132,7 @@ def _replace_join(builder: Builder, join: Join) -> Node | None:
 
 def _plan_filter(builder: Builder, rows: Node, values: Node, condition: Tree, needed: Set[str]) -> Node | None:
     """Return the rows that meet a condition together with the single row of ``values``; None if no order of them helps."""
-    operands = _find_operands(builder, rows, values, condition)
+    operands = find_operands(builder, rows, values, condition)
     if operands is None:
         return None
     compared_type = operands.compared_type
@@ -142,8 +142,8 @@ def _plan_filter(builder: Builder, rows: Node, values: Node, condition: Tree, ne
     # All that can fail is computed beforehand, so a row cannot begin to fail when a bound moves.
     kept = tuple(column for column in rows.columns if column in needed)
     row_types = [compared_type, *("BOOLEAN" for _ in operands.other_terms)]
-    rows, row_columns = _compute_as(builder, rows, [operands.value, *operands.other_terms], row_types, kept)
-    bounds, bound_columns = _compute_as(builder, values, operands.bounds, [compared_type] * len(operands.bounds), ())
+    rows, row_columns = compute_as(builder, rows, [operands.value, *operands.other_terms], row_types, kept)
+    bounds, bound_columns = compute_as(builder, values, operands.bounds, [compared_type] * len(operands.bounds), ())
     condition = substitute(condition, row_columns | bound_columns)
     rows = exchange(rows, ())
     bounds = exchange(bounds, ())
@@ -161,7 +161,7 @@ def _plan_filter(builder: Builder, rows: Node, values: Node, condition: Tree, ne
     )
 
 
-def _find_operands(builder: Builder, rows: Node, values: Node, condition: Tree) -> _Operands | None:
+def find_operands(builder: Builder, rows: Node, values: Node, condition: Tree) -> Operands | None:
     """Return None unless a condition only reads ``values`` in order to compare them with one value of the row."""
 
     def reads(node: Node, expression: Tree) -> bool:
@@ -188,7 +188,7 @@ def _find_operands(builder: Builder, rows: Node, values: Node, condition: Tree) 
     compared_type, *other_types = {
         _find_compared_type(builder, builder.list_types([rows, values], group)) for group in by_comparison
     }
-    return None if compared_type is None or other_types else _Operands(of_rows[0], bounds, other_terms, compared_type)
+    return None if compared_type is None or other_types else Operands(of_rows[0], bounds, other_terms, compared_type)
 
 
 def _find_compared_type(builder: Builder, types: Sequence[str]) -> str | None:
@@ -205,7 +205,7 @@ def _find_compared_type(builder: Builder, types: Sequence[str]) -> str | None:
     return f"DECIMAL({_MAX_DIGITS},{max(scales)})"
 
 
-def _compute_as(
+def compute_as(
     builder: Builder, node: Node, expressions: Sequence[Tree], types: Sequence[str], kept: Sequence[str]
 ) -> tuple[Node, dict[str, str]]:
     """Return a node with some of its columns and with expressions in given types, and their columns by `signature`."""

@@ -32,12 +32,14 @@ OUTER = """
 SELECT site, amount, sum(power / 3 + id) AS total FROM readings FULL JOIN orders ON n = id GROUP BY ALL ORDER BY site LIMIT 2
 """
 GLOBAL_VALUE = "SELECT meter, t FROM readings WHERE n > (SELECT avg(amount) * 3 FROM orders)"
+GROUP_TOTAL = "SELECT meter, t FROM readings r WHERE n > (SELECT avg(amount) * 3 FROM orders WHERE meter = r.meter)"
 FIXED_VIEWS = {
     0: (UNDERDETERMINED, {}),
     8: (INCREMENTAL, {}),
     9: (MERGEABLE, {}),
     10: (OUTER, {}),
     11: (GLOBAL_VALUE, {}),
+    12: (GROUP_TOTAL, {}),
 }
 
 
@@ -61,7 +63,7 @@ def replay(worker, deployment, place, cuts):
 
 
 @pytest.mark.parametrize("tasks", [1, PARTITIONS])
-@pytest.mark.parametrize("seed", split_seeds(range(12), default=1, unit=0, ci=4))
+@pytest.mark.parametrize("seed", split_seeds(range(13), default=1, unit=0, ci=4))
 def test_output_is_independent_of_batches_and_restores(seed, tasks, monkeypatch):
     use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)

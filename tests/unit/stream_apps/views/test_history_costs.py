@@ -38,7 +38,10 @@ QUESTIONS = {
     "exists since a time": f"SELECT id, EXISTS ({OF_ORDER} AND t > placed) FROM orders o",
     "join since a time": "FROM orders o ANTI JOIN readings r ON site = o.meter AND t > placed",
     "time of the maximum": "FROM readings r WHERE t = (SELECT max(t) FROM readings WHERE meter = r.meter)",
+    "above the mean": "FROM readings r WHERE power > (SELECT avg(power) FROM readings WHERE site = r.site)",
+    "ties above the mean": "FROM readings r WHERE n > (SELECT avg(n) - 0.5 FROM readings WHERE site = r.site)",
     "in maxima": "FROM readings WHERE (meter, t) IN (SELECT meter, max(t) FROM readings GROUP BY meter)",
+    "no later row": "FROM readings a WHERE NOT EXISTS (FROM readings b WHERE b.site = a.site AND b.t > a.t)",
     "no later match": "SELECT a.* FROM readings a LEFT JOIN readings b ON a.meter = b.meter AND b.t > a.t WHERE b.t IS NULL",
     "previous row": "SELECT (SELECT n FROM readings WHERE meter = r.meter AND t < r.t ORDER BY t DESC LIMIT 1) FROM readings r",
 }

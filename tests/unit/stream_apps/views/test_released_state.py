@@ -39,7 +39,7 @@ CASES = [
     for name, recording in read_recordings(release).items()
 ]
 # The recordings of the next release must have these.
-UNRELEASED_NODES = (nodes.DynamicFilter,)
+UNRELEASED_NODES = (nodes.DynamicFilter, nodes.KeyedFilter)
 UNRELEASED_KINDS = set()
 COPY_LAYOUTS = ["fold", "fold, no identity", "accumulate", "no identity", "total", "no version", "change data"]
 # These decide what is published at an offset. The recordings were made with smaller values, and would not notice a change.

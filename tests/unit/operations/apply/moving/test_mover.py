@@ -28,7 +28,7 @@ from support.change_data import SOURCE, change_event
 from support.dataflows import ORDERS, READINGS, START, random_records, use_tiny_thresholds
 from support.expiring import MINUTE_MS, RETENTION_MS, START_MS
 from support.moving import Resizable
-from support.random_views import GlobalValueGrammar, Grammar, IncrementalGrammar, JoinGrammar
+from support.random_views import CorrelatedGrammar, GlobalValueGrammar, Grammar, IncrementalGrammar, JoinGrammar
 
 BENCH = Path(__file__).parents[4] / "bench"
 UP = (1, 4, 2, 3)
@@ -56,6 +56,7 @@ REMAINDERS = {
     "active": "SELECT time_bucket(INTERVAL 15 MINUTE, t) AS q, count(DISTINCT meter) AS c FROM readings GROUP BY ALL",
     "joined": "SELECT amount, count(*) AS c FROM readings JOIN orders USING (meter) GROUP BY amount",
     "united": "SELECT meter, count(*) AS c FROM (SELECT meter FROM readings UNION ALL SELECT meter FROM orders) GROUP BY 1",
+    "above_own_mean": "SELECT meter, h FROM hours a WHERE c >= (SELECT avg(c) FROM hours WHERE meter = a.meter)",
     "last_hours": "SELECT meter, h, c FROM hours WHERE h >= (SELECT max(h) FROM hours) - INTERVAL 1 HOUR",
     "peaks": "SELECT meter, h FROM hours WHERE c = (SELECT max(c) FROM hours)",
 }
@@ -138,7 +139,8 @@ def test_views_equal_sql_after_expiry(selects, counts, monkeypatch):
 
 @pytest.mark.trial
 @pytest.mark.parametrize(
-    ("grammar_class", "version"), [(Grammar, 1), (IncrementalGrammar, 6), (GlobalValueGrammar, 8), (JoinGrammar, 8)]
+    ("grammar_class", "version"),
+    [(Grammar, 1), (IncrementalGrammar, 6), (GlobalValueGrammar, 8), (JoinGrammar, 8), (CorrelatedGrammar, 8)],
 )
 def test_random_views_equal_sql(grammar_class, version):
     selects = {}

@@ -34,7 +34,7 @@ from support.dataflows import (
 )
 from support.deletions import list_deletion_marks
 from support.expiring import MINUTE_MS, START_MS, ExpiringCluster, declare_expiring
-from support.random_views import IncrementalGrammar, draw_view
+from support.random_views import CorrelatedGrammar, IncrementalGrammar, draw_view
 from support.seeds import split_seeds
 
 HOURS = "SELECT meter, date_trunc('hour', t) AS h, count(*) AS c, max(power) AS p FROM readings GROUP BY ALL"
@@ -132,12 +132,12 @@ def test_expired_events_stay_in_the_results(seed):
 
 
 @pytest.mark.trial
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(60))
 def test_random_views_follow_deletions(seed, monkeypatch):
     rng = random.Random(seed)
     if seed % 2:
         use_tiny_thresholds(monkeypatch)
-    select, earlier = draw_view(seed, 2, IncrementalGrammar)
+    select, earlier = draw_view(seed, 2, IncrementalGrammar) if seed < 40 else draw_view(seed, 1, CorrelatedGrammar)
     cluster = DeletingCluster(declare(select, **earlier))
     records = random_records(rng)
     cluster.publish_events("orders", records["orders"])

@@ -73,6 +73,7 @@ def test_undivided_query_has_a_notice():
         ("FROM r LEFT JOIN m USING (meter)", False),
         ("SELECT power - mean FROM r JOIN (SELECT meter, avg(power) AS mean FROM r GROUP BY ALL) USING (meter)", True),
         ("FROM r a WHERE power = (SELECT max(power) FROM r WHERE meter = a.meter)", False),
+        ("FROM r a WHERE power > (SELECT avg(power) FROM r WHERE meter = a.meter)", False),
         ("FROM r a ANTI JOIN r b ON a.meter = b.meter AND b.power > a.power", False),
         ("FROM m, LATERAL (FROM r WHERE meter = m.meter ORDER BY t DESC LIMIT 1)", False),
         ("FROM m, LATERAL (FROM r WHERE meter = m.meter ORDER BY abs(power - area) LIMIT 1)", True),
