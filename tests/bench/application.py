@@ -30,6 +30,8 @@ from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.library.events import encode_table_rows
 from fluvial.operations.audit.views.reference import RowDifference, compare_rows, list_rows
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog
 
 DISK_SAMPLE_SECONDS = 1.0
@@ -61,15 +63,7 @@ class Application:
         self._send(table, rows)
 
     def _send(self, table: str, rows: pa.Table) -> None:
-        settings = self.deployment.settings
-        topic = self.catalog.tables[table].topic
-        records = self._prepare_encoder(table)(rows)
-
-        async def publish() -> None:
-            async with Publisher(settings.kafka) as publisher:
-                await publisher.publish(topic, records.keys, records.values)
-
-        asyncio.run(publish())
+        send_rows(self.deployment.settings, self.catalog, table, rows)
 
     def _keep_copy(self, table: str, rows: pa.Table) -> None:
         pq.write_table(rows, self._name_next_file(table), compression=self.input.compression)
@@ -78,11 +72,7 @@ class Application:
         return self._folder / name_file(table, next(self._file_numbers))
 
     def _prepare_encoder(self, table: str) -> Callable[[pa.Table], Any]:
-        topic = self.catalog.tables[table].topic
-        schema = self.catalog.schema_of(topic)
-        with Registry(self.deployment.settings.registry) as registry:
-            schema_id = registry.schema_id(f"{topic}-value", schema)
-        return lambda rows: encode_table_rows(rows, schema, schema_id)
+        return prepare_encoder(self.deployment.settings, self.catalog, table)
 
     def publish_initial_rows(self) -> None:
         """Publish all that precedes the events, and the first probe."""
@@ -195,6 +185,26 @@ class Application:
                 if difference := compare_tables(expected, stored):
                     raise processes.MeasuredFailedError(f"{name} differs from SQL: {difference}")
         return sum(map(len, expected_rows.values()))
+
+
+def prepare_encoder(settings: Settings, catalog: Catalog, table: str) -> Callable[[pa.Table], Any]:
+    """Return a function that makes records of a table's rows."""
+    topic = catalog.tables[table].topic
+    schema = catalog.schema_of(topic)
+    with Registry(settings.registry) as registry:
+        schema_id = registry.schema_id(f"{topic}-value", schema)
+    return lambda rows: encode_table_rows(rows, schema, schema_id)
+
+
+def send_rows(settings: Settings, catalog: Catalog, table: str, rows: pa.Table) -> None:
+    """Publish rows of a table, and wait until Kafka has them."""
+    records = prepare_encoder(settings, catalog, table)(rows)
+
+    async def publish() -> None:
+        async with Publisher(settings.kafka) as publisher:
+            await publisher.publish(catalog.tables[table].topic, records.keys, records.values)
+
+    asyncio.run(publish())
 
 
 def compare_tables(expected: pa.Table, stored: pa.Table) -> RowDifference:

@@ -1,9 +1,11 @@
 """Jobs of Flink SQL: their tables in Kafka, and the JVM that runs them."""
 
 import json
+import math
 import select
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -17,11 +19,11 @@ import pyarrow as pa
 from bench import Bench
 from confluent_kafka.admin import AdminClient
 from nexmark_events import SIDE_INPUT_ROWS
-from processes import MeasuredFailedError, Service, quote_log
+from processes import MeasuredFailedError, Service, cpu_seconds, quote_log
 
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.registry import Registry
-from fluvial.settings import Settings
+from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
@@ -31,6 +33,7 @@ HEAP_OPTIONS = ("-XX:+AlwaysPreTouch", "-XX:-UseAdaptiveSizePolicy", "-XX:Surviv
 SHORT_PAUSES = ("-XX:-UseParallelGC", "-XX:+UseG1GC")
 QUERY_HEAP_GB = 4
 JOB_SECONDS = 1_800
+POLL_SECONDS = 1
 # Of its topics. With one, only one of its slots could read and decode.
 PARTITIONS = 4
 FORMAT = "framed-avro"
@@ -50,6 +53,7 @@ APPLICATION_SETTINGS = {
 }
 # Flink's and Avro's type of a result column, by the name of DuckDB's.
 _RESULT_TYPES = {
+    "INTEGER": ("INT", "int"),
     "BIGINT": ("BIGINT", "long"),
     "HUGEINT": ("BIGINT", "long"),
     "DOUBLE": ("DOUBLE", "double"),
@@ -59,7 +63,10 @@ _RESULT_TYPES = {
     "TIMESTAMP WITH TIME ZONE": ("TIMESTAMP(3)", "long"),
 }
 _SOURCE_TYPES = {
+    "INTEGER": "INT",
     "BIGINT": "BIGINT",
+    "DECIMAL(15,2)": "DECIMAL(15, 2)",
+    "DATE": "DATE",
     "DOUBLE": "DOUBLE",
     "VARCHAR": "STRING",
     "VARCHAR[]": "ARRAY<STRING>",
@@ -83,7 +90,7 @@ class FlinkSession:
     child: "subprocess.Popen[bytes]"
     log: Path
 
-    def run_job(self, statements: Sequence[str]) -> dict[str, Any]:
+    def run_job(self, statements: Sequence[str], cpu_limit_seconds: float = math.inf) -> dict[str, Any]:
         """Return the measurements of a job, as fields of a `bench.Result`.
 
         Raises:
@@ -91,9 +98,16 @@ class FlinkSession:
         """
         assert self.child.stdout is not None
         self._submit(statements)
-        if not select.select([self.child.stdout], [], [], JOB_SECONDS)[0]:
-            self.child.kill()
-            raise MeasuredFailedError(f"Flink's job has not ended after {JOB_SECONDS} s: {quote_log(self.log)}")
+        started_at = time.monotonic()
+        cpu_before = cpu_seconds(self.child.pid)
+        while not select.select([self.child.stdout], [], [], POLL_SECONDS)[0]:
+            seconds = time.monotonic() - started_at
+            used_seconds = cpu_seconds(self.child.pid) - cpu_before
+            if seconds > JOB_SECONDS or used_seconds > cpu_limit_seconds:
+                self.child.kill()
+                self.child.wait()
+                times = f"{seconds:.0f} s ({used_seconds:.0f} CPU s)"
+                raise MeasuredFailedError(f"Flink's job has not ended after {times}: {quote_log(self.log)}")
         measurements: dict[str, Any] | None = json.loads(self.child.stdout.readline() or "null")
         if measurements is None:
             raise MeasuredFailedError(f"Flink's job failed: {quote_log(self.log)}")
@@ -177,11 +191,7 @@ def prepare_job(
     for view in views:
         query = queries[view.name]
         topic = prefix + view.name
-        load.create_topic(kafka, topic, PARTITIONS)
-        schema = derive_result_schema(view.columns)
-        with Registry(settings.registry) as registry:
-            registry.register(f"{topic}-value", schema)
-            schema_id = registry.schema_id(f"{topic}-value", schema)
+        schema_id = _create_result_topic(settings, topic, view.columns)
         statements.append(_declare_result(view, query, kafka.brokers, topic, schema_id))
         if view.name in read_views:
             statements.append(f"CREATE VIEW {view.name} AS {query.select}")
@@ -191,15 +201,32 @@ def prepare_job(
 
 def _declare_source(table: SqlTable, watermark_column: str | None, brokers: str, end_offsets: Mapping[int, int]) -> str:
     """Return the DDL that reads the records of one of fluvial's tables as new rows, up to ``end_offsets`` if it has any."""
+    columns = _list_source_columns(table)
+    if watermark_column:
+        columns.append(f"WATERMARK FOR {watermark_column} AS {watermark_column} - INTERVAL '4' SECOND")
+    return _create_table(table.name, columns, _list_source_options(table, brokers, end_offsets))
+
+
+def declare_changing_source(table: SqlTable, kafka: KafkaSettings) -> str:
+    """Return the DDL that reads the present records of a table as a changelog, so that Flink's plans allow for removals."""
+    ends = load.end_offsets(AdminClient(librdkafka_config(kafka)), table.topic, range(PARTITIONS))
+    columns = [*_list_source_columns(table), f"PRIMARY KEY ({', '.join(table.primary_key)}) NOT ENFORCED"]
+    options = _list_source_options(table, kafka.brokers, ends) | {f"{FORMAT}.changelog": "true"}
+    return _create_table(table.name, columns, options)
+
+
+def _list_source_columns(table: SqlTable) -> list[str]:
     columns = []
     for column in table.columns:
         kind = "TIMESTAMP(3)" if column.name == table.time else _SOURCE_TYPES[column.type]
         # A deletion has only the primary key.
         is_nullable = column.is_nullable or (bool(table.primary_key) and column.name not in table.primary_key)
         columns.append(f"`{column.name}` {kind}{'' if is_nullable else ' NOT NULL'}")
-    if watermark_column:
-        columns.append(f"WATERMARK FOR {watermark_column} AS {watermark_column} - INTERVAL '4' SECOND")
-    options = {
+    return columns
+
+
+def _list_source_options(table: SqlTable, brokers: str, end_offsets: Mapping[int, int]) -> dict[str, object]:
+    options: dict[str, object] = {
         "connector": "kafka",
         "topic": table.topic,
         "format": FORMAT,
@@ -217,24 +244,13 @@ def _declare_source(table: SqlTable, watermark_column: str | None, brokers: str,
             # The job only ends after its last fetch, which finds no records.
             "properties.fetch.max.wait.ms": 20,
         }
-    return _create_table(table.name, columns, options)
+    return options
 
 
 def _declare_result(view: PlannedView, query: FlinkQuery, brokers: str, topic: str, schema_id: int) -> str:
     """Return the DDL of a view's results. Of the changes of a row within a second, it only publishes the last."""
-    definitions = [f"`{column.name}` {_find_types(column)[0]} NOT NULL" for column in view.columns]
-    options = {
-        "connector": "kafka",
-        "topic": topic,
-        "value.format": FORMAT,
-        f"value.{FORMAT}.schema-id": schema_id,
-        "sink.delivery-guarantee": "at-least-once",
-        "properties.bootstrap.servers": brokers,
-        "properties.compression.type": "lz4",
-        "properties.batch.size": 512 << 10,
-        "properties.linger.ms": 50,
-        "properties.send.buffer.bytes": -1,
-    }
+    definitions = [f"`{column.name}` {find_flink_type(column)} NOT NULL" for column in view.columns]
+    options = _list_result_options(brokers, topic, schema_id)
     if PLACE_KEY in query.key:
         definitions.append(f"{PLACE_KEY} BIGINT NOT NULL")
         options["value.fields-include"] = "EXCEPT_KEY"
@@ -252,6 +268,38 @@ def _declare_result(view: PlannedView, query: FlinkQuery, brokers: str, topic: s
     return _create_table(f"{view.name}_results", definitions, options)
 
 
+def declare_changelog_result(settings: Settings, name: str, topic: str, columns: Sequence[SqlColumn]) -> str:
+    """Create a topic for added and removed rows, and return its DDL. Each record ends with `nexmark_rows.SIGN_COLUMN`."""
+    schema_id = _create_result_topic(settings, topic, [*columns, nexmark_rows.SIGN_COLUMN])
+    definitions = [f"`{column.name}` {find_flink_type(column)} NOT NULL" for column in columns]
+    options = _list_result_options(settings.kafka.brokers, topic, schema_id) | {f"value.{FORMAT}.changelog": "true"}
+    return _create_table(name, definitions, options)
+
+
+def _create_result_topic(settings: Settings, topic: str, columns: Sequence[SqlColumn]) -> int:
+    """Return the id of its schema."""
+    load.create_topic(settings.kafka, topic, PARTITIONS)
+    schema = derive_result_schema(columns)
+    with Registry(settings.registry) as registry:
+        registry.register(f"{topic}-value", schema)
+        return registry.schema_id(f"{topic}-value", schema)
+
+
+def _list_result_options(brokers: str, topic: str, schema_id: int) -> dict[str, object]:
+    return {
+        "connector": "kafka",
+        "topic": topic,
+        "value.format": FORMAT,
+        f"value.{FORMAT}.schema-id": schema_id,
+        "sink.delivery-guarantee": "at-least-once",
+        "properties.bootstrap.servers": brokers,
+        "properties.compression.type": "lz4",
+        "properties.batch.size": 512 << 10,
+        "properties.linger.ms": 50,
+        "properties.send.buffer.bytes": -1,
+    }
+
+
 async def read_digests(settings: Settings, prefix: str, view: PlannedView) -> pa.Table:
     """Return the digests of the rows that a job has published for a view."""
     schema = derive_result_schema(view.columns)
@@ -262,6 +310,11 @@ def derive_result_schema(columns: Sequence[SqlColumn]) -> dict[str, Any]:
     """Return the Avro schema of a result topic."""
     fields = [{"name": column.name, "type": _find_types(column)[1]} for column in columns]
     return {"type": "record", "name": "Result", "fields": fields}
+
+
+def find_flink_type(column: SqlColumn) -> str:
+    """Return the type in which Flink publishes a result column."""
+    return _find_types(column)[0]
 
 
 def _find_types(column: SqlColumn) -> tuple[str, str]:

@@ -23,6 +23,8 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.results import view_schema
 
 FETCH_BYTES = 8 << 20
+# In a changelog, 1 for an added row and −1 for a removed one.
+SIGN_COLUMN = SqlColumn("change_sign", "INTEGER")
 # Result topics have times as epoch ms, and dates as days.
 _AS_PUBLISHED = {"TIMESTAMP WITH TIME ZONE": 'epoch_ms("{}")', "DATE": "\"{}\" - DATE '1970-01-01'"}
 
@@ -53,7 +55,23 @@ async def read_flink_digests(
     )
 
 
-def require_same_rows(published: pa.Table, expected: pa.Table) -> None:
+async def read_changelog_digests(
+    settings: Settings, topic: str, schema: Mapping[str, Any], columns: Sequence[SqlColumn]
+) -> pa.Table:
+    """Return the digests of the rows that a topic of additions and removals adds up to."""
+    chunks = [chunk async for chunk in _read_changes(settings, topic, schema)]
+    if not chunks:
+        return pa.table({})
+    return query(
+        f"""WITH counted AS (
+            SELECT {_select_digest(columns)}, sum({SIGN_COLUMN.name})::BIGINT AS copies FROM changes GROUP BY ALL
+        )
+        SELECT counted.* EXCLUDE (copies) FROM counted, range(abs(copies))""",
+        changes=pa.concat_tables(chunks),
+    )
+
+
+def require_same_rows(published: pa.Table, expected: pa.Table, relative_error: float = SUM_ERROR) -> None:
     """Raise `WrongRowsError` unless two tables have the same digests equally often, in any order."""
     if len(published) != len(expected):
         raise WrongRowsError(f"the result has {len(published):,} rows, SQL has {len(expected):,}")
@@ -64,7 +82,7 @@ def require_same_rows(published: pa.Table, expected: pa.Table) -> None:
     if not published["exact"].equals(expected["exact"]):
         raise WrongRowsError(f"the {len(expected):,} rows have other texts, integers or times than those of SQL")
     for name in expected.schema.names[1:]:
-        if not np.allclose(published[name], expected[name], rtol=SUM_ERROR, atol=0):
+        if not np.allclose(published[name], expected[name], rtol=relative_error, atol=0):
             raise WrongRowsError(f"the column {name} differs from SQL")
 
 
@@ -77,7 +95,7 @@ def _select_digest(columns: Sequence[SqlColumn]) -> str:
             numbers.append(f', TRY_CAST("{column.name}" AS DOUBLE) AS "{column.name}"')
         else:
             exact_values.append(f'TRY_CAST("{column.name}" AS {"VARCHAR" if column.type == "VARCHAR" else "BIGINT"})')
-    return f"hash({', '.join(exact_values)}) AS exact{''.join(numbers)}"
+    return f"hash({', '.join(exact_values) or 0}) AS exact{''.join(numbers)}"
 
 
 async def _read_digests(chunks: AsyncIterator[pa.Table], change: str, columns: Sequence[SqlColumn]) -> pa.Table:

@@ -26,13 +26,26 @@ class Reference:
 def compute_reference(workload: StandardWorkload, rounds: int) -> Reference:
     """Run all queries over the initial rows, and after some rounds of updates."""
     with connect() as database:
-        for table in workload.tables:
-            database.execute(f"CREATE TABLE {table} AS FROM '{workload.find_initial_file(table)}'")
+        _load_tables(database, workload)
         initial_rows = _run_queries(database, workload)
         query_ms = {name: _time_query(database, select) for name, select in workload.queries.items()}
         for table in workload.tables:
             _apply_updates(database, workload, table, rounds)
         return Reference(initial_rows, _run_queries(database, workload), query_ms)
+
+
+def compute_rows(workload: StandardWorkload, rounds: int) -> RowsByTable:
+    """Return the rows of each query after some rounds of updates."""
+    with connect() as database:
+        _load_tables(database, workload)
+        for table in workload.tables:
+            _apply_updates(database, workload, table, rounds)
+        return _run_queries(database, workload)
+
+
+def _load_tables(database: duckdb.DuckDBPyConnection, workload: StandardWorkload) -> None:
+    for table in workload.tables:
+        database.execute(f"CREATE TABLE {table} AS FROM '{workload.find_initial_file(table)}'")
 
 
 def _run_queries(database: duckdb.DuckDBPyConnection, workload: StandardWorkload) -> RowsByTable:

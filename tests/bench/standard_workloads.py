@@ -31,6 +31,8 @@ SOURCES = Path(__file__).with_name("standard")
 TPCH = "tpch"
 # By workload, the kind of update that its targets are about.
 MAIN_UPDATES = {TPCH: "orders", "trucks": "tick", "friends": "messages"}
+# No workload has more.
+ALL_ROUNDS = 150
 # About one fetch of a worker.
 BATCH_ROWS = 32_768
 _PRINT_TPCH_QUERIES = "import duckdb, json; print(json.dumps(duckdb.sql('FROM tpch_queries()').fetchall()))"

@@ -37,6 +37,7 @@ public final class FlinkSql {
           Map.entry("state.backend.type", "hashmap"),
           Map.entry("taskmanager.memory.managed.size", "512mb"),
           Map.entry("classloader.check-leaked-classloader", "false"), // see CompileUtils
+          Map.entry("metrics.reporter.checkpoints.factory.class", CheckpointSize.class.getName()),
           Map.entry("restart-strategy.type", "none"));
 
   public static void main(String[] args) throws Exception {
@@ -69,6 +70,7 @@ public final class FlinkSql {
     System.gc(); // the garbage of the previous job must cost this one neither time nor memory
     long leftOverBytes = JvmUsage.readLeftOverBytes();
     FramedAvro.FIRST_READ.set(null);
+    CheckpointSize.forget();
     TableResult result = null;
     for (String statement : statements) {
       result = tables.executeSql(statement);
@@ -88,17 +90,19 @@ public final class FlinkSql {
     } while (!hasEnded);
     JvmUsage.Clocks jobEnd = ending.get();
     boolean hasCheckpoints = tables.getConfig().getOptional(CheckpointingOptions.CHECKPOINTING_INTERVAL).isPresent();
-    JvmUsage.Clocks end = hasCheckpoints ? lastWrite : jobEnd;
+    JvmUsage.Clocks end = hasCheckpoints && lastWrite != null ? lastWrite : jobEnd;
     JvmUsage.Clocks start = FramedAvro.FIRST_READ.get();
     return String.format(
         Locale.ROOT,
         "{\"seconds\": %f, \"cpu_seconds\": %f, \"peak_mb\": %f, "
-            + "\"figures\": {\"seconds of JIT compilers\": %f, \"new generated classes\": %d}}",
+            + "\"figures\": {\"seconds of JIT compilers\": %f, \"new generated classes\": %d, "
+            + "\"MB of the last checkpoint\": %f}}",
         end.wall() - start.wall(),
         end.cpu() - start.cpu(),
         (peakBytes - leftOverBytes) / 1e6,
         end.compiling() - start.compiling(),
-        CompileUtils.countClasses() - earlierClasses);
+        CompileUtils.countClasses() - earlierClasses,
+        CheckpointSize.readBytes() / 1e6);
   }
 
   /** The user-defined function of q14. */

@@ -19,6 +19,7 @@ import org.apache.flink.table.connector.format.DecodingFormat;
 import org.apache.flink.table.connector.format.EncodingFormat;
 import org.apache.flink.table.connector.sink.DynamicTableSink;
 import org.apache.flink.table.connector.source.DynamicTableSource;
+import org.apache.flink.table.data.DecimalData;
 import org.apache.flink.table.data.GenericArrayData;
 import org.apache.flink.table.data.GenericRowData;
 import org.apache.flink.table.data.RowData;
@@ -28,12 +29,16 @@ import org.apache.flink.table.factories.DeserializationFormatFactory;
 import org.apache.flink.table.factories.DynamicTableFactory;
 import org.apache.flink.table.factories.SerializationFormatFactory;
 import org.apache.flink.table.types.DataType;
+import org.apache.flink.table.types.logical.DecimalType;
 import org.apache.flink.table.types.logical.LogicalType;
 import org.apache.flink.table.types.logical.TimestampType;
+import org.apache.flink.types.RowKind;
 
 /**
  * The format "framed-avro": Avro after a schema id, with one field for each column. It writes no nulls. Unlike Flink's
  * "avro-confluent", it builds no generic records, and neither copies nor decodes the texts that it reads.
+ *
+ * <p>With the option "changelog", Flink plans for removals among the rows that it reads. Written rows then end with a sign.
  */
 public final class FramedAvro implements DeserializationFormatFactory, SerializationFormatFactory {
   /** When the first record was decoded, since this was last cleared. */
@@ -42,6 +47,8 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
   static final AtomicBoolean HAS_WRITTEN = new AtomicBoolean();
 
   private static final ConfigOption<Integer> SCHEMA_ID = ConfigOptions.key("schema-id").intType().defaultValue(0);
+  private static final ConfigOption<Boolean> CHANGELOG =
+      ConfigOptions.key("changelog").booleanType().defaultValue(false);
   private static final int FRAME_BYTES = 5;
   private static final int MAX_RECORD_BYTES = 1 << 16;
 
@@ -49,6 +56,7 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
     INT,
     LONG,
     DOUBLE,
+    DECIMAL,
     TEXT,
     TEXTS,
     MILLIS,
@@ -59,6 +67,7 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
         case INTEGER, DATE -> INT;
         case BIGINT -> LONG;
         case DOUBLE -> DOUBLE;
+        case DECIMAL -> DECIMAL;
         case VARCHAR -> TEXT;
         case ARRAY -> TEXTS;
         case TIMESTAMP_WITHOUT_TIME_ZONE -> ((TimestampType) type).getPrecision() == 3 ? MILLIS : MICROS;
@@ -83,7 +92,7 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
 
   @Override
   public Set<ConfigOption<?>> optionalOptions() {
-    return Set.of(SCHEMA_ID);
+    return Set.of(SCHEMA_ID, CHANGELOG);
   }
 
   @Override
@@ -97,7 +106,7 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
 
       @Override
       public ChangelogMode getChangelogMode() {
-        return ChangelogMode.insertOnly();
+        return chooseChangelogMode(options);
       }
     };
   }
@@ -108,24 +117,30 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
     return new EncodingFormat<SerializationSchema<RowData>>() {
       @Override
       public SerializationSchema<RowData> createRuntimeEncoder(DynamicTableSink.Context context, DataType row) {
-        return new Writer(Field.allOf(row), options.get(SCHEMA_ID));
+        return new Writer(Field.allOf(row), options.get(SCHEMA_ID), options.get(CHANGELOG));
       }
 
       @Override
       public ChangelogMode getChangelogMode() {
-        return ChangelogMode.insertOnly();
+        return chooseChangelogMode(options);
       }
     };
+  }
+
+  private static ChangelogMode chooseChangelogMode(ReadableConfig options) {
+    return options.get(CHANGELOG) ? ChangelogMode.all() : ChangelogMode.insertOnly();
   }
 
   private static final class Reader extends AbstractDeserializationSchema<RowData> {
     private final Field[] fields;
     private final Boolean[] isNullable;
+    private final LogicalType[] types;
     private int position;
 
     Reader(DataType row, TypeInformation<RowData> type) {
       super(type);
       fields = Field.allOf(row);
+      types = row.getLogicalType().getChildren().toArray(LogicalType[]::new);
       isNullable = row.getLogicalType().getChildren().stream().map(LogicalType::isNullable).toArray(Boolean[]::new);
     }
 
@@ -141,7 +156,9 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
       GenericRowData row = new GenericRowData(fields.length);
       for (int i = 0; i < fields.length; i++) {
         boolean isNull = isNullable[i] && readLong(data) == 0;
-        row.setField(i, isNull ? null : readField(fields[i], data));
+        if (!isNull) {
+          row.setField(i, fields[i] == Field.DECIMAL ? readDecimal((DecimalType) types[i], data) : readField(fields[i], data));
+        }
       }
       return row;
     }
@@ -153,6 +170,7 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
       }
       long number = readLong(data);
       return switch (field) {
+        case INT -> Integer.valueOf((int) number);
         case LONG -> Long.valueOf(number);
         case MILLIS -> TimestampData.fromEpochMillis(number);
         case MICROS -> TimestampData.fromEpochMillis(Math.floorDiv(number, 1000), 1000 * Math.floorMod(number, 1000));
@@ -164,6 +182,17 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
         case TEXTS -> readTexts(number, data);
         default -> throw new IllegalArgumentException("framed-avro reads no " + field);
       };
+    }
+
+    /** Reads a decimal of up to 18 digits, which are in two's complement with the highest byte first. */
+    private DecimalData readDecimal(DecimalType type, byte[] data) {
+      int length = (int) readLong(data);
+      long digits = data[position];
+      for (int i = 1; i < length; i++) {
+        digits = digits << 8 | (data[position + i] & 0xFF);
+      }
+      position += length;
+      return DecimalData.fromUnscaledLong(digits, type.getPrecision(), type.getScale());
     }
 
     /** Reads the blocks of an array whose items may be null. */
@@ -192,10 +221,12 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
 
   private static final class Writer implements SerializationSchema<RowData> {
     private final Field[] fields;
+    private final boolean hasSign;
     private final byte[] buffer;
 
-    Writer(Field[] fields, int schemaId) {
+    Writer(Field[] fields, int schemaId, boolean hasSign) {
       this.fields = fields;
+      this.hasSign = hasSign;
       buffer = ByteBuffer.allocate(MAX_RECORD_BYTES).putInt(1, schemaId).array();
     }
 
@@ -207,6 +238,10 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
       int position = FRAME_BYTES;
       for (int i = 0; i < fields.length; i++) {
         position += writeField(row, i, position);
+      }
+      if (hasSign) {
+        boolean isAdded = row.getRowKind() == RowKind.INSERT || row.getRowKind() == RowKind.UPDATE_AFTER;
+        position += BinaryData.encodeInt(isAdded ? 1 : -1, buffer, position);
       }
       return Arrays.copyOf(buffer, position);
     }
