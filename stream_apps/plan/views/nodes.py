@@ -266,6 +266,7 @@ class Recompute(Node):
         merges_rarely: whether its stores put off large merges, because most reads end in the newest run.
         batches_backlogs: whether it puts off the work that the next records of a backlog would make it repeat.
         sorts_backlogs: whether it may take a large input in the order of its scopes.
+        sorts_few_scopes: whether it does so even with few scopes, because replacing its rows is expensive.
         rank_limit: the greatest rank that it keeps, if it is a top N by rank.
         reads_top_rows: whether its input has only the rows of a top N.
         top_rows: how many first rows of a scope decide its output, if it is a top N by rank or with a limit.
@@ -282,6 +283,7 @@ class Recompute(Node):
     merges_rarely: bool = False
     batches_backlogs: bool = False
     sorts_backlogs: bool = False
+    sorts_few_scopes: bool = False
     event_times: tuple[str, ...] = ()
     identifying_columns: tuple[str, ...] = ()
     fallback: Fallback | None = field(default=None, repr=False)

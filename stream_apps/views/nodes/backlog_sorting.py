@@ -97,7 +97,7 @@ class BacklogSorter(RunnerWrapper):
     def _is_worth_sorting(self, inputs: Inputs) -> bool:
         """Return whether some changes should wait, if more will follow."""
         sides = (side for side, changes in enumerate(inputs) if changes is not None and len(changes) >= MANY_SCOPES)
-        return any(self._has_scattered_scopes(side, inputs[side]) for side in sides)
+        return any(self._node.sorts_few_scopes or self._has_scattered_scopes(side, inputs[side]) for side in sides)
 
     def _has_scattered_scopes(self, side: int, changes: pa.Table) -> bool:
         # The first rows are enough to tell that most batches have few scopes.

@@ -65,12 +65,13 @@ def _narrow_top(builder: Builder, carried_columns: Set[str], top: Node) -> Node:
     # Later nodes rely on its place, to which only an exchange can bring the rows back.
     if not lookups or not top.rank_limit or top.traits.place != SHUFFLE:
         return top
-    rows: Node = _identify_by_input(top)
+    rows: Node = _prepare_for_join(top)
     for lookup in lookups:
         rows = _look_up(builder, rows, lookup)
     partitioning = top.traits.partitioning
     assert partitioning is not None
-    return replace(top, inputs=(exchange(rows, partitioning),))
+    # The lookups scatter the rows of each scope over a backlog.
+    return replace(top, inputs=(exchange(rows, partitioning),), sorts_few_scopes=True)
 
 
 def _find_multiplying_join(rows: Node) -> DeltaJoin | None:
@@ -114,14 +115,17 @@ def _keep_first_rows(builder: Builder, rows: Node, call: Tree, limit: int) -> Re
     ranking, _ = plan_windows(builder, rows, [call])
     top = limit_ranking(ranking, [parse_expression(f"{ranking.columns[-1]} <= {limit}")])
     assert isinstance(top, Recompute)
-    return _identify_by_input(top)
+    return _prepare_for_join(top)
 
 
-def _identify_by_input(top: Recompute) -> Recompute:
-    """Return a top N without its ranks. A new leader then changes two rows, instead of all that it passes."""
+def _prepare_for_join(top: Recompute) -> Recompute:
+    """Return a top N that a join can read cheaply.
+
+    Without ranks, a new leader changes two rows, instead of all that it passes. And a backlog passes on only its last leaders.
+    """
     [rows] = top.inputs
     select = {name: text for name, text in top.select.items() if name in rows.columns or name not in top.columns}
-    return replace(top, columns=rows.columns, traits=rows.traits, select=select | {IDENTITY: ID})
+    return replace(top, columns=rows.columns, traits=rows.traits, select=select | {IDENTITY: ID}, sorts_few_scopes=True)
 
 
 def _list_lookups(builder: Builder, join: DeltaJoin, passed_columns: Set[str]) -> list[_Lookup]:

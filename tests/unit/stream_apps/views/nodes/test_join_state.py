@@ -2,8 +2,19 @@
 
 from decimal import Decimal
 
+from fluvial.stream_apps.views.dataflow.inbox import TABLE
+from fluvial.stream_apps.views.nodes import backlog_sorting
 from support.dataflows import Partitions, assert_same_rows, rows_by_sql
 from support.view_runs import plan_catalog
+
+TIMELINES = """
+SELECT a.id, b.meter FROM orders a JOIN orders b USING (version)
+QUALIFY row_number() OVER (PARTITION BY a.id ORDER BY b.id DESC) <= 2
+"""
+
+
+def list_orders(ids):
+    return [{"id": number, "version": number % 10, "meter": f"{number:0100}"} for number in ids]
 
 
 def run_plans(select, orders):
@@ -28,9 +39,22 @@ def test_join_stores_no_integer_key_and_narrow_decimals():
 
 
 def test_top_over_join_stores_few_and_narrow_candidates():
-    orders = [{"id": number, "version": number % 10, "meter": f"{number:0100}"} for number in range(400)]
-    select = """
-        SELECT a.id, b.meter FROM orders a JOIN orders b USING (version)
-        QUALIFY row_number() OVER (PARTITION BY a.id ORDER BY b.id DESC) <= 2"""
-    before, after = run_plans(select, orders)
+    before, after = run_plans(TIMELINES, list_orders(range(400)))
     assert after < 0.25 * before
+
+
+def test_top_over_join_passes_on_only_the_last_leaders_of_a_backlog(monkeypatch):
+    monkeypatch.setattr(backlog_sorting, "MANY_SCOPES", 20)
+    [view] = plan_catalog({"v": TIMELINES}).views
+    partitions = Partitions(view)
+    partitions.open_channels = {TABLE, *view.exchanges}
+    for first in range(0, 600, 200):
+        partitions.send("orders", list_orders(range(first, first + 200)))
+        for _ in range(8):
+            partitions.refresh(is_backlog=True)
+    assert not partitions.rows
+    partitions.open_channels = set()
+    partitions.settle()
+    assert_same_rows(list(partitions.rows.values()), rows_by_sql(view, {"orders": list_orders(range(600))}))
+    stores = (store for flow in partitions.flows.values() for own in flow.list_stores().values() for store in own)
+    assert not any(run.removals for store in stores for run in store.runs)
