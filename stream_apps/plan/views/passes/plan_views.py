@@ -114,6 +114,8 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
     def plan_variants(name: str) -> list[PlannedView]:
         plans = [varied for variant in get_args(Variant) if (varied := plan_variant(name, variant)).variant]
         newest = [one for varied in map(upgrade, plans) if varied.version >= 8 for one in (varied, varied.compact)]
+        # Such a plan can equal the regular one, which a view must not continue if it needs expired events.
+        newest = [one for one in newest if _suits_retention(one)]
         former = [one for varied in plans for one in dict.fromkeys((varied, varied.compact))]
         return list(dict.fromkeys([*newest, *map(add_version_7, former), *former]))
 
@@ -130,10 +132,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
     def add_view(view: View) -> None:
         planned = plan(view.name)
         resolve_renames(view.renames, [column.name for column in planned.columns])  # reports their mistakes
-        if any(table.retention_ms for table in planned.tables.values()):
-            planned = choose_for_retention(planned)
-        else:
-            planned = upgrade(planned)
+        planned = choose_for_retention(planned) if _has_retention(planned) else upgrade(planned)
         for describe in (describe_slow_steps, describe_partition_risks, describe_lost_order, describe_unstored_order):
             graph.add_notices([view.name], (f"{view.location}: view {view.name} {risk}" for risk in describe(planned)))
         graph.views[view.name] = replace(
@@ -144,3 +143,16 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
         graph.schemas |= {version.shuffle_topic: version.shuffle_schema for version in (planned.original, planned)}
 
     return add_view
+
+
+def _has_retention(view: PlannedView) -> bool:
+    return any(table.retention_ms for table in view.tables.values())
+
+
+def _suits_retention(view: PlannedView) -> bool:
+    if not _has_retention(view):
+        return True
+    # This loads Numba and Kafka's clients.
+    from fluvial.stream_apps.plan.views.compact.choice import suits_retention
+
+    return suits_retention(view)

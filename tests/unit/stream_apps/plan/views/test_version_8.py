@@ -52,3 +52,12 @@ def test_view_with_a_retention_keeps_a_plan_that_suits_it_when_the_retention_is_
     [lasting] = plan_views(f"v AS {LATEST}")
     assert all(map(suits_retention, expiring.deployable_plans))
     assert expiring.digests <= lasting.digests
+
+
+def test_new_retention_ends_a_plan_that_needs_expired_events():
+    totals = "count(DISTINCT power) AS powers, sum(power * length(site))::BIGINT AS points"
+    select = f"SELECT site, {totals} FROM readings LEFT JOIN meters USING (meter) GROUP BY ALL"
+    [lasting] = plan_views(f"v AS {select}")
+    [expiring] = plan_views(f"v AS {select}", retention=RETENTION)
+    assert lasting.version == 8
+    assert not expiring.can_continue(lasting.digest)
