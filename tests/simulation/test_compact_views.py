@@ -5,8 +5,10 @@ from unittest import mock
 
 import pytest
 
+from fluvial.base.transport.deployment import read_deployment
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
+from fluvial.stream_apps.plan.views import version_8
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
@@ -56,7 +58,7 @@ class CompactShop(ExpiringShop):
         def apply():
             plan = plan_changes(self.settings, self.catalog, PlanOptions(rebuild=rebuilt_names))
             self.trace.note("\n".join(map(str, plan.changes)))
-            changes = [change for change in plan.changes if change.name in SELECTS]
+            changes = [change for change in plan.changes if change.name in self._selects]
             self.rebuilt_views.append({change.name: [*change.reasons, *change.losses] for change in changes})
             apply_plan(self.settings, self.catalog, plan, lambda _: None)
 
@@ -80,3 +82,45 @@ def test_views_equal_sql_while_a_retention_is_added_and_removed(monkeypatch):
         {},
         {name: ["--rebuild names it"] for name in ("shops", "largest")},
     ]
+
+
+# Plan 8 gives its first stateful node other ids, and so another frozen state.
+MEDIANS = {
+    "medians": "SELECT shop, max(cents) AS cents FROM (SELECT shop, median(cents) AS cents FROM orders "
+    f"GROUP BY customer, time_bucket(INTERVAL {STEP_SECONDS} SECOND, placed), ROLLUP (shop)) GROUP BY shop"
+}
+
+
+class UpgradedShop(CompactShop):
+    """Begins with plan 7, and rebuilds its view after events have expired."""
+
+    def __init__(self):
+        self._sql = TABLES + declare_views(MEDIANS, {})
+        # `declare` remembers the plans of a text, so the earlier release gets another one.
+        with mock.patch.object(version_8, "add_version_8", lambda view, *_: view):
+            ExpiringShop.__init__(self, 1, f"{self._sql} -- plan 7", MEDIANS)
+        self.rebuilt_views = []
+        self.digest = None
+
+    async def operate(self):
+        await asyncio.gather(*map(self._move, CUSTOMERS), *(self._order(15 * age) for age in range(16)))
+        await self._wait_until_none(self._find_differences)
+        await asyncio.sleep(RETENTION_SECONDS)
+        await self._wait_until_none(lambda: MEDIANS.keys() - list_views_with_horizon(read_manifests(self.settings)))
+        await self._delete_processed_records()
+        await self._apply(self._sql, "medians")
+        self.digest = read_deployment(self.settings).rebuilds["medians"].digest
+
+
+@pytest.mark.extended
+def test_rebuild_keeps_the_earlier_plan_if_only_that_continues_the_frozen_state(monkeypatch):
+    monkeypatch.setattr(expiry_marks, "STEPS_PER_RETENTION", RETENTION_SECONDS // STEP_SECONDS)
+    deployment = UpgradedShop()
+    deployment.run()
+    print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")
+
+    assert deployment._list_failures() == []
+    assert deployment.rebuilt_views == [{"medians": ["--rebuild names it"]}]
+    [view] = deployment.catalog.newest.views
+    assert view.version == 8
+    assert view.in_version(7).matches(deployment.digest)
