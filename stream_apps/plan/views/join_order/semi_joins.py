@@ -14,6 +14,7 @@ from fluvial.stream_apps.plan.views.join_order.estimates import estimate_share
 from fluvial.stream_apps.plan.views.joins import has_key, plan_join
 from fluvial.stream_apps.plan.views.nodes import Node
 from fluvial.stream_apps.plan.views.syntax import Tree
+from fluvial.stream_apps.plan.views.traversal import reads_events
 
 
 @dataclass(frozen=True, eq=False)
@@ -35,11 +36,14 @@ class SemiJoin:
         return estimate_share(self.rows) if self.kind == "SEMI" else 1.0
 
     def is_safe(self, builder: Builder, outer: Node) -> bool:
-        """Return whether it has a key, and its conditions fail for no row."""
+        """Return whether it can replace its subquery: above all, it has a key, and its conditions fail for no row."""
         both = Node(columns=(*outer.columns, *self.rows.columns), traits=outer.traits)
         # IN has rules of its own for the nulls in lists.
         has_lists = any(builder.types[column].endswith("]") for column in self.outer_columns)
         if has_lists or reads_clock(list(self.conditions)):
+            return False
+        # The join would filter the events before their distinct keys, whose frozen state a rebuild could then not continue.
+        if reads_events(self.rows) and any(columns_of(one) <= set(self.rows.columns) for one in self.conditions):
             return False
         cannot_fail = all(is_safe_condition(builder, both, condition) for condition in self.conditions)
         return cannot_fail and has_key(builder, outer, self.rows, self.conditions)

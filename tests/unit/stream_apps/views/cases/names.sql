@@ -27,8 +27,8 @@ SELECT -sum(n) AS n FROM readings GROUP BY n // 3 ORDER BY n // 3 LIMIT 1; -- to
 SELECT -sum(n) AS n FROM readings GROUP BY n QUALIFY rank() OVER (ORDER BY n) = 1; -- total exchange merge top exchange top
 SELECT -n AS n FROM readings ORDER BY n, t LIMIT 3; -- top exchange top
 SELECT t AS meter, EXISTS (FROM orders WHERE id = r.n AND meter = 'a') AS e FROM readings r WHERE EXISTS (SELECT 1 WHERE meter = 'a'); -- exchange exchange subquery
-SELECT id FROM orders o WHERE id IN (SELECT n AS id FROM readings WHERE id > 2 AND meter = o.meter); -- exchange total exchange join
-SELECT id FROM orders o WHERE 4 IN (SELECT n AS id FROM readings WHERE id > 5 AND meter = o.meter); -- exchange total exchange join
+SELECT id FROM orders o WHERE id IN (SELECT n AS id FROM readings WHERE id > 2 AND meter = o.meter); -- exchange total exchange subquery
+SELECT id FROM orders o WHERE 4 IN (SELECT n AS id FROM readings WHERE id > 5 AND meter = o.meter); -- exchange exchange subquery
 SELECT -n AS m, n AS m2, 5 AS k FROM readings GROUP BY m, m2, k ORDER BY k, 1 LIMIT 2; -- total exchange merge top exchange top
 SELECT -sum(n) AS n FROM readings GROUP BY n // 3 QUALIFY rank() OVER (ORDER BY n // 3) = 1; -- total exchange merge top exchange top
 SELECT n // 3 AS n, count(*) AS c FROM readings GROUP BY 1 HAVING n // 3 = 0; -- total exchange merge
