@@ -1,14 +1,12 @@
 """The load and the state of TPC-H's queries in Flink SQL, with its multi-way join.
 
-Each query first runs alone, which shows whether Flink can compute it, and warms the JVM up. One job then runs all that it can.
+Each query is a job of its own. In one job for all, some multi-way joins take far longer than all single jobs together.
 """
 
 import asyncio
-import math
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
-from itertools import count
 from typing import Any
 
 import flink_sql
@@ -47,7 +45,6 @@ class FlinkJobs:
         self._settings = settings
         self._sources = [flink_sql.declare_changing_source(table, settings.kafka) for table in catalog.tables.values()]
         self._expected_rows = {name: _number_columns(rows) for name, rows in compute_rows(workload, 0).items()}
-        self._job_numbers = count()
         self._resources = ExitStack()
         self._session: flink_sql.FlinkSession | None = None
 
@@ -55,26 +52,22 @@ class FlinkJobs:
         """Stop Flink."""
         self._resources.close()
 
-    def run(self, names: Sequence[str], cpu_limit_seconds: float = math.inf) -> dict[str, Any]:
-        """Return the measurements of a job with some queries.
+    def run(self, name: str) -> dict[str, Any]:
+        """Return the measurements of a query's job.
 
         Raises:
             MeasuredFailedError: it failed, or did not end.
-            WrongRowsError: the rows of a query differ from DuckDB's.
+            WrongRowsError: its rows differ from DuckDB's.
         """
         if self._session is None or self._session.child.poll() is not None:
             self._resources.close()
             self._session = self._resources.enter_context(flink_sql.start_application_session(self._bench, SETTINGS))
-        prefix = self._settings.kafka.topic(f"flink.{next(self._job_numbers)}.")
-        columns = {name: _describe_columns(self._expected_rows[name]) for name in names}
-        results = [
-            flink_sql.declare_changelog_result(self._settings, name, prefix + name, columns[name]) for name in names
-        ]
-        inserts = " ".join(_print_insert(name, self._workload.queries[name], columns[name]) for name in names)
-        statements = [*self._sources, *results, f"EXECUTE STATEMENT SET BEGIN {inserts} END"]
-        measurements = self._session.run_job(statements, cpu_limit_seconds)
-        for name in names:
-            self._check(name, prefix + name, columns[name])
+        topic = self._settings.kafka.topic(f"flink.{name}")
+        columns = _describe_columns(self._expected_rows[name])
+        result = flink_sql.declare_changelog_result(self._settings, name, topic, columns)
+        insert = _print_insert(name, self._workload.queries[name], columns)
+        measurements = self._session.run_job([*self._sources, result, insert], QUERY_CPU_SECONDS)
+        self._check(name, topic, columns)
         return measurements
 
     def _check(self, name: str, topic: str, columns: Sequence[SqlColumn]) -> None:
@@ -88,22 +81,23 @@ class FlinkJobs:
 
 
 def measure_flink(bench: Bench, workload: StandardWorkload) -> None:
-    """Print the figures of each query, or why it has none, and those of one job with all the others."""
+    """Print the figures of each query, or why it has none, and their sums."""
     partitions = {"topic_partitions": f"*={flink_sql.PARTITIONS}"}
     with (
         open_deployment(bench, workload, workload.schema, partitions) as (deployment, catalog),
         closing(FlinkJobs(bench, workload, deployment.settings, catalog)) as jobs,
     ):
         bench.echo(f"\n{workload.name} at scale {workload.scale:g} in Flink SQL")
-        computed = []
+        finished = []
         for name in workload.queries:
             try:
-                bench.echo(f"{name}: {_describe_job(jobs.run([name], QUERY_CPU_SECONDS))}")
-                computed.append(name)
+                finished.append(jobs.run(name))
+                bench.echo(f"{name}: {_describe_job(finished[-1])}")
             except (MeasuredFailedError, WrongRowsError) as error:
                 bench.echo(f"{name}: no result: {error}")
-        if computed:
-            bench.echo(f"{','.join(computed)} in one job: {_describe_job(jobs.run(computed))}")
+    cpu_seconds = sum(measurements["cpu_seconds"] for measurements in finished)
+    state_mb = sum(measurements["figures"][STATE_MB] for measurements in finished)
+    bench.echo(f"sum of {len(finished)} queries: load {cpu_seconds:.1f} CPU s; state {state_mb:,.1f} MB")
 
 
 def _describe_job(measurements: Mapping[str, Any]) -> str:
@@ -123,7 +117,10 @@ def _describe_columns(rows: pa.Table) -> list[SqlColumn]:
 
 
 def _print_insert(name: str, select: str, columns: Sequence[SqlColumn]) -> str:
-    """In a subquery, Flink accepts an order without a limit. It reserves the word VALUE."""
+    """In a subquery, Flink accepts an order without a limit. It reserves the word VALUE, and cannot group by an alias."""
     select = re.sub(r"\bvalue\b", "`value`", select)
+    select = re.sub(r"GROUP BY\s+supplier_no", "GROUP BY l_suppkey", select)
     casts = ", ".join(f"CAST({column.name} AS {flink_sql.find_flink_type(column)})" for column in columns)
-    return f"INSERT INTO {name} SELECT {casts} FROM ({select}) AS results ({', '.join(column.name for column in columns)});"
+    return (
+        f"INSERT INTO {name} SELECT {casts} FROM ({select}) AS results ({', '.join(column.name for column in columns)})"
+    )
