@@ -30,6 +30,7 @@ GIVEN_STEPS = [
         "routed files resize_up edit_view:totals lose:storage",
         "files edit_table:check edit_view:totals lose:storage",
         "edit_table:check undo redrive",
+        "lose:kafka+cassandra rename:view_reuse undo:first",  # no way back leads to the empty tables on the new Kafka
         "edit_view:join edit_view:join resize_up edit_view:join lose:cassandra",
         "routed edit_table:check edit_view:totals backup lose:storage edit_view:totals",
         "routed rename:table resize_up rename:table undo:first rebuild:orders",

@@ -33,6 +33,9 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan, damag
         return ""
     if damaged_steps:
         return f"No snapshot can undo this: the present files of {', '.join(damaged_steps)} are lost."
+    # Workers may have begun empty tables on the new topics. A return to these would discard all that is restored now.
+    if lost_names := _list_restored_lost_tables(plan):
+        return f"No snapshot can undo this: Kafka has lost the records of {', '.join(lost_names)}."
     continues_snapshot = bool(plan.seeds.continuations) and plan.seeds.replayed_views is not None
     restores = continues_snapshot or plan.seeds.restored_tables
     descriptions = [f"{change.action} {change.name}" for change in changes]
@@ -53,6 +56,11 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan, damag
         return f"No snapshot can undo these losses: {obstacle}."
     is_unprotected = not settings.storage.url and any(change.action != "add" for change in changes)
     return f"No snapshot can undo this: {obstacle}." if is_unprotected else ""
+
+
+def _list_restored_lost_tables(plan: ChangePlan) -> list[str]:
+    recreated_names = (one.recipe.step.table.name for one in plan.seeds.tables if one.recipe.log == "recreated")
+    return [name for name in recreated_names if name in plan.seeds.restored_tables]
 
 
 def protect_resized_views(settings: Settings) -> None:
