@@ -49,6 +49,8 @@ VIEWS = {
     "asof_join": """SELECT id, visits.event_time FROM likes ASOF JOIN visits
         ON likes.post = visits.post AND likes.event_time >= visits.event_time""",
     "subquery": "SELECT post, (SELECT median(stars) FROM likes WHERE likes.post = posts.post) AS stars FROM posts",
+    "global_value": "SELECT id FROM likes WHERE stars < (SELECT count(*) FROM posts) // 2",
+    "value_of_key": "SELECT id FROM likes one WHERE stars > (SELECT avg(stars) FROM likes WHERE post = one.post)",
     "membership": "SELECT post FROM posts WHERE post IN (SELECT post FROM likes)",
     "top_events": f"SELECT post, id FROM likes QUALIFY row_number() {BY_STARS} <= 2",
     "top_changing": "SELECT post, likes FROM totals ORDER BY likes DESC, post LIMIT 3",
