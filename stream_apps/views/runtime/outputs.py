@@ -65,8 +65,9 @@ class ViewOutputs:
         self._declared_table = step.view.tables.get(step.place)
         self._step = step
         self._context = context
-        kept = context.deployment.view_rebuild(step.view.name).kept_generation
-        self._row_generation = context.deployment.row_generation(step.view.name) if kept else context.generation
+        self._row_generation = context.generation
+        if context.deployment.view_rebuild(step.view.name).kept_generation is not None:
+            self._row_generation = context.deployment.row_generation(step.view.name)
         self._version_base = context.deployment.version_base(step.view.name)
 
     def add_results(self, output: StageOutput, part: PlannedView, outcome: RunnerOutput) -> None:

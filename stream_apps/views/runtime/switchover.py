@@ -103,9 +103,9 @@ class Switchover:
 
 def read_held_rows(view: PlannedView, workspace: Workspace, arrays: Arrays) -> Iterator[pa.Table]:
     """Yield the rows that the last node of a view had at the mark, from its checkpoint in one partition."""
-    held = _restore_buffer(view, workspace, arrays)
-    while held:
-        if (rows := held.release(None)) is not None:
+    buffer = _restore_buffer(view, workspace, arrays)
+    while buffer:
+        if (rows := buffer.release(None)) is not None:
             yield rows
 
 
@@ -113,9 +113,9 @@ def _restore_buffer(view: PlannedView, workspace: Workspace, arrays: Arrays) -> 
     if not (stored_rows := part_of(_ROWS, arrays)):
         return None
     position = _StoredPosition(*arrays[_POSITION].tolist())
-    held = _open_buffer(view, workspace, has_partitions=bool(position.has_partitions))
-    held.restore(stored_rows)
-    return held
+    buffer = _open_buffer(view, workspace, has_partitions=bool(position.has_partitions))
+    buffer.restore(stored_rows)
+    return buffer
 
 
 def _open_buffer(view: PlannedView, workspace: Workspace, *, has_partitions: bool) -> OutputBuffer:

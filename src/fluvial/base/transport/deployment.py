@@ -390,13 +390,13 @@ class DeploymentRecord:
 
     def row_raised_by(self, name: str) -> int:
         """Return what rebuilds have added to the `row_generation`."""
-        kept = self._find_kept_generation(name)
-        return kept.raised_by if kept else self.raised_by(name)
+        kept_generation = self._find_kept_generation(name)
+        return kept_generation.raised_by if kept_generation else self.raised_by(name)
 
     def version_base(self, view: str) -> int:
         """Return what edits have added to the offsets in the versions of a view's rows."""
-        kept = self._find_kept_generation(view)
-        return kept.version_base if kept else 0
+        kept_generation = self._find_kept_generation(view)
+        return kept_generation.version_base if kept_generation else 0
 
     def _find_kept_generation(self, name: str) -> KeptGeneration | None:
         rebuild = self.rebuilds.get(name)

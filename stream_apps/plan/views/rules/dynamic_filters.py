@@ -140,22 +140,22 @@ def _plan_filter(builder: Builder, rows: Node, values: Node, condition: Tree, ne
     if not (is_equality or is_number(compared_type) or is_time(compared_type)):
         return None
     # All that can fail is computed beforehand, so a row cannot begin to fail when a bound moves.
-    kept = tuple(column for column in rows.columns if column in needed)
+    kept_columns = tuple(column for column in rows.columns if column in needed)
     row_types = [compared_type, *("BOOLEAN" for _ in operands.other_terms)]
-    rows, row_columns = compute_as(builder, rows, [operands.value, *operands.other_terms], row_types, kept)
+    rows, row_columns = compute_as(builder, rows, [operands.value, *operands.other_terms], row_types, kept_columns)
     bounds, bound_columns = compute_as(builder, values, operands.bounds, [compared_type] * len(operands.bounds), ())
     condition = substitute(condition, row_columns | bound_columns)
     rows = exchange(rows, ())
     bounds = exchange(bounds, ())
     if is_equality:
         join = plan_join(builder, rows, bounds, "SEMI", [condition])
-        return replace(join_changes(builder, join), columns=kept)
+        return replace(join_changes(builder, join), columns=kept_columns)
     return DynamicFilter(
         kind="subquery",
         inputs=(rows, bounds),
-        columns=kept,
+        columns=kept_columns,
         traits=replace(rows.traits, is_changing=True),
-        select={column: column for column in kept},
+        select={column: column for column in kept_columns},
         clauses=f"FROM __input0 WHERE {print_expression(condition)}",
         accesses=(Access(position=row_columns[signature(operands.value)]), Access()),
     )
@@ -206,7 +206,7 @@ def _find_compared_type(builder: Builder, types: Sequence[str]) -> str | None:
 
 
 def compute_as(
-    builder: Builder, node: Node, expressions: Sequence[Tree], types: Sequence[str], kept: Sequence[str]
+    builder: Builder, node: Node, expressions: Sequence[Tree], types: Sequence[str], kept_columns: Sequence[str]
 ) -> tuple[Node, dict[str, str]]:
     """Return a node with some of its columns and with expressions in given types, and their columns by `signature`."""
     columns = {}
@@ -218,6 +218,6 @@ def compute_as(
             computed[column] = f"CAST({text} AS {sql_type})"
         columns[signature(expression)] = column
     if computed:
-        passed = tuple(dict.fromkeys((*kept, *columns.values())))
+        passed = tuple(dict.fromkeys((*kept_columns, *columns.values())))
         node = Map(inputs=(node,), columns=passed, traits=node.traits, computed=computed)
     return node, columns

@@ -72,8 +72,10 @@ def list_ended_views(run: Run, views: Sequence[PlannedView]) -> set[str]:
         return generations.count(run.deployment.generation(view.name)) == len(deployed.log(topic).end_offsets)
 
     def has_ended(view: PlannedView) -> bool:
-        kept = run.deployment.view_rebuild(view.name).kept_generation
-        return bool(kept and kept.has_former_ended) or any(has_ended_in(view, one) for one in view.topics.values())
+        kept_generation = run.deployment.view_rebuild(view.name).kept_generation
+        return bool(kept_generation and kept_generation.has_former_ended) or any(
+            has_ended_in(view, one) for one in view.topics.values()
+        )
 
     return {view.name for view in views if has_ended(view)}
 
