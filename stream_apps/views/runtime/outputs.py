@@ -66,7 +66,7 @@ class ViewOutputs:
         self._step = step
         self._context = context
         self._row_generation = context.generation
-        if context.deployment.view_rebuild(step.view.name).kept_generation is not None:
+        if context.deployment.keeps_generation(step.view.name):
             self._row_generation = context.deployment.row_generation(step.view.name)
         self._version_base = context.deployment.version_base(step.view.name)
 

@@ -398,6 +398,10 @@ class DeploymentRecord:
         kept_generation = self._find_kept_generation(view)
         return kept_generation.version_base if kept_generation else 0
 
+    def keeps_generation(self, name: str) -> bool:
+        """Return whether the last rebuild of a view publishes only the rows that differ."""
+        return self._find_kept_generation(name) is not None
+
     def _find_kept_generation(self, name: str) -> KeptGeneration | None:
         rebuild = self.rebuilds.get(name)
         return rebuild.kept_generation if isinstance(rebuild, ViewRebuild) else None
@@ -412,7 +416,7 @@ class DeploymentRecord:
 
     def awaits_new_generation(self, name: str) -> bool:
         """Return whether a result topic may have rows that its table must not get yet."""
-        return self.is_held(name) and self._find_kept_generation(name) is None
+        return self.is_held(name) and not self.keeps_generation(name)
 
     def horizon(self, pipeline: str) -> Horizon | None:
         """Return how far back the rows of that generation reach; None: as far as the log."""

@@ -115,7 +115,7 @@ class ReplaceOldRows(Step[Run]):
             asyncio.run(mark_replacement(kafka, plan, name, run.deployment.generation(name)))
         run.wait_for_sinks()
         run.unit_rebuilds.finish()
-        replaced_views = (view for view in self.views if not run.deployment.view_rebuild(view.name).kept_generation)
+        replaced_views = (view for view in self.views if not run.deployment.keeps_generation(view.name))
         for view in (view for view in replaced_views if view.name not in run.views_without_old_rows):
             report = partial(_report_deleted, run, view.name)
             with run.open_rows("read") as rows:
@@ -152,10 +152,8 @@ class RecordCompletion(Step[Run]):
     rebuilt: Rebuilt
 
     def run(self, run: Run) -> None:
-        names = (view.name for view in self.rebuilt.views)
-        discard_optional_rows(
-            run.settings, [name for name in names if not run.deployment.view_rebuild(name).kept_generation]
-        )
+        replaced_names = [view.name for view in self.rebuilt.views if not run.deployment.keeps_generation(view.name)]
+        discard_optional_rows(run.settings, replaced_names)
         division = run.deployment.division
         for step in self.rebuilt.tables if division.is_routed else ():
             # A restore may have left fewer tasks. Whoever reads the lists of the others would count their rows twice.

@@ -73,7 +73,7 @@ class _Sequence:
         if rebuilt.names:
             yield from self._replace_rows(rebuilt)
         if saved_views := [view for view in self._catalog.views if view.name in plan.rows.saved_views]:
-            replaced_names = [name for name in rebuilt.names if not self._deployment.view_rebuild(name).kept_generation]
+            replaced_names = [name for name in rebuilt.names if not self._deployment.keeps_generation(name)]
             yield finishing.SaveRows(saved_views, replaced_names)
         if rebuilt.names:
             yield finishing.RecordCompletion(rebuilt)
