@@ -81,6 +81,7 @@ def _plan_both(view: PlannedView, tables: Sequence[SqlTable], scanned: Mapping[s
     builder.types = dict(view.types)
     builder.labels = dict(view.labels)
     builder.combined_totals = set(view.combined_totals)
+    builder.faults = set(view.faults)  # some are only found after the decision that must avoid them
     builder.variant = view.variant
     builder.on_expiry = view.declared.on_expiry
     builder.is_correcting = True

@@ -69,6 +69,8 @@ VIEWS = {
         "SELECT id, twice FROM sales, LATERAL (SELECT note::INT AS points, 2 * id AS twice)",
         "SELECT n FROM (SELECT count(*) AS n, avg(points) FROM (SELECT note::INT AS points FROM sales))",
         "SELECT id FROM (SELECT id, rank() OVER (ORDER BY note::INT), (SELECT floor FROM shop) FROM sales)",
+        "SELECT n FROM (SELECT count(*) AS n, sum(note::INT) FROM (SELECT note, max(id) FROM sales GROUP BY note))",
+        "SELECT item, n FROM (SELECT item, count(*) AS n, sum(note::INT) FROM sales JOIN shop USING (id) GROUP BY item)",
     ],
     "limits": [
         f"SELECT md5(lpad(item, 4, '-'){' || item' * 145}) AS checksum FROM sales",
