@@ -59,7 +59,7 @@ x-cassandra: &cassandra
     start_period: 60s
 
 x-fluvial: &fluvial
-  image: fluvial:0.5.0
+  image: fluvial:0.6.0
   pull_policy: never # `init` builds it
   init: true
   read_only: true

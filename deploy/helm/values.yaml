@@ -1,5 +1,5 @@
 # The image that docker/Dockerfile builds, in your registry, and the name of a Secret with the login for it.
-image: fluvial:0.5.0
+image: fluvial:0.6.0
 imagePullSecret: ""
 
 # Your declarations, their schemas and the modules that they import, as texts by file name:
