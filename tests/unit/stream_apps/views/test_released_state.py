@@ -23,7 +23,7 @@ from support.view_recordings import (
 )
 
 RELEASES = sorted(path.name.partition(".")[0] for path in RECORDINGS.glob("*.cbor.xz"))
-NEWEST_RELEASE = "b835e63c"
+NEWEST_RELEASE = "bdf3b885"
 
 
 def choose_mark(release, name):
@@ -39,7 +39,7 @@ CASES = [
     for name, recording in read_recordings(release).items()
 ]
 # The recordings of the next release must have these.
-UNRELEASED_NODES = (nodes.DynamicFilter, nodes.KeyedFilter)
+UNRELEASED_NODES = ()
 UNRELEASED_KINDS = set()
 COPY_LAYOUTS = ["fold", "fold, no identity", "accumulate", "no identity", "total", "no version", "change data"]
 # These decide what is published at an offset. The recordings were made with smaller values, and would not notice a change.
