@@ -20,6 +20,7 @@ from fluvial.base.query.key_lookups.views import ViewLookup
 from fluvial.base.results.layout import NULL_KEY, ViewLayout
 from fluvial.base.results.plain_keys import find_plain_cells
 from fluvial.base.results.rows import store_keys
+from fluvial.deployment.provision import alterations
 from fluvial.deployment.provision.tables import change_schema
 from fluvial.services.api import build_api
 from fluvial.serving.api.app import api_app
@@ -34,7 +35,7 @@ from fluvial.stream_apps.plan.views.database import open_database
 from support.api import api_client
 from support.mysql import connect, fetch, serving_api
 from support.seeds import split_seeds
-from support.stored_views import keyspace_with_catalogue, store_view
+from support.stored_views import create_spec, keyspace_with_catalogue, store_view
 from support.view_values import VALUES
 
 pytestmark = pytest.mark.integration
@@ -377,6 +378,40 @@ async def test_lookups_follow_an_edit(api, session, reference):
                 assert found.json()["rows"][0].items() <= json.loads(expected).items()
             found = await http.post("/v1/sql", json={"sql": "FROM edited WHERE k = '1'"})
             assert found.json()["rows"] == [list(json.loads(expected).values())]
+
+
+async def test_no_read_fails_while_a_column_is_dropped(api, cassandra, session, reference, monkeypatch):
+    settings = Settings(cassandra=cassandra.model_copy(update={"keyspace": session.keyspace}))
+    reference.execute("CREATE TABLE narrowed AS SELECT 1 AS k, 2 AS kept, 3 AS dropped").fetchall()
+    layout = create_layout(reference, "narrowed", ("k",))
+    store_view(session, reference, layout)
+    former_table = session.cluster.metadata.keyspaces[session.keyspace].tables["narrowed"]
+
+    def change_and_read(session, statement):
+        change_schema(session, statement)
+        assert len(read(session, plan(describe_table(session, session.keyspace, "narrowed"), [["1"]]))) == 1
+
+    monkeypatch.setattr(alterations, "change_schema", change_and_read)
+    generation = 1_000  # later than the cells, whose versions are the time of their INSERT
+    alterations.alter_table(settings, session, create_spec(replace(layout, columns=layout.columns[:2])), generation)
+
+    def forget_edit():
+        """The driver of another process has the former table for some seconds."""
+        session.cluster.metadata.keyspaces[session.keyspace].tables["narrowed"] = former_table
+        api.reader._until = 0
+        api.sql.database._tables = (0, {})
+
+    async with api_client(api_app(api)) as http, Fluvial(settings=settings) as library:
+        for parameters in ({"key": "1"}, {}, {"format": "ndjson"}):
+            forget_edit()
+            found = await http.get("/v1/query", params={"table": "narrowed"} | parameters)
+            assert '{"k":1,"kept":2}' in found.text
+        for statement in ("FROM narrowed", "FROM narrowed WHERE k = 1"):
+            forget_edit()
+            assert (await http.post("/v1/sql", json={"sql": statement})).json()["rows"] == [[1, 2]]
+        forget_edit()
+        monkeypatch.setattr(library, "_ensure_session", lambda: session)
+        assert (await library.query("narrowed", 1)).to_pylist() == [{"k": 1, "kept": 2}]
 
 
 async def test_a_lookup_waits_for_no_thread_and_no_statement(api):

@@ -36,11 +36,15 @@ def keyspace_with_catalogue(cassandra):
             session.execute(f"DROP KEYSPACE {keyspace}", timeout=60)
 
 
+def create_spec(layout, hints=""):
+    keys = layout.partition_key, layout.clustering_order
+    return TableSpec(layout.name, layout.cql_types, *keys, layout.comment, True, hints)
+
+
 def store_view(session, reference, layout, hints=""):
     """Create the table of a view, with the rows of the table of that name in DuckDB."""
     name = layout.name
-    spec = TableSpec(name, layout.cql_types, layout.partition_key, layout.clustering_order, layout.comment, True, hints)
-    change_schema(session, create_statement(spec))
+    change_schema(session, create_statement(create_spec(layout, hints)))
     carried = [f"{quote_name(column)}: {quote_name(column)}::{carrier_type(kind)}" for column, kind in layout.columns]
     if layout.placed_columns:
         carried.append(f"{PLACE}: row_number() OVER (ORDER BY {', '.join(map(' '.join, layout.order))})")

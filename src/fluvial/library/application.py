@@ -18,7 +18,8 @@ from fluvial.base.formats.quoting import part_text
 from fluvial.base.query import TimeRange, describe_table, plan, read
 from fluvial.base.query.key_lookups.statements import LoopSession
 from fluvial.base.query.key_lookups.views import KeyLookups
-from fluvial.base.query.plan import Order
+from fluvial.base.query.plan import DroppedColumnError, Order
+from fluvial.base.query.tables import reload_tables
 from fluvial.base.results.layout import NULL_KEY
 from fluvial.deployment.changes.views.new_views import check_new_views
 from fluvial.deployment.provision import ProvisioningReport
@@ -261,7 +262,11 @@ class Fluvial:
                 and (rows := await view.read(plan_on(view.table))) is not None
             ):
                 return pa.Table.from_batches([rows.to_batch()])
-        return await asyncio.to_thread(read_rows)
+        try:
+            return await asyncio.to_thread(read_rows)
+        except DroppedColumnError:
+            await asyncio.to_thread(reload_tables, self._ensure_session())
+            return await asyncio.to_thread(read_rows)
 
     async def sql(
         self, statement: str, *, zone: str | None = None, max_read: int | None = None, wait: float | None = None

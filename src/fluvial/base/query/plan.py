@@ -94,6 +94,10 @@ class NoAnswerError(QueryError):
     """Cassandra does not answer a query."""
 
 
+class DroppedColumnError(NoAnswerError):
+    """A query reads a column that an edit has just dropped. The driver only learns of edits after some seconds."""
+
+
 @dataclass(frozen=True, slots=True)
 class QueryTable:
     """A table that can be queried.

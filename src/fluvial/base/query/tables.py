@@ -6,6 +6,7 @@ rows.
 
 import heapq
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from itertools import groupby, islice
@@ -13,7 +14,7 @@ from typing import Any, Literal
 from zlib import crc32
 
 import pyarrow as pa
-from cassandra import ReadFailure
+from cassandra import InvalidRequest, ReadFailure
 from cassandra.metadata import Murmur3Token
 
 from fluvial.base.cassandra import DRIVER_ERRORS, prepare_cached
@@ -23,7 +24,15 @@ from fluvial.base.formats.quoting import part_text
 from fluvial.base.formats.table_comments import OWN_NAMES
 from fluvial.base.query.cells import to_driver
 from fluvial.base.query.key_ranges import KeyRange
-from fluvial.base.query.plan import NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
+from fluvial.base.query.plan import (
+    DroppedColumnError,
+    NoAnswerError,
+    QueryError,
+    QueryTable,
+    TimeRange,
+    key_text,
+    parse_key,
+)
 from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader, list_partitions
 from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.query.views.hints import ReadingHints
@@ -56,6 +65,13 @@ def describe_tables(session: Any, keyspace: str) -> list[QueryTable]:
         raise QueryError(f"Cassandra has no keyspace {keyspace}", hint="`fluvial init` creates it")
     found = [describe_stored(keyspace, t) for name, t in spaces[keyspace].tables.items() if name not in _INTERNAL]
     return sorted((t for t in found if t is not None), key=lambda t: t.name)
+
+
+def reload_tables(session: Any) -> None:
+    """Let the driver read the columns of the tables now, after a `DroppedColumnError`. Blocking."""
+    with suppress(*DRIVER_ERRORS):  # the next query reports them
+        # `apply` has waited until all nodes had the new layout, before it dropped the column.
+        session.cluster.refresh_schema_metadata(max_schema_agreement_wait=0)
 
 
 def stored_layouts(session: Any, keyspace: str, only: str | None = None) -> dict[str, ViewLayout]:
@@ -120,6 +136,8 @@ def known_keys(session: Any, table: QueryTable, count: int = 5) -> list[tuple[st
 
 def no_answer(about: str, error: Exception) -> NoAnswerError:
     """Return the error for a query that Cassandra does not answer."""
+    if isinstance(error, InvalidRequest) and "Undefined column" in str(error):
+        return DroppedColumnError(f"the columns of {about} have changed during the query", hint="repeat it")
     return NoAnswerError(
         f"Cassandra does not answer a query of {about}: {type(error).__name__}: {error}",
         hint=f"a shorter range reads less; {TOMBSTONES_HINT}"

@@ -85,14 +85,15 @@ def alter_table(settings: Settings, session: CqlSession, spec: TableSpec, genera
     statements = [f"DROP TABLE {table}"] if change.replaced_because else []
     statements += [create_statement(spec)] if change.replaced_because or change.is_missing else []
     statements += [f"ALTER TABLE {table} ADD {protect_name(name)} {kind}" for name, kind in change.added.items()]
+    # Readers select the columns that the comment lists, so all of these must exist at any moment.
+    if stored is not None and not change.replaced_because and spec.note not in stored.note:
+        comment = protect_value(spec.own_comment if spec.owns_comment else f"{stored.note} {spec.note}".strip())
+        statements.append(f"ALTER TABLE {table} WITH comment = {comment}")
     # With the default, the current time, a column that is added again later would hide all its new cells.
     before_generation = last_version(generation - 1)
     statements += [
         f"ALTER TABLE {table} DROP {protect_name(name)} USING TIMESTAMP {before_generation}" for name in change.dropped
     ]
-    if stored is not None and not change.replaced_because and spec.note not in stored.note:
-        comment = protect_value(spec.own_comment if spec.owns_comment else f"{stored.note} {spec.note}".strip())
-        statements.append(f"ALTER TABLE {table} WITH comment = {comment}")
     if change.replaced_because:
         record_grants(settings, session, spec.name)
     for statement in statements:

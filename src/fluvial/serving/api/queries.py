@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime
 from functools import lru_cache
 from threading import Lock
-from typing import Any
+from typing import Any, TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -35,7 +35,7 @@ from fluvial.base.query.fill import (
     parse_fill,
     seen_in_catalogue,
 )
-from fluvial.base.query.plan import NoAnswerError, QueryTooLargeError
+from fluvial.base.query.plan import DroppedColumnError, NoAnswerError, QueryTooLargeError
 from fluvial.errors import FluvialError
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.capacity import ThreadShare
@@ -45,6 +45,8 @@ from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
 from fluvial.stream_apps.declare.calendars import load_zone
 from fluvial.stream_apps.declare.windows import AlignedWindow, Window
+
+T = TypeVar("T")
 
 # Columns that are also read, to determine whether the response can still change.
 _SETTLED = ("window_end", "final")
@@ -58,6 +60,10 @@ _GZIP_FORMAT = 31
 _CACHED_HEADS = 1_000
 # Smaller chunks are not worth a switch to a thread.
 CHUNK_BYTES = 64 << 10
+
+
+class OutdatedPlanError(ApiError):
+    """A query was planned with columns that its table no longer has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +110,15 @@ def plan_query(
     table = _table(reader, request, None if place is None else place[0], access)
     after = None if place is None else _position(place)
     return plan_on_table(table, request, access, after, (windows or {}).get(table.name))
+
+
+def repeat_after_edit(reader: ApiReader, plan_and_read: Callable[[], T]) -> T:
+    """Return the result of a function, which runs again if an edit has just dropped a column that it reads."""
+    try:
+        return plan_and_read()
+    except OutdatedPlanError:
+        reader.reload_tables()
+        return plan_and_read()
 
 
 def plan_on_table(
@@ -229,6 +244,8 @@ def make_cursor(planned: PlannedQuery, last: Position, cursors: CursorSigner) ->
 
 def unavailable(e: QueryError, table: str, consistency: str | None = None) -> ApiError:
     """Return the error for the client when Cassandra does not respond; the cause is only logged."""
+    if isinstance(e, DroppedColumnError):
+        return OutdatedPlanError("unavailable", e.message, retry_after_seconds=2, hint=e.hint)
     if not isinstance(e, NoAnswerError):
         return ApiError("unavailable", e.message, retry_after_seconds=2, hint=e.hint)
     level = f" at consistency {consistency}" if consistency else ""

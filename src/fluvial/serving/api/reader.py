@@ -28,7 +28,7 @@ from fluvial.base.query import (
 from fluvial.base.query.key_lookups.statements import LoopSession
 from fluvial.base.query.key_lookups.views import KeyLookups
 from fluvial.base.query.plan import NoAnswerError
-from fluvial.base.query.tables import tabulate_series
+from fluvial.base.query.tables import reload_tables, tabulate_series
 from fluvial.errors import FluvialError
 from fluvial.serving.alerts.stored import list_alert_ranges, rules_with_alerts
 from fluvial.serving.sql.views.key_search import KeySearch, search_keys
@@ -50,6 +50,10 @@ class ApiReader(Protocol):
 
     def tables(self) -> Sequence[QueryTable]:
         """Return the tables that can be read by key and time."""
+        ...
+
+    def reload_tables(self) -> None:
+        """Forget all that is cached about the tables."""
         ...
 
     def finest(self, tables: Sequence[QueryTable], base: str, span: TimeRange, max_points: int) -> QueryTable:
@@ -138,6 +142,11 @@ class CassandraReader:
             self._tables = describe_tables(self._session, self._keyspace)
             self._until = time.monotonic() + TABLES_SECONDS
         return self._tables
+
+    def reload_tables(self) -> None:
+        """Forget all that is cached about the tables."""
+        reload_tables(self._session)
+        self._until = 0.0
 
     def probe(self) -> None:
         """Execute a minimal query.

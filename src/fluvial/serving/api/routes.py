@@ -8,8 +8,10 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from datetime import datetime
 from functools import partial
+from itertools import chain, islice
 from typing import Annotated, Any
 
+import pyarrow as pa
 from fastapi import APIRouter, Query, Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
@@ -42,12 +44,14 @@ from fluvial.serving.api.parameters import (
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import (
     ChunkReader,
+    PlannedQuery,
     StreamedResponse,
     WholeBody,
     batches,
     gzip_chunks,
     matches,
     plan_query,
+    repeat_after_edit,
     whole_body,
 )
 
@@ -140,7 +144,7 @@ async def query(
         response.headers.update(freshness)
         return response
     if body is None:
-        reading = partial(_whole_body, api, access, wanted, form, packed)
+        reading = partial(repeat_after_edit, api.reader, partial(_whole_body, api, access, wanted, form, packed))
         body = await api.run_query(request, access, reading, is_scan=not wanted.keys)
     else:
         api.counts.query_seconds.labels(body.table).observe(time.perf_counter() - began)
@@ -194,9 +198,14 @@ async def _streamed_response(
 
 
 def _encode_stream(api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool) -> Iterator[bytes]:
-    planned = plan_query(api.reader, wanted, api.cursors, access, api.windows)
-    rows = api.counted(planned.table.name, batches(api.reader, planned))
-    chunks = encode_stream(rows, planned.schema, form)
+    def begin_reading() -> tuple[PlannedQuery, Iterator[pa.RecordBatch]]:
+        planned = plan_query(api.reader, wanted, api.cursors, access, api.windows)
+        rows = batches(api.reader, planned)
+        first = list(islice(rows, 1))
+        return planned, chain(iter(first), rows)  # the iterator frees that batch once it is sent
+
+    planned, rows = repeat_after_edit(api.reader, begin_reading)
+    chunks = encode_stream(api.counted(planned.table.name, rows), planned.schema, form)
     yield from gzip_chunks(chunks) if packed else chunks
 
 

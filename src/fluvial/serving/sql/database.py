@@ -20,6 +20,8 @@ from fluvial.base.formats.quoting import quote_name
 from fluvial.base.query.key_lookups.rows import LookupRows
 from fluvial.base.query.key_lookups.statements import BlockingSession, LoopSession, run_blocking
 from fluvial.base.query.key_lookups.views import KeyLookups
+from fluvial.base.query.plan import DroppedColumnError
+from fluvial.base.query.tables import reload_tables
 from fluvial.base.web.keys import RAW_PREFIX, format_permission, raw_permission
 from fluvial.errors import LostFileError
 from fluvial.serving.sql.demands import LOCAL_TIME_MACROS, Demand, find_demands
@@ -269,6 +271,11 @@ class Database:
         try:
             return self._collect_once(statement, options, max_rows)
         except LostFileError:  # an erasure does not wait for short statements, but a newer checkpoint has other files
+            return self._collect_once(statement, options, max_rows)
+        except DroppedColumnError:
+            if self._session is not None:
+                reload_tables(self._session)
+            self._tables = -math.inf, self._tables[1]
             return self._collect_once(statement, options, max_rows)
 
     def _collect_once(self, statement: str, options: Options, max_rows: int | None) -> tuple[pa.Table, str]:
