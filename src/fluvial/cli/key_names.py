@@ -16,6 +16,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 
 _OTHER_PERMISSIONS = (ALL_TABLES, ALL_RAW_TABLES, "alerts", STATUS_PERMISSION)
+_PUBLISHED_ROLES = ("events", "lookup")
 
 
 def describe_unknown_names(settings: Settings, topics: Sequence[str], tables: Sequence[str]) -> Iterator[str]:
@@ -30,7 +31,9 @@ def describe_unknown_names(settings: Settings, topics: Sequence[str], tables: Se
     shipped = load_undeployed_catalog(_with_only_shipped(settings))
     catalogs = (catalog, shipped)
     prefix = settings.kafka.topic_prefix
-    known_topics = {topic.removeprefix(prefix) for one in catalogs for topic in one.event_topics}
+    known_topics = {
+        topic.name.removeprefix(prefix) for one in catalogs for topic in one.topics if topic.role in _PUBLISHED_ROLES
+    }
     for topic in topics:
         if topic.removeprefix(prefix) not in known_topics:
             yield f"--publish {topic}: no such table or topic is declared{_suggest(topic, known_topics)}"

@@ -39,6 +39,13 @@ def test_key_with_known_names_has_no_warning(commands):
     assert commands.run("keys", "add", "school", "--topic=readings", "--topic=iot.readings", *options).err == ""
 
 
+def test_key_for_the_versions_of_a_lookup_has_no_warning(tmp_path):
+    declaration = Path(__file__).parents[2] / "containers" / "application" / "office.py"
+    commands = Commands(environment(Settings(worker=WorkerSettings(declarations=str(declaration)))), tmp_path)
+    assert commands.run("keys", "add", "office", "--publish=fluvial.lookup.rooms").err == ""
+    assert "did you mean" in commands.run("keys", "add", "other", "--publish=fluvial.lookup.room").err
+
+
 def test_both_names_of_a_permission_are_stored_as_all_releases_read_them(commands):
     names = ["all-views", "all-tables", "deployment-status", "table:meters"]
     stored_names = ["all", "raw:all", "pipeline", "raw:meters"]
