@@ -94,7 +94,7 @@ test: ## unit tests, and the main paths on real servers that the tests start the
 test-extended: ## what CI runs besides `make test`: a test of each other feature
 	@$(MAKE) --no-print-directory test SUITE=extended
 
-trials: $(VENV)/.compiled ## long trials and further seeds, for up to an hour: PART="simulation unit" selects folders of tests/
+trials: $(VENV)/.compiled ## long trials and further seeds, for about two hours: PART="simulation unit" selects folders of tests/
 	$(BIN)/pytest -n $(PROCESSES) --suite trials --hypothesis-profile thorough --durations-folder=build/durations/$@ $(addprefix tests/,$(PART))
 
 unit: $(VENV)/.wheel ## for the edit loop: no servers, few random examples, under two minutes
