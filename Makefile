@@ -1,5 +1,5 @@
-# Set-up, demo and tests. Needs Python 3.11 to 3.13 and make; everything else is installed into .venv/ and a user cache.
-PYTHON ?= python3
+# Set-up, demo and tests. Needs Python 3.14 and make; everything else is installed into .venv/ and a user cache.
+PYTHON ?= python3.14
 VENV := .venv
 BIN := $(VENV)/bin
 # Containers often set this. Each process would then compile all the packages that it imports, which takes seconds.
@@ -22,7 +22,7 @@ help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
 
 $(VENV)/.uv: requirements.lock
-	$(PYTHON) -c 'import sys; sys.exit(0 if (3, 11) <= sys.version_info < (3, 14) else "fluvial needs Python 3.11 to 3.13: make PYTHON=python3.12 …")'
+	$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info[:2] == (3, 14) else "fluvial needs Python 3.14: make PYTHON=/path/to/python3.14 …")'
 	$(PYTHON) -m venv --without-pip $(VENV)
 	@echo uv | awk -f requirements/select.awk - requirements.lock > $(VENV)/uv.lock
 	@# Adding pip to the environment takes seconds, so the system's pip is used if there is one.
@@ -192,7 +192,7 @@ lock: ## update requirements.lock and the files that follow from it
 
 sbom: $(VENV)/.uv ## list the packages of the container image in build/sbom.json (CycloneDX)
 	@mkdir -p build
-	$(BIN)/uv pip compile --quiet --generate-hashes --no-header --no-annotate --python-version 3.12 --python-platform linux --constraints requirements.lock --excludes docker/omitted.txt --extra cloud --extra mysql --extra otel --extra protobuf --output-file build/image.txt pyproject.toml
+	$(BIN)/uv pip compile --quiet --generate-hashes --no-header --no-annotate --python-version 3.14 --python-platform linux --constraints requirements.lock --excludes docker/omitted.txt --extra cloud --extra mysql --extra otel --extra protobuf --output-file build/image.txt pyproject.toml
 	$(BIN)/python deploy/sbom.py < build/image.txt > build/sbom.json
 
 proto: ## generate schemas/*_pb2*.py from the .proto files

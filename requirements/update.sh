@@ -2,7 +2,7 @@
 # `make lock`: updates requirements.lock, and the parts of it that smaller installations use.
 set -eu
 compile() {
-  uv pip compile --quiet --universal --no-header --no-annotate --no-emit-index-url --python-version 3.11 "$@"
+  uv pip compile --quiet --universal --no-header --no-annotate --no-emit-index-url --python-version 3.14 "$@"
 }
 # Writes the names of the packages that the further arguments need into the file $1.
 write_names() {

@@ -9,6 +9,7 @@ from functools import cached_property
 from pathlib import Path
 
 from environments import UnavailableError
+from interpreters import find_python
 
 from fluvial.settings import ENV_PREFIX, Settings
 
@@ -100,15 +101,15 @@ def other_release(place: str, build: Path, echo: Callable[[str], None]) -> Relea
 
 
 def _install(commit: str, checkout: Path) -> None:
-    steps = [["make", "-C", str(checkout), f"PYTHON={Path(sys.executable).resolve()}", "install"]]
     if not checkout.exists():
-        steps[:0] = [
-            ["git", "clone", "--quiet", "--no-checkout", str(ROOT), str(checkout)],
-            ["git", "-C", str(checkout), "checkout", "--quiet", "--detach", commit],
-        ]
-    for step in steps:
-        done = subprocess.run(
-            step, env=THIS_RELEASE.environment(Settings()), capture_output=True, text=True, check=False
-        )
-        if done.returncode != 0:
-            raise UnavailableError(f"`{' '.join(step)}` failed: {(done.stderr or done.stdout).strip()[-500:]}")
+        _run_step("git", "clone", "--quiet", "--no-checkout", str(ROOT), str(checkout))
+        _run_step("git", "-C", str(checkout), "checkout", "--quiet", "--detach", commit)
+    if (python := find_python(checkout)) is None:
+        raise UnavailableError(f"the Python that {checkout}/pyproject.toml requires is not installed")
+    _run_step("make", "-C", str(checkout), f"PYTHON={python}", "install")
+
+
+def _run_step(*step: str) -> None:
+    done = subprocess.run(step, env=THIS_RELEASE.environment(Settings()), capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise UnavailableError(f"`{' '.join(step)}` failed: {(done.stderr or done.stdout).strip()[-500:]}")

@@ -39,7 +39,7 @@ def parameters(function: Any) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("package", "pinned"), [("faust-streaming", "0.15.3"), ("mode-streaming", "0.7.1"), ("aiokafka", "0.14.0")]
+    ("package", "pinned"), [("faust-streaming", "0.15.6"), ("mode-streaming", "0.7.1"), ("aiokafka", "0.15.0")]
 )
 def test_packages_have_the_checked_versions(package: str, pinned: str) -> None:
     assert version(package) == pinned

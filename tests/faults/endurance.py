@@ -10,7 +10,7 @@ import pytest
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.operations.cluster.java import JAVA_OPTIONS, QUICK_START
 from support.lifecycle.steps import parse_sequence
-from support.old_releases import RELEASE_0_5, extract_release
+from support.old_releases import RELEASE_0_5, install_release
 from support.servers import OPTIMISING_COMPILER, own_cluster
 from support.trials.endurance import EnduranceTrial
 from support.trials.long_trial import LongTrial
@@ -45,10 +45,10 @@ def run_and_report(trial: LongTrial) -> list[str]:
 
 
 @pytest.mark.timeout(APPLICATION_SECONDS + 1800)
-def test_application(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_application(request: pytest.FixtureRequest) -> None:
     sequence = parse_sequence(os.environ["STEPS"]) if os.environ.get("STEPS") else generate_year(SEED)
     # The time of the run includes the start of the servers.
-    year = Year(sequence, FLEET, extract_release(RELEASE_0_5, tmp_path_factory), APPLICATION_SECONDS)
+    year = Year(sequence, FLEET, install_release(RELEASE_0_5), APPLICATION_SECONDS)
     cluster = request.getfixturevalue("replicated_cluster")
     trial = YearTrial(year, SEED, cluster.settings, RECORD.parent / "faults", cluster)
     trial.outcome.seen["variables"] = [

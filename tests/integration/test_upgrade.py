@@ -33,7 +33,7 @@ from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_ca
 from support.commands import Commands, environment, stop
 from support.deployment import separate_deployment
 from support.horizons import set_horizon
-from support.old_releases import RELEASE_0_4, RELEASE_0_5, extract_release, started_release
+from support.old_releases import RELEASE_0_4, RELEASE_0_5, install_release, started_release
 from support.settings import configured
 from support.upgrade_steps import follow_steps_back, follow_upgrade_steps
 from support.view_deployments import ViewDeployment, deployed_views
@@ -121,17 +121,17 @@ def deployed_by_release(release, cluster_settings, folder, partitions, paralleli
 
 
 @pytest.fixture(params=[1, 4])
-def deployment_of_0_4(request, cluster_settings, tmp_path, tmp_path_factory):
+def deployment_of_0_4(request, cluster_settings, tmp_path):
     with (
-        started_release(extract_release(RELEASE_0_4, tmp_path_factory)) as release,
+        started_release(install_release(RELEASE_0_4)) as release,
         deployed_by_release(release, cluster_settings, tmp_path, partitions=request.param) as deployment,
     ):
         yield deployment
 
 
 @pytest.fixture
-def release_0_5(tmp_path_factory):
-    with started_release(extract_release(RELEASE_0_5, tmp_path_factory)) as release:
+def release_0_5():
+    with started_release(install_release(RELEASE_0_5)) as release:
         yield release
 
 

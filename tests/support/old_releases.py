@@ -1,14 +1,16 @@
-"""Run the source of a release with the packages of this environment, which is much quicker than installing it."""
+"""Install a former release with its own Python and its locked packages, and run its commands."""
 
+import fcntl
 import json
+import shutil
 import subprocess
-import sys
-import tomllib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 import pytest
+from bench.interpreters import FORMER_VERSIONS, find_python
+from uv import find_uv_bin
 
 from support.commands import Commands
 from support.forked import Process
@@ -17,43 +19,44 @@ RELEASE_0_4 = "8f177c67"
 RELEASE_0_5 = "c32cb563"
 
 _ROOT = Path(__file__).parents[2]
-_SOURCE_FOLDERS = ("src", "producers", "stream_apps", "sinks", "schemas")
+_RELEASES = _ROOT / "build" / "releases"
 
 
-def extract_release(commit: str, factory: pytest.TempPathFactory) -> Path:
-    """Return the folder to put into PYTHONPATH. The tests of one process share it."""
+def install_release(commit: str) -> Path:
+    """Return the interpreter of its environment. All test processes and later runs share that."""
     if not (_ROOT / ".git").exists():
         pytest.skip("the source of releases is in the git history, which this copy lacks")
-    folder = factory.getbasetemp() / f"release-{commit}"
-    if not folder.exists():
-        archive = subprocess.check_output(["git", "archive", commit, "pyproject.toml", *_SOURCE_FOLDERS], cwd=_ROOT)
-        folder.mkdir()
-        subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
-        _write_metadata(folder)
-    return folder / "src"
+    _RELEASES.mkdir(parents=True, exist_ok=True)
+    folder = _RELEASES / commit
+    python = folder / ".venv" / "bin" / "python"
+    with folder.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not python.with_name("fluvial").exists():
+            _extract(commit, folder)
+            _install(folder)
+    return python
 
 
-def _write_metadata(folder: Path) -> None:
-    """Faust finds its transport by an entry point, and the installed one names a module that the release lacks."""
-    project = tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    metadata = folder / "src" / f"fluvial-{project['version']}.dist-info"
-    metadata.mkdir()
-    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: fluvial\nVersion: {project['version']}\n")
-    transports = project["entry-points"]["faust.transports"]
-    lines = ["[faust.transports]", *(f"{name} = {target}" for name, target in transports.items())]
-    (metadata / "entry_points.txt").write_text("\n".join(lines))
+def _extract(commit: str, folder: Path) -> None:
+    shutil.rmtree(folder, ignore_errors=True)  # an installation may have been interrupted
+    folder.mkdir()
+    archive = subprocess.check_output(["git", "archive", commit, ":!tests", ":!docs"], cwd=_ROOT)
+    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
 
 
-def build_command(source: Path, program: str) -> list[str]:
-    """Return a command that runs Python statements with the package in ``source``."""
-    prelude = f"""
-import os, sys
-os.environ["PYTHONPATH"] = {str(source)!r}
-sys.path.insert(0, {str(source)!r})
-import fluvial
-assert fluvial.__file__.startswith({str(source)!r}), fluvial.__file__
-"""
-    return [sys.executable, "-c", prelude + program]
+def _install(folder: Path) -> None:
+    """This is much quicker than its `make install`, which also compiles all kernels."""
+    if (python := find_python(folder)) is None:
+        pytest.skip(f"former releases need Python {FORMER_VERSIONS}")
+    uv = [find_uv_bin(), "--quiet"]
+    subprocess.run([*uv, "venv", "--no-project", "--python", python], cwd=folder, check=True)
+    locked = ["--constraints", "requirements.lock", "--build-constraints", "requirements.lock"]
+    subprocess.run([*uv, "pip", "install", "--python", ".venv", *locked, ".[cloud]"], cwd=folder, check=True)
+
+
+def build_command(python: Path, program: str) -> list[str]:
+    """Return a command that runs Python statements with a result of `install_release`."""
+    return [str(python), "-P", "-c", "import os, sys\n" + program]
 
 
 # A worker would spend a minute on the kernels of all aggregates of pipelines, in case a later run needs one.
@@ -70,7 +73,6 @@ import json, tempfile, traceback
 answers = os.fdopen(os.dup(1), "w")
 for line in sys.stdin:
     arguments, variables, folder = json.loads(line)
-    variables["PYTHONPATH"] = sys.path[0]
     os.environ.clear()
     os.environ.update(variables)
     os.chdir(folder)
@@ -93,8 +95,8 @@ for line in sys.stdin:
 class OldRelease:
     """Runs the commands of a release in one process, because its imports take longer than most commands."""
 
-    def __init__(self, source: Path, process: subprocess.Popen[str]) -> None:
-        self._source = source
+    def __init__(self, python: Path, process: subprocess.Popen[str]) -> None:
+        self._python = python
         self._process = process
 
     def run(self, commands: Commands, *arguments: str, code: int = 0) -> str:
@@ -107,16 +109,16 @@ class OldRelease:
 
     def start(self, commands: Commands, *arguments: str) -> AbstractContextManager[Process]:
         """Like `Commands.started`."""
-        _, *options = build_command(self._source, IMPORT_MAIN + "main(sys.argv[1:])")
-        return commands.started(*options, *arguments, program=Path(sys.executable))
+        _, *options = build_command(self._python, IMPORT_MAIN + "main(sys.argv[1:])")
+        return commands.started(*options, *arguments, program=self._python)
 
 
 @contextmanager
-def started_release(source: Path) -> Iterator[OldRelease]:
-    """Provide the commands of a result of `extract_release`."""
-    command = build_command(source, IMPORT_MAIN + _COMMAND_LOOP)
+def started_release(python: Path) -> Iterator[OldRelease]:
+    """Provide the commands of a result of `install_release`."""
+    command = build_command(python, IMPORT_MAIN + _COMMAND_LOOP)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
-            yield OldRelease(source, process)
+            yield OldRelease(python, process)
         finally:
             process.kill()

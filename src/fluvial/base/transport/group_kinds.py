@@ -6,7 +6,7 @@ from typing import Any
 
 from aiokafka.protocol.admin import ListGroupsRequest
 from aiokafka.protocol.api import Request, RequestStruct, Response
-from aiokafka.protocol.types import CompactArray, CompactString, Int16, Int32, Int64, Schema, TaggedFields
+from aiokafka.protocol.types import CompactArray, CompactString, Int16, Int32, Int64, Schema
 from confluent_kafka import KafkaError
 
 from fluvial.base.transport.broker_requests import ask_broker, ask_coordinator, require_success
@@ -33,30 +33,29 @@ class _Uuid:
         return value.hex()
 
 
-_ERROR_FIELDS = (("error_code", Int16), ("error_message", _TEXT), ("tags", TaggedFields))
-_PARTITIONS = CompactArray(("partition", Int32), ("start_offset", Int64), ("leader_epoch", Int32), *_ERROR_FIELDS)
-_TOPICS = CompactArray(("topic", _TEXT), ("topic_id", _Uuid), ("partitions", _PARTITIONS), ("tags", TaggedFields))
+def _define_struct(*fields: tuple[str, Any]) -> Any:
+    """In this request and its response, each structure ends with tagged fields. None of them is needed."""
+    return Schema(*fields, tagged_fields=())
+
+
+_ERROR_FIELDS = (("error_code", Int16), ("error_message", _TEXT))
+_PARTITION = _define_struct(("partition", Int32), ("start_offset", Int64), ("leader_epoch", Int32), *_ERROR_FIELDS)
+_TOPIC = _define_struct(("topic", _TEXT), ("topic_id", _Uuid), ("partitions", CompactArray(_PARTITION)))
+_GROUP = _define_struct(("group", _TEXT), ("topics", CompactArray(_TOPIC)), *_ERROR_FIELDS)
+_REQUESTED_GROUP = _define_struct(("group", _TEXT), ("topics", CompactArray(_TEXT)))
 
 
 class _ShareOffsetsResponse(Response):  # type: ignore[misc]
     API_KEY = _DESCRIBE_SHARE_GROUP_OFFSETS
     API_VERSION = 0
-    SCHEMA = Schema(
-        ("throttle_time_ms", Int32),
-        ("groups", CompactArray(("group", _TEXT), ("topics", _TOPICS), *_ERROR_FIELDS)),
-        ("tags", TaggedFields),
-    )
+    SCHEMA = _define_struct(("throttle_time_ms", Int32), ("groups", CompactArray(_GROUP)))
 
 
 class _ShareOffsetsMessage(RequestStruct):  # type: ignore[misc]
     API_KEY = _DESCRIBE_SHARE_GROUP_OFFSETS
     API_VERSION = 0
-    FLEXIBLE_VERSION = True
     RESPONSE_TYPE = _ShareOffsetsResponse
-    SCHEMA = Schema(
-        ("groups", CompactArray(("group", _TEXT), ("topics", CompactArray(_TEXT)), ("tags", TaggedFields))),
-        ("tags", TaggedFields),
-    )
+    SCHEMA = _define_struct(("groups", CompactArray(_REQUESTED_GROUP)))
 
 
 class _ShareOffsetsRequest(Request[_ShareOffsetsMessage]):  # type: ignore[misc]
@@ -67,7 +66,7 @@ class _ShareOffsetsRequest(Request[_ShareOffsetsMessage]):  # type: ignore[misc]
 
     def build(self, request_struct_class: Any) -> Any:
         all_topics = None
-        return request_struct_class([(self._group, all_topics, {})], {})
+        return request_struct_class([(self._group, all_topics)])
 
 
 def request_protocols(

@@ -82,13 +82,13 @@ class Year:
     Attributes:
         sequence: the steps, of which it takes as many as fit.
         fleet: the number of further customers.
-        old_source: that of the release with which it begins; see `extract_release`.
+        old_python: that of the release with which it begins; see `install_release`.
         seconds: its length, from the monotonic time ``started`` on.
     """
 
     sequence: StepSequence
     fleet: int
-    old_source: Path
+    old_python: Path
     seconds: float
     started: float = field(default_factory=time.monotonic)
 
@@ -166,7 +166,7 @@ class YearTrial(LongTrial):
         cassandra = self.settings.cassandra
         self._views = ViewDeployment(self.settings, self.commands, session=None)
         self._site = ServiceSite(self._views, self.processes, self._troubles)
-        self._site.program = build_command(self._year.old_source, IMPORT_MAIN + "main(sys.argv[1:])")
+        self._site.program = build_command(self._year.old_python, IMPORT_MAIN + "main(sys.argv[1:])")
         self._run("init")
         self._views.session = stack.enter_context(connected(cassandra, "read", keyspace=cassandra.keyspace))
 

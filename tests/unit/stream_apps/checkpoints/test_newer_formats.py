@@ -16,7 +16,7 @@ from fluvial.stream_apps.checkpoints.reading import group_by_place
 from fluvial.stream_apps.checkpoints.removal import SURVEY_SECONDS
 from fluvial.stream_apps.checkpoints.snapshots import SegmentGroup
 from support.checkpoint_owners import CHECKPOINTS, HERE, Bucket, Kafka, Owner, SegmentInMemory
-from support.old_releases import RELEASE_0_4, build_command, extract_release
+from support.old_releases import RELEASE_0_4, build_command, install_release
 
 NEWER = CHECKPOINT.newest + 1
 TABLE = "table:t"
@@ -114,7 +114,7 @@ print(sum(record.value is None for record in records))
 
 @pytest.mark.extended
 @pytest.mark.parametrize("write", [write_as_newer_release, write_group])
-def test_release_0_4_stops_and_deletes_nothing(write, tmp_path, tmp_path_factory):
+def test_release_0_4_stops_and_deletes_nothing(write, tmp_path):
     kafka = Kafka()
     bucket = Bucket()
     write(kafka, bucket)
@@ -122,7 +122,7 @@ def test_release_0_4_stops_and_deletes_nothing(write, tmp_path, tmp_path_factory
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_bytes(content)
     records = json.dumps([(record.key.hex(), record.value.hex()) for record in list_records(kafka)])
-    command = build_command(extract_release(RELEASE_0_4, tmp_path_factory), PROGRAM_OF_0_4)
+    command = build_command(install_release(RELEASE_0_4), PROGRAM_OF_0_4)
 
     output = subprocess.check_output(command, input=records, cwd=tmp_path, text=True)
 

@@ -22,7 +22,7 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.checkpoint_owners import Bucket
 from support.file_reads import count_reads, open_directory, upload_state
-from support.old_releases import RELEASE_0_4, build_command, extract_release
+from support.old_releases import RELEASE_0_4, build_command, install_release
 
 LARGE = 1 << 30
 # The rows of `make_rows` hardly compress.
@@ -281,9 +281,9 @@ sys.stdout.buffer.write(serialize_rows(unpack_rows(pa.py_buffer(sys.stdin.buffer
 
 
 @pytest.mark.extended
-def test_release_0_4_reads_a_file_with_an_index(tmp_path_factory):
+def test_release_0_4_reads_a_file_with_an_index():
     rows = make_rows(3_000).sort_by(SCOPE)
-    command = build_command(extract_release(RELEASE_0_4, tmp_path_factory), UNPACK)
+    command = build_command(install_release(RELEASE_0_4), UNPACK)
     stream = subprocess.check_output(command, input=compress_with_index(rows, 128).to_pybytes())
     assert pa.ipc.open_stream(stream).read_all() == rows
 

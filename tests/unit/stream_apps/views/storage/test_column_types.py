@@ -24,7 +24,7 @@ from fluvial.stream_apps.views.storage.file_format import (
 )
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from support.extreme_values import FLAT_VALUES, NESTED_VALUES, TWICE_NESTED_VALUES
-from support.old_releases import RELEASE_0_4, build_command, extract_release
+from support.old_releases import RELEASE_0_4, build_command, install_release
 from support.table_rows import decode, table_of, workspace, write
 
 VALUES = FLAT_VALUES | NESTED_VALUES | TWICE_NESTED_VALUES
@@ -87,10 +87,10 @@ unpack_rows(pa.py_buffer(Path("new").read_bytes()))
 
 
 @pytest.mark.extended
-def test_intervals_of_0_4_are_read_and_0_4_stops_at_new_ones(tmp_path, tmp_path_factory):
+def test_intervals_of_0_4_are_read_and_0_4_stops_at_new_ones(tmp_path):
     rows = decode_rows("INTERVAL", VALUES["INTERVAL"])
     (tmp_path / "new").write_bytes(compress_rows(rows))
-    command = build_command(extract_release(RELEASE_0_4, tmp_path_factory), PROGRAM_OF_0_4)
+    command = build_command(install_release(RELEASE_0_4), PROGRAM_OF_0_4)
 
     outcome = subprocess.run(command, input=bytes(serialize_rows(rows)), cwd=tmp_path, capture_output=True, check=False)
 
