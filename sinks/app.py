@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from faust.types import TP
@@ -49,7 +49,6 @@ from fluvial.sinks.writer import SLOW_WRITE_SECONDS, Urgency, create_writer
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 # Per topic: one lane decodes while the other one writes.
 LANES = 2
@@ -531,7 +530,7 @@ class Sink:
             publisher = await self._ensure_publisher()
             await (await publisher.publish_records(f"{records.topic}.dead-letter", letters))
 
-    async def _in_thread(self, call: Callable[[], _T]) -> _T:
+    async def _in_thread[T](self, call: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._pool, call)
 
     def not_ready_reason(self) -> str | None:

@@ -86,7 +86,7 @@ class BurstSender:
             return None
         try:
             connection, stream = pool.borrow_connection(timeout=0)
-        except (ConnectionException, NoConnectionsAvailable):
+        except ConnectionException, NoConnectionsAvailable:
             return None
         if connection.is_defunct or connection.is_closed or not connection._socket_writable:
             with connection.lock:

@@ -8,7 +8,7 @@ of them. That happens in tables whose retention is shorter. Such a table is read
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from cassandra import ReadFailure
 
@@ -20,8 +20,6 @@ from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.settings import SinkSettings
 from fluvial.sinks.tables import readings_target
 from fluvial.stream_apps.plan.outlines import PipelineOutline
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +78,7 @@ def expired_range(session: Any, table: QueryTable, lifetime: Lifetime | None) ->
     return end_ms - options["gc_grace_seconds"] * 1000, end_ms
 
 
-def read_around_expired(read: Callable[[TimeSlice], Result], expired: tuple[int, int] | None) -> list[Result]:
+def read_around_expired[Result](read: Callable[[TimeSlice], Result], expired: tuple[int, int] | None) -> list[Result]:
     """Return the result of ``read`` for all rows or, if Cassandra aborts that, for those before and after the expired ones.
 
     All rows are tried first, because those from before a retention was shortened live longer than it says.

@@ -134,7 +134,7 @@ def _parameters(function: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
     parameters = [describe(a, d) for a, d in zip(declared.args, defaults, strict=True) if a.arg != "self"]
     if declared.vararg or declared.kwonlyargs:
         parameters.append("*" + (describe(declared.vararg, None) if declared.vararg else ""))
-    parameters += map(describe, declared.kwonlyargs, declared.kw_defaults)
+    parameters += map(describe, declared.kwonlyargs, declared.kw_defaults, strict=True)
     return parameters + ([f"**{describe(declared.kwarg, None)}"] if declared.kwarg else [])
 
 

@@ -54,7 +54,7 @@ def parse_json_lines(body: bytes) -> list[Any]:
         bare = line.strip(" \t\r")
         try:
             value, end = _DECODER.raw_decode(bare)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             end = -1
         if end == len(bare):
             values.append(value)

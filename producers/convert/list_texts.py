@@ -66,7 +66,7 @@ def _parse_list(text: str) -> list[Any] | None:
         try:
             with warnings.catch_warnings(action="ignore"):  # about invalid escapes
                 value = parse(text)
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
             continue
         return value if isinstance(value, list) else None
     return None

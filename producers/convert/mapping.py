@@ -279,7 +279,7 @@ def zone_named(name: str) -> ZoneInfo:
     """
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, OSError, ValueError):
+    except ZoneInfoNotFoundError, OSError, ValueError:
         raise ValueError(f"{name!r} is not a time zone such as Europe/Berlin") from None
 
 

@@ -53,7 +53,7 @@ def as_cells(values: list[Any], field: EventField, invalid: InvalidRows, where: 
     for row, value in enumerate(values):
         try:
             cells.append(write(value, field.kind))
-        except (ValueError, TypeError, ArithmeticError):
+        except ValueError, TypeError, ArithmeticError:
             cells.append(None)
             reason = f"not {_DESCRIPTIONS[field.kind]}" if field.sql_type is None else describe_misfit(field.sql_type)
             invalid.mark_row(row, f"{where}: {reason}")

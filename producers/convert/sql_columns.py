@@ -202,7 +202,7 @@ class _Conversion:
         else:
             try:
                 values = cells.to_pylist(maps_as_pydicts="strict")
-            except (ValueError, OverflowError, KeyError):  # such as a date after the year 9999
+            except ValueError, OverflowError, KeyError:  # such as a date after the year 9999
                 values = self._apply(lambda cell, _: cell.as_py(maps_as_pydicts="strict"), list(cells))
         return self._without_missing(values)
 
@@ -307,7 +307,7 @@ def _is_code(value: Any, codes: Sequence[Decimal]) -> bool:
     try:
         number = parse_decimal(value)
         return any(code.is_nan() for code in codes) if number.is_nan() else number in codes
-    except (ValueError, TypeError, ArithmeticError):
+    except ValueError, TypeError, ArithmeticError:
         return False
 
 

@@ -180,7 +180,7 @@ def _offset_of_name(name: str, quarter: int, zone: tzinfo | None) -> int | None:
     try:
         zone = ZoneInfo(name) if "/" in name else zone
         local = _EPOCH + timedelta(seconds=quarter * _QUARTER_HOUR)
-    except (ZoneInfoNotFoundError, ValueError, OSError, OverflowError):
+    except ZoneInfoNotFoundError, ValueError, OSError, OverflowError:
         return None
     passes = [local.replace(tzinfo=zone, fold=fold) for fold in (0, 1)]
     offsets = {time.utcoffset() for time in passes if "/" in name or time.tzname() == name}
@@ -361,7 +361,7 @@ def parse_zone(name: str) -> tzinfo:
         return timezone(timedelta(minutes=-minutes if offset[1] == "-" else minutes))
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise ValueError(f"{name!r} is no time zone: use e.g. Europe/Berlin, UTC or +02:00") from None
 
 
@@ -378,7 +378,7 @@ def format_time(value: int, per_second: int) -> str:
         at = datetime.fromtimestamp(value // per_second, UTC) + timedelta(
             microseconds=value % per_second * (1_000_000 // per_second)
         )
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return str(value)
     return at.isoformat(timespec="milliseconds" if per_second == 1_000 else "microseconds").replace("+00:00", "Z")
 

@@ -186,7 +186,7 @@ def _times(
             return times_from_text(spans_from_arrow(texts), field.per_second, rules, invalid, where)
     try:
         return times_from_arrow(array, field.per_second, rules, invalid, where)
-    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+    except pa.ArrowInvalid, pa.ArrowNotImplementedError:
         valid = find_valid(array)
         invalid.mark(valid, f"{where}: {array.type} is not a time", EXPLODE_HINT if is_list(array.type) else "")
         return Longs(np.zeros(len(array), np.int64), valid)

@@ -75,7 +75,7 @@ def _read_time(number: int, name: str) -> Any:
         return EncodedTime(number, "time of day", _TIME_UNITS_NS[name]).isoformat()
     try:
         return LOGICAL_READERS[name](number, None, None)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return format_infinity(number)
 
 
@@ -93,7 +93,7 @@ def _read_big_decimal(data: bytes) -> Decimal:
         size: Any = fastavro.schemaless_reader(stream, "long", None)
         unscaled = stream.read(size)
         return decode_decimal(unscaled, fastavro.schemaless_reader(stream, "int", None))
-    except (EOFError, IndexError, OverflowError):
+    except EOFError, IndexError, OverflowError:
         return Decimal("NaN")
 
 

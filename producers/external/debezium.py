@@ -69,7 +69,7 @@ class ChangeReader:
         if operation == "d":
             # Other columns of ``before`` may be placeholders, such as 0 and "".
             return [(old_key or self._read_key(record_key)) | origin | {TOMBSTONE: True}]
-        new_row = self._read_row(_read_part(change, "after"), context) | origin
+        new_row: dict[str, Any] = self._read_row(_read_part(change, "after"), context) | origin
         has_moved = operation == "u" and old_key and old_key != self._images.find_key(new_row)
         if new_row[UNCHANGED] and (operation != "u" or has_moved):
             # With a new primary key, the stored value is in another partition.

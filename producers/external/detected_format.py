@@ -28,7 +28,7 @@ class DetectedFormat:
         """See `RecordFormat.decode`."""
         headers = header_values(records, SCHEMA_ID_HEADER)
         header_ids = [None] * len(records) if headers is None else headers.tolist()
-        names = list(map(self._detect, records.value.tolist(), header_ids))
+        names = list(map(self._detect, records.value.tolist(), header_ids, strict=False))
         documents = {}
         errors = []
         for name in set(names):

@@ -118,7 +118,7 @@ def _parse_text(text: str) -> Any:
         return decode_json(text, _DECODER)
     except json.JSONDecodeError:
         raise
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         # Python limits the nesting, and the digits of an integer. The value beyond them may never be read.
         decoder = json.JSONDecoder(
             parse_int=_parse_integer, parse_float=WrittenNumber, parse_constant=WrittenNumber, strict=False

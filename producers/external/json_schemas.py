@@ -61,7 +61,7 @@ class TypedSchemas:
                 self._schemas[schema_id] = json.loads(text) if TYPE_NAME.search(text.encode()) else None
             except UnknownSchemaError:  # not kept: there may be any number of them
                 return None
-            except (SchemaError, ValueError, RecursionError):
+            except SchemaError, ValueError, RecursionError:
                 self._schemas[schema_id] = None
         return self._schemas[schema_id]
 

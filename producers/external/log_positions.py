@@ -20,7 +20,7 @@ def read_origin(source: Mapping[str, Any], operation: str) -> dict[str, Any]:
     """
     try:
         position = _read_position(source)
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         raise PayloadError("source has an invalid log position") from None
     # A snapshot has the position at which the next change will be written, so it must sort before that.
     if position is not None and operation != "r":

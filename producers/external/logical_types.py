@@ -155,7 +155,7 @@ def decode_decimal(unscaled: Any, scale: Any) -> Decimal:
     try:
         data = unscaled if isinstance(unscaled, bytes) else base64.b64decode(unscaled, validate=True)
         exponent = -int(scale)
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         return Decimal("NaN")
     if len(data) > MAX_DECIMAL_BYTES or abs(exponent) > MAX_SCALE:
         return Decimal("NaN")
@@ -198,6 +198,6 @@ def _as_integer(value: Any) -> int | None:
 def _parse_wall_clock(text: str) -> EncodedTime | str:
     try:
         micros = (datetime.fromisoformat(text) - _EPOCH) // timedelta(microseconds=1)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return text
     return EncodedTime(micros, "wall clock", _MICROSECOND_NS)

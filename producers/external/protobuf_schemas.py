@@ -137,7 +137,7 @@ def _write_files(folder: Path, schemas: Mapping[str, str]) -> None:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(rewrite_for_protoc(text), encoding="utf-8")
-        except (IsADirectoryError, NotADirectoryError, FileExistsError, ValueError):
+        except IsADirectoryError, NotADirectoryError, FileExistsError, ValueError:
             raise SchemaError(f"its reference {name!r} is not a file name") from None
     (folder / "given").write_bytes(given.SerializeToString())
 
@@ -146,7 +146,7 @@ def _as_descriptor(text: str) -> Any | None:
     """Return a schema that is a descriptor in Base64. Serializers register these, and some registries keep them so."""
     try:
         return descriptor_pb2.FileDescriptorProto.FromString(base64.b64decode(text, validate=True))
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         return None
 
 

@@ -157,7 +157,7 @@ def missed_events(before: str | None, after: str | None) -> str | None:
             late_ms = place.get("timestamp", 0) - last.get("timestamp", 0)
             if place.get("timestamp") and last.get("timestamp") and late_ms > GAP_MS:
                 return f"{late_ms // 1000} s of {place['topic']}"
-    except (KeyError, TypeError, ValueError, AttributeError):
+    except KeyError, TypeError, ValueError, AttributeError:
         pass
     return None
 
@@ -197,7 +197,7 @@ def _plausible_time(created: Any, seen: datetime) -> datetime:
     """Return a post's own time if it lies within the day before its receipt, otherwise the time of receipt."""
     try:
         at = datetime.fromisoformat(created)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return seen
     return at if at.tzinfo is not None and seen - MAX_AGE <= at <= seen else seen
 

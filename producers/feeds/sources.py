@@ -237,7 +237,7 @@ def parse_json(text: str | bytes) -> Any:
     """Parse a JSON text. Return None if it is invalid."""
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

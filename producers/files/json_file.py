@@ -160,7 +160,7 @@ def _table_rows(text: bytes) -> list[dict[str, Any]] | None:
             for key, value in column.items():
                 rows[key][name] = value
         return list(rows.values())
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return None
 
 
@@ -226,7 +226,7 @@ def _is_array(beginning: bytes) -> bool:
         return False
     try:
         json.loads(first)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return True
     return not others
 

@@ -116,7 +116,7 @@ class ParquetFile:
         try:
             with _open_parquet(self.file) as file:
                 batch = next(file.iter_batches(SAMPLE_ROWS, columns=self._tops(columns)), None)
-        except (pa.ArrowInvalid, pa.ArrowException, OSError):
+        except pa.ArrowInvalid, pa.ArrowException, OSError:
             return {}
         if batch is None:
             return {}

@@ -260,7 +260,7 @@ def arrow_of(values: list[Any]) -> pa.Array:
     """Return JSON values as an Arrow array of one type, or of mixed JSON."""
     try:
         return pa.array(values)
-    except (pa.ArrowInvalid, pa.ArrowTypeError, pa.ArrowNotImplementedError, OverflowError, UnicodeEncodeError):
+    except pa.ArrowInvalid, pa.ArrowTypeError, pa.ArrowNotImplementedError, OverflowError, UnicodeEncodeError:
         return mixed_array(values)
 
 
@@ -278,7 +278,7 @@ def _numeric(cells: list[float | str | None], quoted: bool | None) -> pa.Array:
     """
     try:
         return pa.array(cells, pa.float64())
-    except (pa.ArrowInvalid, pa.ArrowTypeError):
+    except pa.ArrowInvalid, pa.ArrowTypeError:
         pass
     kept = [c if quoted or not isinstance(c, str) or (quoted is None and is_quoted_number(c)) else None for c in cells]
     return pa.array([c if c is None or isinstance(c, str) else repr(c) for c in kept], pa.large_string())

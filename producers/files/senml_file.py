@@ -26,7 +26,7 @@ def is_senml(beginning: bytes) -> bool:
     """Whether a JSON text begins with a SenML record: it has a base name or time, or only SenML's fields."""
     try:
         record, _ = json.JSONDecoder().raw_decode(beginning.decode(errors="replace").lstrip("[ \t\r\n"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     if not isinstance(record, dict) or any(isinstance(value, list | dict) for value in record.values()):
         return False
@@ -96,7 +96,7 @@ class _PackParser:
         """Return a record with its reading, or None if it has only base values."""
         try:
             record = json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             self._base = {}  # the record may have changed them
             raise SenmlError("not JSON") from None
         reading = dict(parse_senml_records([self._base, record], now_ms=0)).get(1)

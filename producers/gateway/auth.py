@@ -137,7 +137,7 @@ def parse_keys(content: bytes) -> Keys:
     for one in listed if isinstance(listed, list) else ():
         try:
             key = jwt.PyJWK(one)
-        except (jwt.PyJWTError, ValueError, TypeError, AttributeError):
+        except jwt.PyJWTError, ValueError, TypeError, AttributeError:
             continue
         if key.algorithm_name in ALGORITHMS and one.get("use", "sig") == "sig":
             keys[key.key_id or ""] = key
@@ -155,7 +155,7 @@ def _fetched(url: str) -> bytes:
 def _is_key_for(public_key: str, algorithm: str) -> bool:
     try:
         jwt.get_algorithm_by_name(algorithm).prepare_key(public_key)
-    except (jwt.PyJWTError, ValueError, TypeError):
+    except jwt.PyJWTError, ValueError, TypeError:
         return False
     return True
 
@@ -211,7 +211,7 @@ def _token_check(settings: GatewaySettings) -> Callable[[str], Grant | None] | N
                 token, key, list(ALGORITHMS), issuer=issuer, audience=audience, leeway=CLOCK_DIFFERENCE_SECONDS,
                 options={"require": ["exp", "iss", "aud", "sub"]},
             )  # fmt: skip
-        except (jwt.PyJWTError, ValueError, TypeError):
+        except jwt.PyJWTError, ValueError, TypeError:
             return None
         return _grant(claims)
 

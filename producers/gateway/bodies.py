@@ -235,7 +235,7 @@ def _event_data(event: Any) -> Any:
     if "data_base64" in event:
         try:
             return parse_event_json(base64.b64decode(event["data_base64"], validate=True))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return UnparsedEvent("data_base64 is not valid Base64")
     return event.get("data", UnparsedEvent("a CloudEvent without data"))
 

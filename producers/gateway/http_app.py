@@ -121,7 +121,7 @@ async def _confirmation(request: Request, grow: ReserveMore) -> Any:
     """Return the JSON of a confirmation request, or None if it is something else."""
     try:
         return json.loads(await read_body(request, request.headers, MAX_CONFIRMATION_BYTES, grow))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

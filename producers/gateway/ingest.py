@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from traceback import extract_tb
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import numpy as np
 
@@ -62,7 +62,6 @@ MAX_IDEMPOTENCY_KEY_LENGTH = 255
 ATTEMPT_BYTES = 8 << 10
 NOT_IN_TIME = "Kafka did not acknowledge in time"
 
-T = TypeVar("T")
 ReserveMore = Callable[[int], None]
 
 log = logging.getLogger(__name__)
@@ -398,7 +397,7 @@ class IngestService:
         except RegistryUnavailableError as e:
             raise BatchRejectedError("unavailable", e.message, hint="retry later", retry_after_seconds=5) from e
 
-    async def _wait_for_kafka(self, acknowledgement: Awaitable[T]) -> T:
+    async def _wait_for_kafka[T](self, acknowledgement: Awaitable[T]) -> T:
         try:
             async with asyncio.timeout(self._timeouts.seconds):
                 return await acknowledgement
@@ -474,7 +473,7 @@ def _find_remainder(records: KeysAndValues, errors: Sequence[BaseException]) -> 
         failed_hashes.update(error.failed_hashes)
     if failed_hashes.total() == len(records.values):
         return None
-    hashes = list(map(hash_record, records.keys.as_iterable(), records.values.as_iterable()))
+    hashes = list(map(hash_record, records.keys.as_iterable(), records.values.as_iterable(), strict=True))
     has_failed = np.zeros(len(hashes), np.bool_)
     for row in reversed(range(len(hashes))):  # of equal records, the last ones fail
         if failed_hashes[hashes[row]]:

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from fluvial.base.web.keys import Grant
 from fluvial.producers.convert.unknown_fields import UNKNOWN_FIELD
@@ -28,7 +28,6 @@ from fluvial.producers.gateway.mqtt_routes import MqttRoute
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 INTERNAL_ERROR = "internal error; see the gateway's log"
 # Rate limits apply to API keys. All devices of a broker share one connection, which is limited by Kafka instead.
 BROKER_GRANT = Grant("mqtt", events_per_second=inf)
@@ -125,7 +124,7 @@ class MqttDelivery:
         second = await self._submit(topic, events[half:], request_id.for_part("second"))
         return first + [(half + i, reason) for i, reason in second]
 
-    async def _retry(self, do: Callable[[], Awaitable[T]], stop: asyncio.Event, nothing: Any = None) -> Any:
+    async def _retry[T](self, do: Callable[[], Awaitable[T]], stop: asyncio.Event, nothing: Any = None) -> Any:
         """Call ``do`` until it succeeds. Return its result (``nothing`` for None), or None if the bridge is to stop."""
         delay, longest = RETRY_SECONDS
         while True:

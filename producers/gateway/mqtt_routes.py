@@ -178,7 +178,7 @@ def parse_events(message: DeviceMessage, validator: EventValidator) -> list[Any]
     """
     try:
         value = load_json(message.payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return [UnparsedEvent("not JSON")]
     if not isinstance(value, bool) and (number := read_measure(value)) is not None:
         return [{**message.levels, VALUE: number}]

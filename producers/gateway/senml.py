@@ -83,7 +83,7 @@ def _reading(fields: dict[str, Any], base: dict[str, Any], now_ms: int, sensor: 
         at = now_ms + round(seconds * 1000) if seconds < RELATIVE_BELOW else round(seconds * 1000)
     except SenmlError as e:
         return UnparsedEvent(f"SenML: {e}")
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return UnparsedEvent("SenML: a value, sum or time that is not a number")
     device, metric = _split_name(name, sensor)
     if not metric:

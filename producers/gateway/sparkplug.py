@@ -135,7 +135,7 @@ class BirthFile:
         try:
             group, node, name, metrics = MQTT_STATE.parse(line, str(self._path))
             self.known[group, node, name] = {int(alias): (metric, kind) for alias, (metric, kind) in metrics.items()}
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             pass  # an incomplete line of a gateway that was killed
 
 

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterable, Iterator, MutableMapping, Sequence
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,16 +10,13 @@ from fluvial.stream_apps.checkpoints.snapshots import BLOCK_BYTES, Blocks
 
 CHUNK_ITEMS = 1_000
 
-_K = TypeVar("_K")
-_V = TypeVar("_V")
 
-
-class ChunkedDict(MutableMapping[_K, _V]):
+class ChunkedDict[K, V](MutableMapping[K, V]):
     """Its values must be immutable. The order of its items does not survive a checkpoint."""
 
-    def __init__(self, items: Iterable[tuple[_K, _V]] = ()) -> None:
-        self._chunk_numbers: dict[_K, int] = {}
-        self._chunks: list[dict[_K, _V]] = []
+    def __init__(self, items: Iterable[tuple[K, V]] = ()) -> None:
+        self._chunk_numbers: dict[K, int] = {}
+        self._chunks: list[dict[K, V]] = []
         self._chunks_with_room: list[int] = []
         self._texts: dict[int, bytes] = {}
         self.update(items)
@@ -28,23 +24,23 @@ class ChunkedDict(MutableMapping[_K, _V]):
     def __len__(self) -> int:
         return len(self._chunk_numbers)
 
-    def __iter__(self) -> Iterator[_K]:
+    def __iter__(self) -> Iterator[K]:
         return iter(self._chunk_numbers)
 
     def __contains__(self, key: object) -> bool:
         return key in self._chunk_numbers
 
-    def __getitem__(self, key: _K) -> _V:
+    def __getitem__(self, key: K) -> V:
         return self._chunks[self._chunk_numbers[key]][key]
 
-    def __setitem__(self, key: _K, value: _V) -> None:
+    def __setitem__(self, key: K, value: V) -> None:
         number = self._chunk_numbers.get(key)
         if number is None:
             number = self._chunk_numbers[key] = self._reserve_room()
         self._chunks[number][key] = value
         self._texts.pop(number, None)
 
-    def __delitem__(self, key: _K) -> None:
+    def __delitem__(self, key: K) -> None:
         number = self._chunk_numbers.pop(key)
         if len(self._chunks[number]) == CHUNK_ITEMS:
             self._chunks_with_room.append(number)

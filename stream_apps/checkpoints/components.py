@@ -26,8 +26,8 @@ class StoredComponent(NamedTuple):
     @property
     def values(self) -> Mapping[str, Any]:
         """The plain values of the component."""
-        values: Mapping[str, Any]
-        [values] = self.listed.manifest.values["components"].values()
+        components: Mapping[str, Mapping[str, Any]] = self.listed.manifest.values["components"]
+        [values] = components.values()
         return values
 
     @property

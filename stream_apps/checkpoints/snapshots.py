@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from math import prod
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,7 +19,6 @@ from fluvial.errors import CheckpointError
 
 BLOCK_BYTES = 128 << 10
 _PAGE, _LINE = 4096, 64
-_T = TypeVar("_T", bound=np.generic)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +156,7 @@ class SnapshotBuffer:
         self._free = mapped(size, np.dtype(np.uint8))
         self._free[::_PAGE] = 0
 
-    def empty(self, shape: tuple[int, ...], dtype: type[_T]) -> NDArray[_T]:
+    def empty[T: np.generic](self, shape: tuple[int, ...], dtype: type[T]) -> NDArray[T]:
         """Return an uninitialised array."""
         size = prod(shape) * np.dtype(dtype).itemsize
         if size > len(self._free):
@@ -165,7 +164,7 @@ class SnapshotBuffer:
         taken, self._free = self._free[:size], self._free[-(-size // _LINE) * _LINE :]
         return taken.view(dtype).reshape(shape)
 
-    def copy(self, array: NDArray[_T]) -> NDArray[_T]:
+    def copy[T: np.generic](self, array: NDArray[T]) -> NDArray[T]:
         """Return a copy."""
         out = self.empty(array.shape, array.dtype.type)
         np.copyto(out, array)

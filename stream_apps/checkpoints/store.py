@@ -26,7 +26,7 @@ from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, M
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import chain, takewhile
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.diagnostics.housekeeping import optional_step
@@ -86,7 +86,6 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 
-_T = TypeVar("_T")
 # The number and the bytes of each.
 _Chunks = list[tuple[int, bytes]]
 
@@ -572,7 +571,7 @@ class _Writing:
         self.bytes = 0
         self.cpu_seconds = 0.0
 
-    def timed(self, call: Callable[[], _T]) -> _T:
+    def timed[T](self, call: Callable[[], T]) -> T:
         """Return the result of ``call`` and count its CPU time."""
         before = self._cpu_clock()
         try:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,7 +47,6 @@ _LIST_PATH = re.compile(r".*/_lists/(?P<version>[\d.]+)-(?P<checksum>[0-9a-f]{8}
 _ROWS = re.compile(r"rows\.\d+\.\d+")
 _ROW_GROUPS = re.compile(r"rows\.group\.\d+")
 
-_T = TypeVar("_T")
 # By folder and name: what each group of the last list that was read there keeps.
 KnownGroups = dict[str, dict[str, frozenset[str]]]
 
@@ -251,7 +250,7 @@ def read_list(storage: FileStorage, folder: str) -> ListedTable | None:
     return _read_newest(storage, folder, partial(_decode_list, storage, folder))
 
 
-def _read_newest(storage: FileStorage, folder: str, decode: Callable[[Mapping[str, Any], str], _T]) -> _T | None:
+def _read_newest[T](storage: FileStorage, folder: str, decode: Callable[[Mapping[str, Any], str], T]) -> T | None:
     """Apply ``decode`` to the document and the version of the newest list."""
     path, version = find_newest_list(storage, folder)
     if not path and storage.was_marked:

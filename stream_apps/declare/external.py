@@ -136,7 +136,7 @@ class External(metaclass=CheckedArguments):
             return
         try:
             datetime.fromisoformat(self.start)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             self._refuse(
                 f"start is {self.start!r}", 'use one of earliest, latest, or a time such as "2026-03-01T12:00:00Z"'
             )

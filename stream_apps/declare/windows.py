@@ -183,7 +183,7 @@ class AlignedWindow(Window):
             yield last - back
 
 
-def _edge(grid: Grid, instant: Times, side: Literal[0, 1]) -> Times:
+def _edge[Instants: (int, I64)](grid: Grid, instant: Instants, side: Literal[0, 1]) -> Instants:
     """Return the start (0) or the end (1) of the window that contains an instant."""
     edge = window_around(grid.edges, grid.cycle, np.asarray(instant, np.int64))[side]
     if isinstance(instant, np.ndarray):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from fluvial.base.facets import Facet
 from fluvial.stream_apps.plan.outlines import LookupOutline, PipelineOutline, RekeyOutline, RuleOutline, UnitOutline
@@ -11,8 +11,6 @@ from fluvial.stream_apps.plan.results import ResultTable
 if TYPE_CHECKING:
     from fluvial.stream_apps.plan.drafts import Placement
     from fluvial.stream_apps.plan.plans import TopicPlan
-
-_Facet = TypeVar("_Facet", bound=Facet)
 
 
 @dataclass(frozen=True)
@@ -31,7 +29,7 @@ class EngineGraph:
     lookups: Mapping[str, LookupOutline] = field(default_factory=dict)
     alerts: tuple[RuleOutline, ...] = ()
 
-    def load_facet(self, kind: type[_Facet]) -> _Facet:
+    def load_facet[FacetT: Facet](self, kind: type[FacetT]) -> FacetT:
         """See `Catalog.load_facet`."""
         return kind()
 

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from fluvial.base.facets import Facet
 from fluvial.base.formats.avro.schema import load_schema
@@ -25,7 +25,6 @@ from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, Planned
 from fluvial.stream_apps.plan.views.result_table import ViewResult
 
 Role = Literal["events", "rekeyed", "results", "alerts", "late", "dead-letter", "lookup"]
-_Facet = TypeVar("_Facet", bound=Facet)
 
 LATE_EVENT = "fluvial.LateEvent"
 DEAD_LETTER = "fluvial.DeadLetter"
@@ -99,7 +98,7 @@ class Catalog:
         self._schemas = graph.schemas
         self._newest: Catalog | None = None
 
-    def load_facet(self, kind: type[_Facet]) -> _Facet:
+    def load_facet[FacetT: Facet](self, kind: type[FacetT]) -> FacetT:
         """Return the engine's implementation of a facet, or the default one if nothing is declared for the engine."""
         return self.engine.load_facet(kind)
 

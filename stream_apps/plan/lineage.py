@@ -1,15 +1,14 @@
 """Which pipelines and topics feed a pipeline."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.plan.outlines import PipelineOutline
 
-_Pipeline = TypeVar("_Pipeline", bound=PipelineOutline)
 
-
-def select_pipelines(pipelines: Sequence[_Pipeline], names: str, views: Collection[str] = ()) -> tuple[_Pipeline, ...]:
+def select_pipelines[Pipeline: PipelineOutline](
+    pipelines: Sequence[Pipeline], names: str, views: Collection[str] = ()
+) -> tuple[Pipeline, ...]:
     """Return the named pipelines (comma separated; empty: all) and those that feed them. ``views`` may be named too.
 
     Raises:
@@ -27,7 +26,7 @@ def select_pipelines(pipelines: Sequence[_Pipeline], names: str, views: Collecti
     return tuple(p for p in pipelines if p.name in selected)
 
 
-def lineage(pipeline: _Pipeline, pipelines: Iterable[_Pipeline]) -> list[_Pipeline]:
+def lineage[Pipeline: PipelineOutline](pipeline: Pipeline, pipelines: Iterable[Pipeline]) -> list[Pipeline]:
     """Return the pipelines through which events reach a pipeline, ending with itself."""
     by_result = {p.result_topic: p for p in pipelines}
     chain = [pipeline]

@@ -140,7 +140,12 @@ def _build_catalog(
                 declarations.append(Declaration(functions=loaded.functions))
     problems.raise_all()
     has_shipped = bool(settings.worker.shipped)
-    if settings.worker.shipped == "auto" and names and not given and all(map(_is_for_sql, names, declarations)):
+    if (
+        settings.worker.shipped == "auto"
+        and names
+        and not given
+        and all(map(_is_for_sql, names, declarations, strict=False))
+    ):
         has_shipped = needs_shipped(settings, declarations, has_subject)
     late: Late = "declared" if settings.worker.repair else "drop"
     shipped = PlanFacet.load().find_shipped() if has_shipped else None
@@ -258,7 +263,7 @@ def _load_declaration(name: str) -> Declaration:
 def _is_module(name: str) -> bool:
     try:
         return importlib.util.find_spec(name) is not None
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return False
 
 

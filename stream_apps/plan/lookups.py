@@ -1,18 +1,15 @@
 """Finds a declared lookup by the name that a user has given."""
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from fluvial.errors import FluvialError
-
-_Lookup = TypeVar("_Lookup")
 
 
 class LookupsError(FluvialError):
     """A lookup is not declared, or versions are invalid; nothing was changed."""
 
 
-def find_lookup(lookups: Mapping[str, _Lookup], name: str) -> _Lookup:
+def find_lookup[Lookup](lookups: Mapping[str, Lookup], name: str) -> Lookup:
     """Return a declared lookup.
 
     Raises:

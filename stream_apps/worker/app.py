@@ -8,7 +8,6 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from faust.types import TP
 
@@ -44,8 +43,6 @@ from fluvial.stream_apps.worker.tasks.early_checkpoints import EarlyCheckpoints
 from fluvial.stream_apps.worker.tasks.first_checkpoints import FirstCheckpoints
 from fluvial.stream_apps.worker.tasks.flusher import Flusher
 from fluvial.stream_apps.worker.tasks.topic_guard import CHECK_SECONDS, TopicGuard
-
-_Extension = TypeVar("_Extension", bound=WorkerExtension)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +140,7 @@ class Worker:
         self.metrics.collectors += [extension.collect_metrics for extension in context.extensions]
         self._choose_fetch_options()
 
-    def extension(self, kind: type[_Extension]) -> _Extension:
+    def extension[Extension: WorkerExtension](self, kind: type[Extension]) -> Extension:
         """Return the extension of a class."""
         return next(extension for extension in self.context.extensions if isinstance(extension, kind))
 

@@ -3,15 +3,13 @@
 import asyncio
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from faust.types import TP
 
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.joined_batches import can_join
 from fluvial.stream_apps.worker.stage import PartitionStage
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
@@ -72,7 +70,7 @@ def _count_erasures(stage: PartitionStage) -> int:
     return sum(operator.erasures for branch in stage.branches for operator in branch.operators)
 
 
-def start_task(work: Coroutine[Any, Any, T], running: set[asyncio.Task[Any]]) -> asyncio.Task[T]:
+def start_task[T](work: Coroutine[Any, Any, T], running: set[asyncio.Task[Any]]) -> asyncio.Task[T]:
     """Start a task, which is in ``running`` until it ends."""
     task = asyncio.create_task(work)
     running.add(task)

@@ -7,10 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, wait
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
-_Result = TypeVar("_Result")
-_Other = TypeVar("_Other")
 _pool = ContextVar[Executor | None]("spare_threads", default=None)
 
 
@@ -41,7 +39,7 @@ def has_spare_thread() -> bool:
     return _pool.get() is not None
 
 
-def run_jobs(jobs: Sequence[Callable[[], _Result]]) -> list[_Result]:
+def run_jobs[Result](jobs: Sequence[Callable[[], Result]]) -> list[Result]:
     """Return the results of independent jobs, which start in their order. The calling thread runs the first.
 
     It never waits for a thread to become free, so jobs can call it too. After an error, no further job starts, and the error
@@ -51,7 +49,7 @@ def run_jobs(jobs: Sequence[Callable[[], _Result]]) -> list[_Result]:
     if pool is None or len(jobs) < 2:
         return [job() for job in jobs]
     waiting = deque(enumerate(jobs[1:], 1))
-    results: dict[int, _Result] = {}
+    results: dict[int, Result] = {}
     try:
         helper = pool.submit(copy_context().run, _work_off, waiting, results)
     except RuntimeError:  # the worker is stopping
@@ -69,14 +67,14 @@ def run_jobs(jobs: Sequence[Callable[[], _Result]]) -> list[_Result]:
     return [results.pop(number) for number in range(len(jobs))]
 
 
-def run_both(first: Callable[[], _Result], second: Callable[[], _Other]) -> tuple[_Result, _Other]:
+def run_both[Result, Other](first: Callable[[], Result], second: Callable[[], Other]) -> tuple[Result, Other]:
     """Like `run_jobs`, for two jobs with different kinds of results."""
     jobs: list[Callable[[], Any]] = [first, second]
     first_result, second_result = run_jobs(jobs)
     return first_result, second_result
 
 
-def _work_off(waiting: deque[tuple[int, Callable[[], _Result]]], results: dict[int, _Result]) -> float:
+def _work_off[Result](waiting: deque[tuple[int, Callable[[], Result]]], results: dict[int, Result]) -> float:
     """Run jobs until none waits, and return their CPU seconds."""
     started = read_cpu_seconds()
     while True:

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -43,8 +43,6 @@ from fluvial.stream_apps.worker.usage import USAGE
 from fluvial.stream_apps.worker.validation import EventDecoder, Rejection, decode_and_validate
 
 __all__ = ["Branch", "EventDecoder", "PartitionStage"]
-
-_Operator = TypeVar("_Operator", bound=Operator)
 
 
 class PartitionStage:
@@ -118,7 +116,7 @@ class PartitionStage:
             branches = [self.new_branch(step, predecessors.get(step.name)) for step in plan.steps]
         self.branches: list[Branch] = list(branches)
 
-    def operators_of(self, kind: type[_Operator]) -> list[_Operator]:
+    def operators_of[OperatorT: Operator](self, kind: type[OperatorT]) -> list[OperatorT]:
         """Return the publishing operators of a class, for the background tasks that belong to it."""
         operators = [operator for branch in self._publishing_branches() for operator in branch.operators]
         return [operator for operator in operators if isinstance(operator, kind)]

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, TypeAlias
+from typing import IO
 
 import psutil
 from spans import Sample, Span, span_of
@@ -22,8 +22,8 @@ END_SECONDS = 10.0
 # Workers and Flink jobs log this when they start to read their topic.
 READING = b": reading ["
 POLL_SECONDS, MEMORY_POLL_SECONDS = 0.05, 1.0
-Child: TypeAlias = "subprocess.Popen[bytes]"
-Lines: TypeAlias = "queue.SimpleQueue[tuple[int, str | None]]"
+type Child = "subprocess.Popen[bytes]"
+type Lines = "queue.SimpleQueue[tuple[int, str | None]]"
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import load
@@ -40,7 +40,6 @@ EVENTS = 10_000_000
 SOURCE = Input()
 LATE_EVENTS, REPEATS = 9, 3
 POLL_SECONDS = 0.02
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,8 +99,8 @@ def filled_log(name: str, events: int, late_every: int = 0) -> Iterator[Log]:
             session.execute(f"DROP KEYSPACE IF EXISTS {name}", timeout=60)
 
 
-def run_services(log: Log, measure: Callable[[Worker], Awaitable[_T]], *, with_sink: bool) -> _T:
-    async def run() -> _T:
+def run_services[T](log: Log, measure: Callable[[Worker], Awaitable[T]], *, with_sink: bool) -> T:
+    async def run() -> T:
         with Registry(log.settings.registry) as registry:
             worker = build_worker(log.settings, log.catalog, registry)
             sinks = [build_sink(log.settings, log.catalog, registry)] if with_sink else []

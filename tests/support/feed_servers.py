@@ -117,7 +117,7 @@ async def sse_server(
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             head = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             writer.close()
             return
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in head[1:])}

@@ -58,7 +58,7 @@ def fake_gateway() -> Iterator[FakeGateway]:
         def handle_one_request(self) -> None:
             try:
                 super().handle_one_request()
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self.close_connection = True
 
     with http_server(GatewayHandler) as fake.url:

@@ -8,7 +8,7 @@ a few dozen records cross many of them.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import numpy as np
 from hypothesis import strategies as st
@@ -73,8 +73,6 @@ FIELDS: dict[str, type] = {
 }
 
 _RARE_KINDS = ("keyed_tick", "invalid", "ahead", "ancient", "bad")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,7 +275,7 @@ def batchings(n: int) -> st.SearchStrategy[list[tuple[int, int]]]:
     return cuts.map(lambda inner: list(zip([0, *inner], [*inner, n], strict=True)))
 
 
-def cut(items: Sequence[T], batching: Sequence[tuple[int, int]]) -> list[Sequence[T]]:
+def cut[T](items: Sequence[T], batching: Sequence[tuple[int, int]]) -> list[Sequence[T]]:
     """Split the items into the given batches."""
     return [items[a:b] for a, b in batching]
 

@@ -28,7 +28,7 @@ def get(port: int, path: str) -> tuple[int, str]:
     except urllib.error.HTTPError as e:
         with e:
             return e.code, e.read().decode()
-    except (OSError, urllib.error.URLError):
+    except OSError, urllib.error.URLError:
         return 0, ""
 
 

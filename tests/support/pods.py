@@ -34,7 +34,7 @@ class Pod:
             request = probe["httpGet"]
             url = f"{request['scheme'].lower()}://127.0.0.1:{self.port(request['port'])}{request['path']}"
             return httpx.get(url, verify=False, timeout=probe["timeoutSeconds"]).is_success
-        except (OSError, ssl.SSLError, httpx.TransportError):
+        except OSError, ssl.SSLError, httpx.TransportError:
             return False
 
     def wait_until_ready(self) -> None:

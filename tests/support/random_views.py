@@ -437,7 +437,7 @@ class JoinGrammar(Grammar):
         conditions = [self._restrict(tables) for _ in range(self._pick(1, 1, 2))]
         if self._pick(True, False):
             kinds = (self._pick(*["INNER"] * 6, "LEFT", "LEFT", "RIGHT", "FULL") for _ in links)
-            joined = " ".join([sources[0], *map("{} JOIN {} ON {}".format, kinds, sources[1:], links)])
+            joined = " ".join([sources[0], *map("{} JOIN {} ON {}".format, kinds, sources[1:], links, strict=False)])
         else:
             joined = ", ".join(self._rng.sample(sources, len(sources)))
             conditions += links

@@ -54,7 +54,7 @@ def store_view(session, reference, layout, hints=""):
     cells = store_rows(layout, values, np.arange(len(values)) - 9, 0)
     arrays = [column.cast(pa.int64()) if pa.types.is_timestamp(column.type) else column for column in cells.columns]
     futures = [
-        session.execute_async(insert, list(map(to_driver, row, layout.cql_types.values())))
+        session.execute_async(insert, list(map(to_driver, row, layout.cql_types.values(), strict=True)))
         for row in zip(*(array.to_pylist() for array in arrays), strict=True)
     ]
     for future in futures:

@@ -5,7 +5,7 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
@@ -73,8 +73,6 @@ def transaction(kafka: KafkaSettings, *, commit: bool) -> Iterator[Producer]:
         producer.abort_transaction(30)
 
 
-Result = TypeVar("Result")
-
 # Errors while a coordinator or a leader moves. librdkafka does not mark all of them as retriable.
 _RETRIABLE = {
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
@@ -88,7 +86,7 @@ _RETRIABLE = {
 }
 
 
-def _with_retries(request: Callable[[], Result], seconds: float = 30.0) -> Result:
+def _with_retries[Result](request: Callable[[], Result], seconds: float = 30.0) -> Result:
     """Repeat a request while a coordinator or a leader moves."""
     deadline = time.monotonic() + seconds
     while True:

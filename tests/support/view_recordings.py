@@ -151,7 +151,7 @@ class ViewWorker:
     def _encode(self, stage, output):
         for part in encode_output(output, stage.plan, self.deployment.writers, self._partitions):
             if isinstance(part, EncodedColumns):
-                records = map(ProducerRecord, part.keys.tolist(), part.values.tolist())
+                records = map(ProducerRecord, part.keys.tolist(), part.values.tolist(), strict=True)
             else:
                 records = part.records
             for record in records:

@@ -2,9 +2,6 @@
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-Result = TypeVar("Result")
 
 MIN_SECONDS, MAX_SECONDS = 0.02, 0.5
 
@@ -17,7 +14,7 @@ def rest(started: float) -> float:
     return min(max(MIN_SECONDS, 4 * (time.monotonic() - started)), MAX_SECONDS)
 
 
-def until(check: Callable[[], Result], seconds: float, what: str = "condition is true") -> Result:
+def until[Result](check: Callable[[], Result], seconds: float, what: str = "condition is true") -> Result:
     """Wait until the result of ``check`` is true, and return it.
 
     Raises:

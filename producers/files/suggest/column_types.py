@@ -107,7 +107,7 @@ def explain_type(path: str, texts: pa.Array, sql_type: str, used_nulls: Sequence
     if is_value.all():
         note = _explain_zeros(path, texts, "So it stays a text: if these are one number, declare it as DOUBLE.")
         return note or f"{path} stays a text, because no other type keeps all its values."
-    if (~is_value).sum() > min(_MAX_STRAY_TEXTS, is_value.sum()):
+    if (~is_value).sum() > min(_MAX_STRAY_TEXTS, int(is_value.sum())):
         return ""
     strays = texts.filter(~is_value).to_pylist()
     reason = f"{path} stays a text, because of {', '.join(map(quoted, strays))}."

@@ -50,7 +50,7 @@ def _find_edited(settings: "Settings", catalog: "Catalog") -> set[str]:
     try:
         files = read_applied_declarations(settings)
         applied = [Declaration.from_sql(text, name) for name, text in files.items() if name.lower().endswith(".sql")]
-    except (FluvialError, UnicodeError):  # a warning is no reason to refuse a change
+    except FluvialError, UnicodeError:  # a warning is no reason to refuse a change
         return set()
     former = _summarize_statements(applied)
     current = _summarize_statements(catalog.declarations)

@@ -45,7 +45,7 @@ class SqlCatalogs:
             catalog = self._plan_tables()
             if catalog is not None and self._is_sufficient(catalog, text):
                 return catalog
-        except (FluvialError, RecursionError):
+        except FluvialError, RecursionError:
             return self.complete  # with which the error recurs, and can name views
         return self.complete
 

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.cli.console import columns
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from fluvial.settings import Settings
     from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 
-T = TypeVar("T")
 _OBSERVED_PARTS = (
     "problems",
     "paused_inputs",
@@ -153,7 +152,7 @@ def _servers(servers: Sequence[ServerStatus]) -> str:
     return columns(("SERVER", "STATE", "PID", "PORTS", "MEMORY"), rows)
 
 
-def _describe(name: str, status: T | NotAnswering, as_text: Callable[[T], str]) -> str:
+def _describe[T](name: str, status: T | NotAnswering, as_text: Callable[[T], str]) -> str:
     return f"{name} does not answer: {status.reason}" if isinstance(status, NotAnswering) else as_text(status)
 
 

@@ -9,12 +9,10 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-async def run_in_own_loop(start: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
+async def run_in_own_loop[T](start: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
     """Return the result of a coroutine. If the caller is cancelled, cancel the coroutine and wait until it has ended.
 
     Raises:

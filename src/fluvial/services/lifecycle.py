@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from fluvial.base.diagnostics.housekeeping import Housekeeping
 from fluvial.base.process_share import is_supervised
@@ -41,7 +41,6 @@ SPARE_FILES = 256
 # The settings with files that clients and servers only read when they are created: certificates, keys and Kafka's password.
 _READ_AT_START = re.compile(r"ssl_\w+_(location|file)|sasl_password_file|tls_(cert|key|client_ca)|mqtt_(ca|cert|key)")
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -250,7 +249,7 @@ def digest_files(files: Sequence[Path]) -> bytes:
     ).digest()
 
 
-def cached(function: Callable[[], Awaitable[T]], seconds: float) -> Callable[[], Awaitable[T]]:
+def cached[T](function: Callable[[], Awaitable[T]], seconds: float) -> Callable[[], Awaitable[T]]:
     """Return ``function`` with its result cached for some seconds. Concurrent calls share one execution."""
     latest: tuple[float, asyncio.Future[T]] | None = None
 

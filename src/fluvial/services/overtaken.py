@@ -6,7 +6,6 @@ others, and reports the error.
 
 import logging
 from collections.abc import Awaitable, Callable, Collection
-from typing import TypeVar
 
 from fluvial.base.transport.bad_ranges import BadRangeError
 from fluvial.base.transport.gaps import MissingOffsetsError
@@ -19,10 +18,9 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.worker.operators.errors import FunctionError
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
-async def run_without_overtaken(
+async def run_without_overtaken[T](
     settings: Settings, catalog: Catalog, service: Callable[[Settings], Awaitable[T]]
 ) -> tuple[T, FluvialError | None]:
     """Run a service with a worker. Whenever that fails for some views or pipelines only, run it again without these.

@@ -62,7 +62,7 @@ def read_own_processes(cluster: Mapping[str, Any], cluster_file: Path) -> dict[s
         if original_file.parent.samefile(cluster_file.parent):
             return processes
         original_processes = _read_processes(json.loads(original_file.read_text()))
-    except (OSError, ValueError):  # the folder was moved
+    except OSError, ValueError:  # the folder was moved
         return processes
     return {name: process for name, process in processes.items() if process != original_processes.get(name)}
 

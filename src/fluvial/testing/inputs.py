@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fluvial.library.events import ArrowData
 
 Event = Mapping[str, Any]
-TopicInput: TypeAlias = "Iterable[Event | ExternalRecord | str | bytes | None] | ArrowData"
+type TopicInput = Iterable[Event | ExternalRecord | str | bytes | None] | ArrowData
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +94,16 @@ def encode_rows(given: Any, topic: str, schema: Mapping[str, Any], schema_id: in
 
 def pair_records(events: Iterable[Event], keys: Spans, values: Spans, times: I64) -> list[EncodedEvent]:
     """Return each event with its record."""
-    return list(map(EncodedEvent, events, keys.tolist(), [value or b"" for value in values.tolist()], times.tolist()))
+    return list(
+        map(
+            EncodedEvent,
+            events,
+            keys.tolist(),
+            [value or b"" for value in values.tolist()],
+            times.tolist(),
+            strict=True,
+        )
+    )
 
 
 def list_items(given: Any, name: str) -> list[Any]:

@@ -209,7 +209,7 @@ def check_epochs(
 def _can_have_rows(query: PrefixQuery, prefix: Prefix, rows: Sequence[Row]) -> bool:
     try:
         return not compare_rows(query.compute(prefix), rows).unexpected
-    except (duckdb.Error, LimitExceededError):
+    except duckdb.Error, LimitExceededError:
         return True  # SQL cannot say what remains without the rows that are left out
 
 

@@ -116,7 +116,7 @@ def evaluate_default(tokens: Sequence[Token], column: SqlColumn, named_types: Na
         return None
     try:
         written, stored = _convert_default(values[0].as_py(maps_as_pydicts="strict"), text, sql_type)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         location.refuse(
             f"the DEFAULT of {column.name} cannot be {text}",
             "use a finite value in the range of its type, a time of the years 1 to 9999, or a list of texts or numbers",

@@ -10,21 +10,18 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property, partial, update_wrapper
 from types import FunctionType
-from typing import Any, Generic, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.declare.digest_suffixes import SUFFIX
 from fluvial.stream_apps.declare.sql.definitions import Location, check_name
 from fluvial.stream_apps.declare.sql.signatures import read_signature
 
-_Parameters = ParamSpec("_Parameters")
-_Result = TypeVar("_Result")
-
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _STORED_NAME = re.compile(rf"__python_(\w+?)_([0-9a-f]{{16}}(?:{SUFFIX.pattern})?)\b")
 
 
-class Function(Generic[_Parameters, _Result]):
+class Function[**Parameters, Result]:
     """What `function` returns. Python calls it like the function itself.
 
     Attributes:
@@ -32,7 +29,7 @@ class Function(Generic[_Parameters, _Result]):
         version: stands for what it uses apart from its own code, such as a library or a model.
     """
 
-    def __init__(self, implementation: Callable[_Parameters, _Result], version: str) -> None:
+    def __init__(self, implementation: Callable[Parameters, Result], version: str) -> None:
         source = inspect.unwrap(implementation) if callable(implementation) else implementation
         if not isinstance(source, FunctionType):
             raise PipelineError(
@@ -53,7 +50,7 @@ class Function(Generic[_Parameters, _Result]):
             self.location.refuse(f"the version of function {self.name} is {version!r:.80}", "give a text")
         self.signature = read_signature(source, self.location)
 
-    def __call__(self, *arguments: _Parameters.args, **named: _Parameters.kwargs) -> _Result:
+    def __call__(self, *arguments: Parameters.args, **named: Parameters.kwargs) -> Result:
         """Call the function, without the conversions of SQL."""
         return self.implementation(*arguments, **named)
 
@@ -74,9 +71,13 @@ class Function(Generic[_Parameters, _Result]):
 
 
 @overload
-def function(implementation: Callable[_Parameters, _Result]) -> Function[_Parameters, _Result]: ...
+def function[**Parameters, Result](
+    implementation: Callable[Parameters, Result],
+) -> Function[Parameters, Result]: ...
 @overload
-def function(*, version: str = "") -> Callable[[Callable[_Parameters, _Result]], Function[_Parameters, _Result]]: ...
+def function[**Parameters, Result](
+    *, version: str = ""
+) -> Callable[[Callable[Parameters, Result]], Function[Parameters, Result]]: ...
 def function(implementation: Callable[..., Any] | None = None, *, version: str = "") -> Any:
     """Make a function callable in SQL, as ``@fluvial.function`` or ``@fluvial.function(version="2")``.
 

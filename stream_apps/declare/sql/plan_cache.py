@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import cache
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 import duckdb
 
@@ -33,7 +33,6 @@ log = logging.getLogger(__name__)
 
 MAX_FILES = 4_000
 _CHECKSUM_BYTES = 32
-_T = TypeVar("_T")
 
 
 class _Pickler(pickle.Pickler):
@@ -56,7 +55,7 @@ class _Unpickler(pickle.Unpickler):
         return self._shared[number]
 
 
-def load_or_compute(compute: Callable[[], _T], inputs: object, shared: Sequence[object] = ()) -> _T:
+def load_or_compute[T](compute: Callable[[], T], inputs: object, shared: Sequence[object] = ()) -> T:
     """Return the result of a function that depends only on some inputs, from the cache if it is there.
 
     The inputs consist of dataclasses, sequences and plain values. Errors are not kept.
@@ -69,7 +68,7 @@ def load_or_compute(compute: Callable[[], _T], inputs: object, shared: Sequence[
         content = stored[_CHECKSUM_BYTES:]
         # Another process may be writing it, or have been killed at that.
         if hashlib.sha256(content).digest() == stored[:_CHECKSUM_BYTES]:
-            return cast(_T, _Unpickler(io.BytesIO(content), shared).load())
+            return cast(T, _Unpickler(io.BytesIO(content), shared).load())
     result = compute()
     try:
         _store(private_folder("plans") / name, result, shared)

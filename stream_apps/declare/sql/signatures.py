@@ -80,7 +80,7 @@ def read_signature(function: FunctionType, location: Location) -> Signature:
             refuse(f"has no annotation for {what}", _TYPE_HINT)
         try:
             return _read_annotation(annotations[name])
-        except (TypeError, NameError, RecursionError):
+        except TypeError, NameError, RecursionError:
             refuse(f"has no SQL type for {what}, which is {inspect.formatannotation(annotations[name])}", _TYPE_HINT)
 
     if function.__code__.co_flags & (inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):

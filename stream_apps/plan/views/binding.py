@@ -112,7 +112,7 @@ def bind_query(view: View, cursor: Any, missing_hints: dict[str, str]) -> _Bound
         _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), missing_hints)
     check_constants(view)
     check_literals(view, _serialize_plan(cursor, view))
-    return _BoundQuery(view.select, tuple(map(SqlColumn, relation.columns, map(str, relation.types))))
+    return _BoundQuery(view.select, tuple(map(SqlColumn, relation.columns, map(str, relation.types), strict=True)))
 
 
 def create_stand_in(cursor: Any, name: str, columns: Sequence[SqlColumn]) -> None:

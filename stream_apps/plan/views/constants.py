@@ -74,7 +74,7 @@ def _check_time_function(view: View, call: Tree) -> None:
     argument = arguments_of(call)[0]
     try:
         fetch_value(f"{function}({print_expression(argument)}, TIMESTAMPTZ '2026-01-01')::VARCHAR")
-    except (duckdb.BinderException, duckdb.CatalogException):  # it reads a column or a table
+    except duckdb.BinderException, duckdb.CatalogException:  # it reads a column or a table
         return
     except duckdb.Error as error:
         problem = str(error).partition(": ")[2].splitlines()[0].rstrip(".!")

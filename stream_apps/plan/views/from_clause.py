@@ -143,7 +143,7 @@ def _plan_tumble(environment: Environment, call: Tree, alias: str, where: list[T
     node, (start, end) = builder.compute(node, bounds)
     if not columns_of(size):
         builder.window_ends[end] = parse_expression(f"{start} + {print_expression(size)}")
-    return Relation(node, (*fields, *map(Field, WINDOW_BOUNDS, (start, end))))
+    return Relation(node, (*fields, *map(Field, WINDOW_BOUNDS, (start, end), strict=True)))
 
 
 def _plan_macro(environment: Environment, call: Tree) -> Relation:
@@ -162,7 +162,7 @@ def _plan_macro(environment: Environment, call: Tree) -> Relation:
         bounds = builder.new_columns([events.node], ["window_start", "window_end"], f"FROM {source}")
         node = multiply_rows(events.node, source, bounds)
         node = replace(node, traits=replace(node.traits, not_null=node.traits.not_null | set(bounds)))
-    return Relation(node, (*events.fields, *map(Field, WINDOW_BOUNDS, node.columns[-2:])))
+    return Relation(node, (*events.fields, *map(Field, WINDOW_BOUNDS, node.columns[-2:], strict=True)))
 
 
 def take_conditions(builder: Builder, fields: Sequence[Field], conditions: list[Tree]) -> list[Tree]:

@@ -91,7 +91,7 @@ class MacroExpander(ScopedRewriter):
     def finish_query(self, written: Tree, query: Tree, scope: Scope) -> Tree:
         # A macro that is just a number does not mean the column with that number.
         groups = query.get("group_expressions", [])
-        groups[:] = map(_keep_value, written.get("group_expressions", ()), groups)
+        groups[:] = map(_keep_value, written.get("group_expressions", ()), groups, strict=False)
         for written_modifier, modifier in zip(written["modifiers"], query["modifiers"], strict=True):
             for old, new in zip(written_modifier.get("orders", ()), modifier.get("orders", ()), strict=True):
                 new["expression"] = _keep_value(old["expression"], new["expression"])

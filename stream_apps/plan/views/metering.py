@@ -132,7 +132,9 @@ class _Rewriter:
             return _meter_iterations(replace(self, formulas=SCALAR_FORMULAS | COPY_FORMULAS)._visit_children(tree))
         if tree.get("type") == "SELECT_NODE":
             select = self._visit_children(tree)
-            return select | {"select_list": list(map(_keep_name, tree["select_list"], select["select_list"]))}
+            return select | {
+                "select_list": list(map(_keep_name, tree["select_list"], select["select_list"], strict=False))
+            }
         if tree.get("type") == "TABLE_FUNCTION":
             return tree | {"function": self._meter_table_function(self._visit_children(tree["function"]))}
         tree = _unchain(tree)

@@ -163,7 +163,7 @@ def _add_compact_plan(planner: QueryPlanner, view: PlannedView) -> PlannedView:
     scanned = {node.view_name: node.view.compact for node in view.nodes if isinstance(node, ViewScan)}
     try:
         replanned = replan_view(planner, view, scanned)
-    except (NotDivisibleError, PlanTooLargeError):
+    except NotDivisibleError, PlanTooLargeError:
         return view
     if replanned is None:
         return view

@@ -2,14 +2,11 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
-from typing import TypeVar
 
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.declare.sql.definitions import LocatedError, Location, View
 from fluvial.stream_apps.declare.sql.problems import Problems, find_location
 from fluvial.stream_apps.declare.sql.tokens import tokenize
-
-Outcome = TypeVar("Outcome")
 
 
 class ViewTooLargeError(LocatedError):
@@ -30,7 +27,7 @@ class RefusedViews:
         self._places: set[Location | str] = set()
         self._words: dict[str, set[str]] = {}
 
-    def run(self, views: Iterable[View], start: Callable[[], Callable[[View], Outcome]]) -> dict[str, Outcome]:
+    def run[Outcome](self, views: Iterable[View], start: Callable[[], Callable[[View], Outcome]]) -> dict[str, Outcome]:
         """Apply a step to each remaining view, and return its outcomes by name.
 
         ``start`` returns the step. It is called again after an error, which may have left that with unfinished views.

@@ -94,7 +94,7 @@ def _describe_pairwise_steps(view: PlannedView) -> Iterator[str]:
     for node, cost in _list_unlimited_costs(view):
         reads_both_sides = not cost.read_inputs
         is_frequent = not busy.isdisjoint(cost.changed_inputs)
-        if reads_both_sides and is_frequent and not any(map(is_unique_in, node.inputs, node.accesses)):
+        if reads_both_sides and is_frequent and not any(map(is_unique_in, node.inputs, node.accesses, strict=False)):
             yield (
                 f"{_describe_cost(view, node, cost)}; unless these are few, add an equality to its condition, "
                 "or use a window function such as rank()"
@@ -112,7 +112,7 @@ def _describe_stored_pairs(view: PlannedView) -> Iterator[str]:
         ):
             continue
         has_known_keys = all(source.traits.is_unique for source in node.inputs)
-        is_many_to_many = has_known_keys and not any(map(is_unique_in, node.inputs, node.accesses))
+        is_many_to_many = has_known_keys and not any(map(is_unique_in, node.inputs, node.accesses, strict=False))
         is_unlimited = all(cost.grows_with_history for cost in estimate_costs(view, node))
         if is_many_to_many and is_unlimited and (node.stores_output or _is_stored_later(view, node)):
             yield (

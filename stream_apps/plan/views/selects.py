@@ -153,7 +153,7 @@ class SelectPlanner:
                 raise NotDivisibleError(Obstacle.PERCENT_LIMIT)
             limit = _count_rows(modifier["limit"], _ALL_ROWS)
             node = plan_limit(self._builder, node, orders, limit, _count_rows(modifier["offset"], 0))
-        return Relation(node, tuple(map(Field, self._names, outputs)))
+        return Relation(node, tuple(map(Field, self._names, outputs, strict=True)))
 
     def _resolve_groups(self, select: list[Tree], namespace: Namespace) -> list[Tree]:
         if self._query["aggregate_handling"] != "FORCE_AGGREGATES":

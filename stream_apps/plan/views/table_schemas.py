@@ -74,14 +74,14 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
 
 def origin_columns(table: SqlTable) -> tuple[SqlColumn, ...]:
     """Return the fields that are the version of change data. They are part of the digests of plans."""
-    return tuple(map(SqlColumn, ORIGIN_TYPES, ORIGIN_TYPES.values())) if table.has_change_data else ()
+    return tuple(map(SqlColumn, ORIGIN_TYPES, ORIGIN_TYPES.values(), strict=True)) if table.has_change_data else ()
 
 
 def hidden_columns(table: SqlTable) -> tuple[SqlColumn, ...]:
     """Return the further fields that a copier gives the records of a changing table. Views don't see them."""
     if not table.has_external_changes:
         return ()
-    return (*origin_columns(table), *map(SqlColumn, CHANGE_TYPES, CHANGE_TYPES.values()))
+    return (*origin_columns(table), *map(SqlColumn, CHANGE_TYPES, CHANGE_TYPES.values(), strict=True))
 
 
 def table_topic(table: SqlTable) -> Topic:

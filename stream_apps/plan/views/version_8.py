@@ -105,7 +105,7 @@ def _plan_nodes(
     """Return new nodes for a view; none if they are like its present ones, or cannot replace these."""
     try:
         replanned = replan_view(start_planner(builder, tables), view, scanned)
-    except (ClockError, NotDivisibleError, PlanTooLargeError):
+    except ClockError, NotDivisibleError, PlanTooLargeError:
         return ()
     if replanned is None or _count_fallbacks(replanned) > _count_fallbacks(view):
         return ()

@@ -38,7 +38,7 @@ from fluvial.stream_apps.plan.views.syntax import (
 )
 
 _ROW_BY_ROW = {SCOPE: SCOPE, POSITION: POSITION, IDENTITY: ID}
-BY_ID = {"type": "ORDER_DEFAULT", "null_order": "ORDER_DEFAULT", "expression": reference(ID)}
+BY_ID: Tree = {"type": "ORDER_DEFAULT", "null_order": "ORDER_DEFAULT", "expression": reference(ID)}
 _RANKS = ("rank", "dense_rank", "rank_dense")
 _SHARES = ("percent_rank", "cume_dist", "fill")
 

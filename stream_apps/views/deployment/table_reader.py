@@ -163,7 +163,7 @@ class StoredTableReader:
             division = self._catalog.division
             try:
                 return self.begin_read().finish()
-            except (CheckpointError, TransportError, ProvisioningError):
+            except CheckpointError, TransportError, ProvisioningError:
                 # A resize may have deleted the topics and checkpoints meanwhile.
                 self.check()
                 if not self._shapes or read_deployment(self._settings).division == division:

@@ -54,7 +54,7 @@ def decode_positions(metadata: str) -> Mapping[str, ViewPosition]:
         return {}
     try:
         fields = json.loads(zlib.decompress(base64.b85decode(metadata.rpartition(":")[2].removesuffix(_TERMINATOR))))
-    except (ValueError, zlib.error):  # a tool has copied the commit without its end
+    except ValueError, zlib.error:  # a tool has copied the commit without its end
         return {}
     return {view: ViewPosition(*numbers) for view, numbers in fields.items()}
 

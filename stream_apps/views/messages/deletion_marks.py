@@ -110,7 +110,7 @@ def read_deletion_marks(records: RecordColumns, header: str = DELETION_HEADER) -
         offset = int(records.offset[row])
         try:
             marks[offset] = _parse_mark(headers.bytes_at(row) or b"", header_value(records, row, EVENTS_HEADER) or b"")
-        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+        except ValueError, KeyError, TypeError, OverflowError, RecursionError:
             log.warning("ignoring %s[%d]@%d: it is no valid deletion mark", records.topic, records.partition, offset)
     return marks
 

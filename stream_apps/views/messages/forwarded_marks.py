@@ -63,7 +63,7 @@ def read_forwarded_marks(records: RecordColumns, table: SqlTable, generation: in
             headers = tuple((name, str(text).encode()) for name, text in texts.items())
             tasks = sorted(set(map(int, fields["tasks"])).intersection(range(table.division.tasks)))
             epoch = int(texts.get(EPOCH_HEADER, LOCAL_EPOCH))
-        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+        except ValueError, KeyError, TypeError, OverflowError, RecursionError:
             log.warning("ignoring %s[0]@%d: it is no valid mark", records.topic, offset)
             continue
         task_records = [ProducerRecord(MARK_KEY, None, headers, task) for task in tasks]

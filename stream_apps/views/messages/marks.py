@@ -252,7 +252,7 @@ def read_erasure_marks(records: RecordColumns, rows: I64) -> dict[int, ErasureMa
         offset = int(records.offset[row])
         try:
             marks[offset] = ErasureMark.from_json(value)
-        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+        except ValueError, KeyError, TypeError, OverflowError, RecursionError:
             log.warning(
                 "ignoring %s[%d]@%d: its header %s is invalid", records.topic, records.partition, offset, ERASURE_HEADER
             )

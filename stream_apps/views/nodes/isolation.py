@@ -201,4 +201,4 @@ def _rows_inside(region: Regions, rows: pa.Table) -> pa.Table:
 
 def _take_numbered(inputs: Sequence[pa.Table], numbers: I64) -> list[pa.Table]:
     ends = np.cumsum([len(rows) for rows in inputs])
-    return list(map(take_rows, inputs, np.split(np.isin(np.arange(ends[-1]), numbers), ends[:-1])))
+    return list(map(take_rows, inputs, np.split(np.isin(np.arange(ends[-1]), numbers), ends[:-1]), strict=True))

@@ -326,5 +326,5 @@ class DeltaJoinRunner(NodeRunner):
 
 def check_joined_bytes(inputs: Sequence[pa.Table], pairs: Sequence[I64]) -> None:
     """Raise a `LimitExceededError` if the copies of some rows of each input would be too large."""
-    sizes = (measure_each_row(rows)[numbers].sum() for rows, numbers in zip(inputs, pairs, strict=True))
+    sizes = (int(measure_each_row(rows)[numbers].sum()) for rows, numbers in zip(inputs, pairs, strict=True))
     StatementLimits(result_bytes=MAX_JOINED_BYTES).check_result_bytes(sum(sizes))

@@ -101,7 +101,7 @@ class Mapper:
             numbers = numbers_of(computed, ID)
         columns = {column: computed[column] for column in self._computed}
         changes = changes.select([ID, SIGN, *(column for column in self._node.columns if column not in columns)])
-        copied_bytes = measure_each_row(changes)[numbers].sum() if self._node.multiplies else 0
+        copied_bytes = int(measure_each_row(changes)[numbers].sum()) if self._node.multiplies else 0
         limits.check_result_bytes(measure_rows(computed) + copied_bytes)
         if self._node.multiplies or len(computed) < len(changes):
             changes = take_rows(changes, numbers)
@@ -152,7 +152,7 @@ class Mapper:
         values = format_rows(self._workspace, rows, self._node.inputs[0].columns, self._types)
         has_events = self._scan is not None and not self._scan.traits.is_changing
         offsets = offset_of_event(numbers_of(rows, ID)).tolist() if has_events else [None] * len(rows)
-        return list(map(Failure, map(errors.__getitem__, numbers.tolist()), values, offsets))
+        return list(map(Failure, map(errors.__getitem__, numbers.tolist()), values, offsets, strict=False))
 
 
 def _find_scan(node: Node) -> Scan | None:

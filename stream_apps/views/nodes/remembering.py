@@ -89,7 +89,7 @@ class FunctionMapRunner(MapRunner):
         numbers = order[ids.searchsorted(numbers_of(stored, POSITION))]
         copies = pa.table({SIGN: rows[SIGN], **{column: rows[source] for column, source in self._copied.items()}})
         limits.check_result_bytes(
-            measure_rows(stored) + measure_each_row(copies)[numbers].sum() * self._node.multiplies
+            measure_rows(stored) + int(measure_each_row(copies)[numbers].sum()) * self._node.multiplies
         )
         copies = take_rows(copies, numbers)
         return with_columns(stored, dict(zip(copies.column_names, copies.columns, strict=True))), expired

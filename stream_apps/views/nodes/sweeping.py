@@ -5,7 +5,7 @@ refresh. Changes must wait meanwhile, because their rows may lie on either side 
 """
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -31,7 +31,7 @@ from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
 # One row with the value of each bound. With None, no row is passed on.
-BoundValues: TypeAlias = pa.Table | None
+type BoundValues = pa.Table | None
 
 ALL_ROWS = Regions.of_scopes(np.zeros(1, np.int64))
 # The outcome of a row: the value of its condition as a number, or that the row is not passed on.

@@ -113,7 +113,7 @@ def _parse_records(batch: FetchedBatch) -> tuple[RecordColumns, None]:
 
 async def read_merged(
     kafka: KafkaSettings, topic: str, first_offsets: Sequence[int], end_offsets: Sequence[int]
-) -> AsyncGenerator[Merged, None]:
+) -> AsyncGenerator[Merged]:
     """Yield the records between two offsets of each partition in the order of a router, in at least one part.
 
     Raises:

@@ -251,5 +251,5 @@ class Router:
 def _unite(positions: Sequence[Sequence[int]], partitions: int) -> I64:
     """Return the greatest offset of each partition, and at least 0."""
     partitions = max([partitions, *map(len, positions)])
-    united: I64 = np.max([pad_offsets(position, partitions) for position in ((), *positions)], axis=0)
+    united: I64 = np.stack([pad_offsets(position, partitions) for position in ((), *positions)]).max(axis=0)
     return united

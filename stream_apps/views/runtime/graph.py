@@ -14,7 +14,6 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TypeVar
 
 from fluvial.errors import FluvialError
 from fluvial.stream_apps.plan.plans import TopicPlan
@@ -32,8 +31,6 @@ from fluvial.stream_apps.worker.operators.batch import EVENT
 from fluvial.stream_apps.worker.operators.protocol import Flow
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds
 from fluvial.stream_apps.worker.spare_thread import has_spare_thread, run_jobs
-
-_Result = TypeVar("_Result")
 
 
 class ViewGraph(Graph):
@@ -188,7 +185,7 @@ class _BatchRun:
         has_input = has_records or any(outcome.refreshes for outcome in inputs.outcomes.values())
         self._outcomes[runner] = self._attempt(payer, process) if has_input else RunnerOutput()
 
-    def _attempt(self, payer: ViewOperator, work: Callable[[], _Result]) -> _Result | Exception:
+    def _attempt[Result](self, payer: ViewOperator, work: Callable[[], Result]) -> Result | Exception:
         try:
             with payer.measuring(), self._stopwatch.measuring(payer.name) if self._stopwatch else nullcontext():
                 return work()

@@ -70,7 +70,7 @@ class ShuffleChecksums:
                 try:
                     changes = deserialize_rows(stream).rename_columns([ID, SIGN, *columns])
                     changes.validate(full=True)
-                except (pa.ArrowInvalid, OSError):  # it is made of the pieces of two different streams
+                except pa.ArrowInvalid, OSError:  # it is made of the pieces of two different streams
                     raise self._explain_difference() from None
                 self._received[sender] = (checksum + int(_weigh(changes, columns).sum())) % _MODULUS
 

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.results.layout import ViewLayout
@@ -36,7 +36,6 @@ ATTEMPTS = 5
 # Rows that are past a view's own retention leave the files after this share of it, or after a day if that is more.
 EXPIRY_SHARE = 0.25
 DAMAGE_HINT = "run `fluvial storage restore BACKUP`; or `fluvial apply --rebuild VIEW` if Cassandra has the rows"
-_T = TypeVar("_T")
 
 
 class ListReplacedError(StorageError):
@@ -256,7 +255,7 @@ def list_required_views(storage: FileStorage | None) -> list[str]:
     return [view for view in list_saved_views(storage) if storage and not ViewFolder(storage, view).is_optional]
 
 
-def retry_if_replaced(attempt: Callable[[], _T]) -> _T:
+def retry_if_replaced[T](attempt: Callable[[], T]) -> T:
     """Call a function that opens a `ViewFolder`, and again if a worker has replaced its list meanwhile."""
     for _ in range(ATTEMPTS - 1):
         with suppress(ListReplacedError):

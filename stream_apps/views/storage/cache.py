@@ -27,7 +27,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import pyarrow as pa
 
@@ -80,8 +79,6 @@ MAX_MAPPED_FILES = 4096
 # Ends the name of a decoded copy that no other process can use.
 _PRIVATE_SUFFIX = "arrow"
 
-_Cached = TypeVar("_Cached", bound=Copy | BlockIndex | DecodedBlocks)
-
 
 class ViewResourceError(FluvialError):
     """A view needs more memory or disk than the worker has."""
@@ -127,29 +124,29 @@ class CacheEntry:
     decoding: threading.Lock = field(default_factory=threading.Lock)
 
 
-class Tier(Generic[_Cached]):
+class Tier[Cached: Copy | BlockIndex | DecodedBlocks]:
     """Copies, the least recently used one first. ``added_bytes`` counts all that it ever had."""
 
     def __init__(self) -> None:
-        self.copies: OrderedDict[CacheEntry, _Cached] = OrderedDict()
+        self.copies: OrderedDict[CacheEntry, Cached] = OrderedDict()
         self.size_bytes = 0
         self.added_bytes = 0
 
-    def add(self, entry: CacheEntry, copy: _Cached) -> None:
+    def add(self, entry: CacheEntry, copy: Cached) -> None:
         """Add or replace the copy of a segment."""
         self.pop(entry)
         self.copies[entry] = copy
         self.size_bytes += copy.size_bytes
         self.added_bytes += copy.size_bytes
 
-    def pop(self, entry: CacheEntry) -> _Cached | None:
+    def pop(self, entry: CacheEntry) -> Cached | None:
         """Remove the copy of a segment, if there is one."""
         copy = self.copies.pop(entry, None)
         if copy is not None:
             self.size_bytes -= copy.size_bytes
         return copy
 
-    def use(self, entry: CacheEntry) -> _Cached | None:
+    def use(self, entry: CacheEntry) -> Cached | None:
         """Return the copy of a segment, if there is one, and make it the last to be evicted."""
         copy = self.copies.get(entry)
         if copy is not None:
@@ -470,7 +467,7 @@ class DiskCache:
         entry, copy = oldest
         try:
             self.compress(entry, copy.read())
-        except (OSError, ViewResourceError):  # the batch that displaces it reports that, with the name of its view
+        except OSError, ViewResourceError:  # the batch that displaces it reports that, with the name of its view
             return False
         return True
 
@@ -585,7 +582,9 @@ class DiskCache:
         ):
             self._add(self.uploaded, entry, copy)
 
-    def _add(self, tier: Tier[_Cached], entry: CacheEntry, copy: _Cached) -> None:
+    def _add[Cached: Copy | BlockIndex | DecodedBlocks](
+        self, tier: Tier[Cached], entry: CacheEntry, copy: Cached
+    ) -> None:
         with self._lock:
             if not entry.is_removed:
                 entry.used_at = time.monotonic()

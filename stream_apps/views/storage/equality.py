@@ -68,7 +68,7 @@ def _are_values_equal(left: pa.Array, right: pa.Array) -> Mask:
     if pa.types.is_floating(kind):
         return np.asarray(as_double_bits(left) == as_double_bits(right))
     if pa.types.is_struct(kind):
-        return np.asarray(np.all(list(map(_are_equal, left.flatten(), right.flatten())), axis=0))
+        return np.asarray(np.all(list(map(_are_equal, left.flatten(), right.flatten(), strict=True)), axis=0))
     if pa.types.is_map(kind):
         return _are_lists_equal(*(pa.ListArray.from_arrays(maps.offsets, maps.values) for maps in (left, right)))
     if pa.types.is_nested(kind):

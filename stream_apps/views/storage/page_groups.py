@@ -30,7 +30,7 @@ class PageGroup:
         [columns] = _COLUMN_COUNT.unpack_from(state.details)
         table = np.empty((len(state.segments), columns), np.int64)
         decompress_block(state.details[_COLUMN_COUNT.size :], table, shuffled=True)
-        pages = tuple(map(restore_page, state.segments, (row.tobytes() for row in table[:, 1:])))
+        pages = tuple(map(restore_page, state.segments, (row.tobytes() for row in table[:, 1:]), strict=True))
         segments = tuple(page.segment for page in pages)
         if segments != state.segments:  # they were loaded without a cache
             state = SegmentGroup(segments, state.details, state.stored)

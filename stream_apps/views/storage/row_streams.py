@@ -1,7 +1,6 @@
 """Writes large tables to the cache without a serialized copy in memory."""
 
 from pathlib import Path
-from typing import TypeAlias
 
 import pyarrow as pa
 import pyarrow.ipc
@@ -24,7 +23,7 @@ class DeferredStream:
             stream.write_table(self.rows)
 
 
-Content: TypeAlias = pa.Buffer | DeferredStream
+type Content = pa.Buffer | DeferredStream
 
 
 def as_buffer(content: Content) -> pa.Buffer:

@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from itertools import accumulate, takewhile
 from math import inf
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,14 +36,13 @@ NEWEST_PAGES = 128
 # From so many pages on, searching the bounds of a run is cheaper than visiting each.
 LONG_RUN_PAGES = 16
 
-_T = TypeVar("_T")
 _NO_SECTIONS = SectionList()
 
 
-class _JoinedSequence(Sequence[_T]):
+class _JoinedSequence[T](Sequence[T]):
     """So many older items, which are looked up on demand, and then the recent ones."""
 
-    def __init__(self, older_count: int, find_older: Callable[[int], _T], recent: Sequence[_T]) -> None:
+    def __init__(self, older_count: int, find_older: Callable[[int], T], recent: Sequence[T]) -> None:
         self._older_count = older_count
         self._find_older = find_older
         self._recent = recent
@@ -53,12 +52,12 @@ class _JoinedSequence(Sequence[_T]):
         return len(self._numbers)
 
     @overload
-    def __getitem__(self, index: int) -> _T: ...
+    def __getitem__(self, index: int) -> T: ...
 
     @overload
-    def __getitem__(self, index: slice) -> list[_T]: ...
+    def __getitem__(self, index: slice) -> list[T]: ...
 
-    def __getitem__(self, index: int | slice) -> _T | list[_T]:
+    def __getitem__(self, index: int | slice) -> T | list[T]:
         if isinstance(index, slice):
             return [self[number] for number in self._numbers[index]]
         number = self._numbers[index]

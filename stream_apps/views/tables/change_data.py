@@ -91,8 +91,16 @@ class ChangeApplier:
 
 
 def _read_states(versions: pa.Table) -> list[KeyState]:
-    origins = map(ChangeOrigin, *(versions[name].to_pylist() for name in ORIGIN_COLUMNS))
-    return list(map(KeyState, range(len(versions)), origins, *(versions[name].to_pylist() for name in _STATE_COLUMNS)))
+    origins = map(ChangeOrigin, *(versions[name].to_pylist() for name in ORIGIN_COLUMNS), strict=True)
+    return list(
+        map(
+            KeyState,
+            range(len(versions)),
+            origins,
+            *(versions[name].to_pylist() for name in _STATE_COLUMNS),
+            strict=True,
+        )
+    )
 
 
 def _as_rows(states: Mapping[Key, KeyState], versions: pa.Table) -> pa.Table:

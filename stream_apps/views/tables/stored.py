@@ -173,7 +173,7 @@ def match_names(rows: pa.Table, schema: pa.Schema) -> pa.Table:
         return rows
     stored = dict(zip(rows.schema.names, rows.columns, strict=True))
     columns = [stored[field.name] if field.name in stored else pa.nulls(len(rows), field.type) for field in schema]
-    return pa.Table.from_arrays(list(map(_widen, columns, schema.types)), schema=schema)
+    return pa.Table.from_arrays(list(map(_widen, columns, schema.types, strict=False)), schema=schema)
 
 
 def _widen(values: pa.ChunkedArray, target: pa.DataType) -> pa.ChunkedArray:

@@ -10,13 +10,11 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.stall_clock import MeasuredPool
 from fluvial.stream_apps.worker.context import WorkerContext
-
-_Result = TypeVar("_Result")
 
 SMALL_BATCH_BYTES = 64 << 10
 # A batch that takes longer has real work to do, or waits for a file. The next one then runs beside it.
@@ -49,7 +47,7 @@ class BatchThreads(AbstractAsyncContextManager["BatchThreads"]):
         for pool in (self.pool, self.own_thread):
             asyncio.get_running_loop().run_in_executor(None, pool.shutdown)
 
-    async def run(self, call: Callable[..., _Result], *args: Any) -> _Result:
+    async def run[Result](self, call: Callable[..., Result], *args: Any) -> Result:
         """Return the result of a call in any thread of the pool."""
         return await asyncio.get_running_loop().run_in_executor(self.pool, call, *args)
 
@@ -66,7 +64,7 @@ class BatchThreads(AbstractAsyncContextManager["BatchThreads"]):
             limit.cancel()
             loop.call_later(self._rest_seconds, release_once)
 
-    async def run_alone(self, work: Callable[[], _Result]) -> _Result:
+    async def run_alone[Result](self, work: Callable[[], Result]) -> Result:
         """Run a function in a thread, and block the event loop unless it takes long."""
         began = time.monotonic()
         future = (self.pool if self._running else self.own_thread).submit(work)

@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from faust.types import TP
 
@@ -31,7 +31,6 @@ from fluvial.stream_apps.worker.seals import SEAL
 from fluvial.stream_apps.worker.usage import USAGE
 
 log = logging.getLogger(__name__)
-_T = TypeVar("_T")
 
 # Below this size, checkpoints are cheap: every revoked partition gets one.
 LARGE_STATE_BYTES = 256 << 20
@@ -242,7 +241,7 @@ class CheckpointWriter:
                 1000 * stalled,
             )
 
-    def _timed(self, call: Callable[..., _T], *args: Any) -> tuple[_T, float]:
+    def _timed[T](self, call: Callable[..., T], *args: Any) -> tuple[T, float]:
         """Return the result of ``call`` and its CPU seconds."""
         before = self.context.clients.cpu_clock()
         return call(*args), self.context.clients.cpu_clock() - before

@@ -111,7 +111,7 @@ class DeviceTrial(Trial):
     def _logged(self) -> int:
         try:
             return sum(ends(self.settings.kafka, self.topic, self.settings.kafka.partitions))
-        except (KafkaException, FluvialError):
+        except KafkaException, FluvialError:
             return -1  # the broker is unavailable
 
     def _last_logs(self) -> str:

@@ -177,7 +177,7 @@ class Processes:
         assert m.process is not None
         try:
             pages = int(Path(f"/proc/{m.process.pid}/statm").read_text().split()[1])
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             return
         self.peak_mb[m.name] = max(self.peak_mb.get(m.name, 0.0), pages * PAGE / 2**20)
 
@@ -186,5 +186,5 @@ def _log_message(line: str) -> str:
     """Return the message of a log line, without time and logger."""
     try:
         return str(json.loads(line)["event"])[:200]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return line.strip()[:200]

@@ -304,7 +304,7 @@ def prepare_rows(cassandra: CassandraSettings) -> Rows:
                 for statement in SCHEMA:
                     session.execute(statement)
             return rows.write("ALL", range(KEYS), 0) == KEYS
-        except (DriverException, NoHostAvailable, FluvialError):
+        except DriverException, NoHostAvailable, FluvialError:
             return False
 
     until(prepared, 180, "all replicas have the rows")

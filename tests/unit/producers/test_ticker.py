@@ -16,7 +16,7 @@ class Delivery:
         self.error = error
         self.broker_ms = broker_ms
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield from asyncio.sleep(0).__await__()
         if self.error:
             raise self.error

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import TypeVar
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -67,7 +66,6 @@ def selected_partitions(counts: Mapping[str, int], partitions: range) -> list[Pa
     return selected
 
 
-R = TypeVar("R")
 # Adds the finished files of a topic to a catalogue.
 RegisterFiles = Callable[[ArchiveStorage, str], object]
 
@@ -325,7 +323,7 @@ class Archiver:
             said, hint=f"to accept the gap, run fluvial archive {names} --to {self._storage} {accepted}"
         )
 
-    async def _in_thread(self, call: Callable[..., R], *args: object) -> R:
+    async def _in_thread[R](self, call: Callable[..., R], *args: object) -> R:
         try:
             return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)
         except OSError as e:

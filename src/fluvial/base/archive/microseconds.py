@@ -6,7 +6,6 @@ declares. With milliseconds, a filter by time silently skips rows.
 
 import io
 from dataclasses import replace
-from typing import TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -21,10 +20,8 @@ from fluvial.base.formats.columnar.records import EVERY_PARTITION
 # About 290,000 years. Records may have any number as their time; beyond this one, it is cut off.
 MAX_MS = (2**63 - 1) // 1000
 
-Rows = TypeVar("Rows", pa.Table, pa.RecordBatch)
 
-
-def in_microseconds(rows: Rows) -> Rows:
+def in_microseconds[Rows: (pa.Table, pa.RecordBatch)](rows: Rows) -> Rows:
     """Return rows with microseconds in all columns that have times in milliseconds."""
     for position, field in enumerate(rows.schema):
         if pa.types.is_timestamp(field.type) and field.type.unit == "ms":

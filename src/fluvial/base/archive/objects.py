@@ -242,7 +242,7 @@ class ObjectStorage:
                 int(metadata["crc"], 16),
                 int(metadata["latest"]),
             )
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise ArchiveError(
                 f"{self}/{path} lacks the metadata first, next, crc and latest",
                 hint="copy files together with their metadata",

@@ -176,7 +176,7 @@ def _footer(parquet: pq.ParquetFile, file: ArchiveFile, topic: str, partition: i
             int(said["next_offset"]), int(said["follows_offset"]), int(said["records"]),
             "us" if said["format"] == FORMATS["us"] else "ms",
         )  # fmt: skip
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise damaged_file(file, "it does not have the footer of an archive file") from None
     expected, actual = (
         (topic, partition, file.first, file.next),

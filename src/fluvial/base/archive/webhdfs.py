@@ -16,7 +16,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 from urllib.parse import quote
 
 import httpx
@@ -32,8 +32,6 @@ TIMEOUT = httpx.Timeout(60, connect=10)
 # Another NameNode takes over within a minute.
 RETRY_SECONDS = (0.1, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 20.0)
 TEMPORARY = ("StandbyException", "RetriableException", "SafeModeException")
-
-R = TypeVar("R")
 
 
 class TemporaryError(OSError):
@@ -181,10 +179,10 @@ class HdfsClient:
             return {"user.name": self._user}
         try:
             return {"delegation": json.loads(Path(self._token).read_bytes())["Token"]["urlString"]}
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             raise OSError(f"WEBHDFS_TOKEN_FILE: {self._token} has no response of GETDELEGATIONTOKEN") from None
 
-    def _retry(self, call: Callable[[], R]) -> R:
+    def _retry[R](self, call: Callable[[], R]) -> R:
         """Try all servers; if one has answered before, also wait for another one to take over."""
         waits = [0.0] * (len(self._servers) - 1) + list(RETRY_SECONDS if self._connected else ())
         for seconds in waits:
@@ -204,7 +202,7 @@ def _ssl_context() -> ssl.SSLContext:
 def _process_user() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         raise ArchiveError("the user of HDFS is unknown", hint="set HADOOP_USER_NAME") from None
 
 
@@ -220,7 +218,7 @@ def _send_checked(send: Callable[[], httpx.Response]) -> httpx.Response:
     try:
         remote = response.json()["RemoteException"]
         kind, message = remote["exception"], remote["message"].partition("\n")[0]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         kind, message = "", f"{response.status_code} {response.reason_phrase}"
     errors = {"FileNotFoundException": FileNotFoundError, **dict.fromkeys(TEMPORARY, TemporaryError)}
     raise errors.get(kind, OSError)(message)

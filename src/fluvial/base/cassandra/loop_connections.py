@@ -66,7 +66,7 @@ class _LoopConnection(WholeSegments, Connection):  # type: ignore[misc]
     def _receive(self) -> None:
         try:
             data = self._socket.recv(_RECEIVED_BYTES)
-        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError:
             return
         except OSError:
             data = b""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, BinaryIO, Literal, TypeVar, cast
+from typing import Any, BinaryIO, Literal, cast
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -22,7 +22,6 @@ BINARY: frozenset[Format] = frozenset({"parquet", "arrow"})
 # Columns that are not shown on a terminal: the origin of a row, and its bucket.
 PROVENANCE = frozenset({"generation", "source_partition", "source_offset", "window_end", "day", "month"})
 
-Rows = TypeVar("Rows", bound=Any)
 
 LISTED = 5
 _encode_json = json.JSONEncoder(ensure_ascii=False).encode
@@ -131,7 +130,7 @@ def readable_columns(table: pa.Table, constant: Sequence[str]) -> pa.Table:
     return table.select([c for c in table.column_names if c not in PROVENANCE and c not in constant])
 
 
-def in_zone(rows: Rows, zone: str | None) -> Rows:
+def in_zone[Rows: Any](rows: Rows, zone: str | None) -> Rows:
     """Return a table or batch whose times are the same instants, shown in a time zone. None changes nothing."""
     if zone is None:
         return rows

@@ -3,11 +3,8 @@
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TypeVar
 
 from fluvial.base.query.scan_turns import SCAN_TURNS
-
-T = TypeVar("T")
 
 _cancelled: ContextVar[threading.Event | None] = ContextVar("cancelled", default=None)
 
@@ -16,7 +13,7 @@ class QueryCancelledError(Exception):
     """Nobody waits for the result any more."""
 
 
-def run_cancellable(cancelled: threading.Event, work: Callable[[], T]) -> T:
+def run_cancellable[T](cancelled: threading.Event, work: Callable[[], T]) -> T:
     """Run work whose reads fail once an event is set."""
     token = _cancelled.set(cancelled)
     try:

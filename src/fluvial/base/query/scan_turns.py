@@ -10,9 +10,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 # For so long after a lookup, more are expected.
 LOOKUP_SECONDS = 0.5
@@ -35,7 +32,7 @@ class ScanTurns:
         """Let scans take turns for a while."""
         self._last_lookup = time.monotonic()
 
-    def run(self, scan: Callable[[], T]) -> T:
+    def run[T](self, scan: Callable[[], T]) -> T:
         """Run a scan in this thread."""
         thread = threading.get_ident()
         self._scanning.add(thread)

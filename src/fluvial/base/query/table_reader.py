@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from cassandra import OperationTimedOut, ReadFailure, ReadTimeout
 from cassandra.metadata import Murmur3Token
@@ -32,8 +32,6 @@ SMALL_PAGE_CELLS = 20_000
 FEW_TOKENS = 1 << 48
 # If ever narrower ranges time out, their size is not the cause.
 MAX_CONSECUTIVE_TIMEOUTS = 3
-
-Request = TypeVar("Request")
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,7 +265,7 @@ def follow_pages(future: Any) -> Iterator[RawPage]:
     yield from pages
 
 
-def read_ahead(
+def read_ahead[Request](
     start: Callable[[Request], Iterator[RawPage]], requests: Iterable[Request], ahead: int
 ) -> Iterator[tuple[Request, RawPage]]:
     """Yield the pages of several requests in order, while ``ahead`` further ones have been started."""

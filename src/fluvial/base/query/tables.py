@@ -349,7 +349,7 @@ def parse_cell(text: str, cql_type: str, name: str) -> Any:
         if cql_type == "timestamp":
             return datetime.fromisoformat(text)
         return float(text) if cql_type == "float" else to_driver(text, cql_type)
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         raise QueryError(f"{name}: {text!r} is not a valid {cql_type}", hint="continue after a listed key") from None
 
 

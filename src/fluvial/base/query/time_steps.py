@@ -32,7 +32,7 @@ def parse_step(text: str, known: TimeGrid | None) -> TimeGrid:
     else:
         try:
             step = TimeGrid(parse_duration_ms(text), origin_ms=_MONDAY_MS)
-        except (TimeFormatError, OverflowError):
+        except TimeFormatError, OverflowError:
             step = TimeGrid()
     if not (step.months or 0 < step.length_ms <= _MAX_LENGTH_MS):
         raise QueryError(f"{text[:40]!r} is not a valid step", hint="use 90s, 15m, 1h, 7d, 1 month or 1 year")

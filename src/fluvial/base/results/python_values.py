@@ -10,7 +10,7 @@ def list_values(column: pa.ChunkedArray) -> list[Any]:
     """Like ``to_pylist``. Times beyond the years 1 to 9999, such as 'infinity', become Python's least or greatest."""
     try:
         return list(column.to_pylist())
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return [_to_python(value) for value in column]
 
 
@@ -18,7 +18,7 @@ def _to_python(value: pa.Scalar) -> Any:
     kind = value.type
     try:
         return value.as_py()
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         if pa.types.is_struct(kind):
             return {name: _to_python(member) for name, member in value.items()}
         if pa.types.is_map(kind):

@@ -141,7 +141,8 @@ class KafkaAdmin:
     def connect(cls, kafka: KafkaSettings, timeout_seconds: float = ANSWER_SECONDS) -> Self:
         """Return a client that connects in the background. It logs nothing, because its failures are raised."""
         with kafka_errors("use the [kafka] settings"):
-            lease = CLIENT_POOL.lease((cls, kafka), lambda: admin_client(kafka, {"log_level": 0}))
+            key: Any = cls, kafka  # type checkers do not see that pydantic makes frozen models hashable
+            lease = CLIENT_POOL.lease(key, lambda: admin_client(kafka, {"log_level": 0}))
         admin = cls(lease.client, kafka.brokers, timeout_seconds, kafka)
         lease.release_with(admin)
         return admin

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener, ConsumerRecord, TopicPartition
 from aiokafka.errors import KafkaError, KafkaTimeoutError, NoOffsetForPartitionError, OffsetOutOfRangeError
@@ -24,7 +24,7 @@ COMMIT_SECONDS = 0.5
 STOP_SECONDS = 5.0
 RECORDS_PER_FETCH = 1_000
 
-AlertRecord: TypeAlias = ConsumerRecord
+type AlertRecord = ConsumerRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -71,7 +71,7 @@ def read_notes(metadata: str) -> CommitNotes:
         return NO_NOTES
     try:
         fields = json.loads(zlib.decompress(base64.b85decode(text.partition(_TERMINATOR)[0])))
-    except (ValueError, zlib.error):  # a tool has copied the commit without its end
+    except ValueError, zlib.error:  # a tool has copied the commit without its end
         return NO_NOTES
     bad_range = None
     if stored := fields["bad_range"]:

@@ -147,7 +147,7 @@ def client_credentials(settings: KafkaSettings | RegistrySettings, section: str)
                 lifetime = float(answer.get("expires_in", DEFAULT_LIFETIME_SECONDS))
                 return AccessToken(str(answer["access_token"]), time.time() + lifetime)
             reason = answer.get("error_description") or answer["error"]
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             reason = "the response is not a token"
         raise _no_token(url, f"HTTP status {response.status_code}, {reason}")
 

@@ -633,7 +633,7 @@ class FailStopAgent(faust.Agent):  # type: ignore[misc]
     async def _guarded(self, coro: Awaitable[Any]) -> None:
         try:
             await coro
-        except (asyncio.CancelledError, GeneratorExit, KeyboardInterrupt, SystemExit):
+        except asyncio.CancelledError, GeneratorExit, KeyboardInterrupt, SystemExit:
             raise
         except BaseException as e:
             # Native decoders panic with a BaseException; asyncio would lose it, and the partition would stall.

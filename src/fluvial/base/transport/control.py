@@ -6,7 +6,6 @@ positions of copiers, and the starts of lookups. Each has a topic of its own, be
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.fencing import write_fenced
@@ -23,11 +22,9 @@ TAIL_OFFSETS = 16
 ABORT_SECONDS = 30.0
 POLL_SECONDS = 0.5
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
-class ControlTopic(Generic[T]):
+class ControlTopic[T]:
     """A control topic and the format of its values. Methods raise `TransportError`, and all but `read_last` block.
 
     A missing topic counts as empty, unless it ``is_required``: deployments of earlier releases lack some.

@@ -136,7 +136,7 @@ class DeadLetterLimit:
             return
         try:
             self._window = self._count(batch)
-        except (BadRangeError, SuspectBatchError):
+        except BadRangeError, SuspectBatchError:
             self._passed.refresh()
             try:
                 self._window = self._count(batch)

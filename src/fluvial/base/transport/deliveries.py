@@ -44,7 +44,7 @@ class Delivery:
         if records == 0:
             self.future.set_result(None)
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         self.awaited = True
         return asyncio.shield(self.future).__await__()
 

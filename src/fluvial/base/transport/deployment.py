@@ -8,7 +8,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import partial
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.base.formats.division import Division
@@ -297,9 +297,6 @@ class TableRebuild(Rebuild):
         return bool(self.keeps_below or self.combines_partitions or self.edits or self.undone_deletions)
 
 
-_Kind = TypeVar("_Kind", bound=Rebuild)
-
-
 @dataclass(frozen=True, slots=True)
 class DeploymentRecord:
     """The rebuilds of a worker group.
@@ -360,7 +357,7 @@ class DeploymentRecord:
         """Return that of a stored table, whose name may have its prefix."""
         return self._select_rebuild(_TABLE_PREFIX + name.removeprefix(_TABLE_PREFIX), TableRebuild)
 
-    def _select_rebuild(self, name: str, kind: type[_Kind]) -> _Kind:
+    def _select_rebuild[Kind: Rebuild](self, name: str, kind: type[Kind]) -> Kind:
         """The stored form does not show the kind of a removed one. And a view can take the name of a pipeline."""
         rebuild = self.rebuilds.get(name) or kind(status="done")
         if isinstance(rebuild, kind):
@@ -460,7 +457,7 @@ def choose_format(deployment: DeploymentRecord) -> int:
 
 
 def _build_document(deployment: DeploymentRecord) -> dict[str, Any]:
-    stored = asdict(deployment) | {"format": FORMAT}
+    stored: dict[str, Any] = asdict(deployment) | {"format": FORMAT}
     del stored["worker_generation"]
     stored["rebuilds"] = {name: _encode_rebuild(rebuild) for name, rebuild in deployment.rebuilds.items()}
     for name, rebuild in stored["rebuilds"].items():

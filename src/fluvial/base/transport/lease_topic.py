@@ -97,7 +97,7 @@ class LeaseHolder:
 def _name_user() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container may run under a number without a name
+    except KeyError, OSError:  # a container may run under a number without a name
         return str(os.getuid())
 
 

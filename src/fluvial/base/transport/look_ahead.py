@@ -41,6 +41,6 @@ async def look_ahead(
                 batches.append(await asyncio.to_thread(check, batch))
     except BadRangeError:
         raise
-    except (TimeoutError, FluvialError):
+    except TimeoutError, FluvialError:
         pass  # the reader meets a lasting error itself, and the limit still holds for what follows
     limit.examined_before = batches[-1].next_offset

@@ -297,7 +297,7 @@ class ProducerThread:
             produce = partial(self._produce_with_headers, records.shared_headers)
         elif records.shared_headers:
             produce = partial(produce, headers=records.shared_headers)
-        calls = map(produce, *arguments)
+        calls = map(produce, *arguments, strict=False)
         while length_hint(remaining_topics):
             self._raise_if_stopped()
             try:

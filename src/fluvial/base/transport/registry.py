@@ -295,7 +295,7 @@ class Registry:
         try:
             versions = self._request(what, self._client.get_versions, subject)
             schemas = [self._request(what, self._client.get_version, subject, version) for version in versions]
-        except (SchemaRegistryError, RegistryUnavailableError):
+        except SchemaRegistryError, RegistryUnavailableError:
             return None
         return tuple(sorted({schema.schema_id for schema in schemas}))
 

@@ -9,10 +9,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import ParamSpec, TypeVar
 
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 _Clock = Callable[[], float]
 
 # A job that stays below both of these shares is only polling while it waits.
@@ -27,14 +24,14 @@ _job_clocks_lock = threading.Lock()
 class MeasuredPool(ThreadPoolExecutor):
     """A pool whose jobs a `StallClock` sees."""
 
-    def submit(
-        self, job: Callable[_Arguments, _Result], /, *args: _Arguments.args, **kwargs: _Arguments.kwargs
-    ) -> Future[_Result]:
+    def submit[**Arguments, Result](
+        self, job: Callable[Arguments, Result], /, *args: Arguments.args, **kwargs: Arguments.kwargs
+    ) -> Future[Result]:
         """Schedule a job."""
         return super().submit(_run_measured, partial(job, *args, **kwargs))
 
 
-def _run_measured(job: Callable[[], _Result]) -> _Result:
+def _run_measured[Result](job: Callable[[], Result]) -> Result:
     clock = create_cpu_clock()
     with _job_clocks_lock:
         _job_clocks.add(clock)

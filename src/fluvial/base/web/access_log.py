@@ -6,7 +6,6 @@ A line has the name of the API key, but never the key itself, query parameters o
 import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import TypeVar
 
 import structlog
 
@@ -17,7 +16,6 @@ log = structlog.get_logger("fluvial.access")
 
 MAX_PATH_LENGTH, MAX_NAME_LENGTH = 500, 100
 
-C = TypeVar("C", bound=str | None)
 # Who has sent the current request: the name of the API key, and of the user behind a proxy with single sign-on.
 _caller: ContextVar[dict[str, str]] = ContextVar("caller")
 
@@ -62,7 +60,7 @@ def log_user(name: str) -> None:
     _caller.get({})["user"] = name[:MAX_NAME_LENGTH]
 
 
-def observed_logins(
+def observed_logins[C: str | None](
     authenticate: Callable[[C], Grant | None], count_failure: Callable[[], object]
 ) -> Callable[[C], Grant | None]:
     """Return a function that authenticates in the same way, names the caller in the access log, and counts wrong keys."""

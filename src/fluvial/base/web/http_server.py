@@ -117,7 +117,7 @@ def limited_protocol(*, max_connections: int, timeout_seconds: float) -> type[Ht
             self._stop_response_timer()
             super().resume_writing()
 
-        def data_received(self, data: bytes) -> None:
+        def data_received(self, data: bytes | memoryview) -> None:
             if self._header_bytes is not None:
                 if self._request_timer is None:
                     self._start_request_timer()

@@ -117,7 +117,7 @@ class DeadLetterCheck:
         if topic not in self._decoders:
             try:
                 self._decoders[topic] = Decoder(self._catalog.schema_of(topic), self._registry)
-            except (SchemaError, PipelineError):
+            except SchemaError, PipelineError:
                 self._decoders[topic] = None
         return self._decoders[topic]
 

@@ -458,7 +458,7 @@ def parse_resolution(value: bytes | None) -> Resolution | None:
         m = DEAD_LETTER_RESOLUTION.parse(value or b"", HANDLED_DEAD_LETTERS_TOPIC)
         resolution = Resolution(m["state"], int(m["at"]), str(m.get("reason", "")), int(m.get("times", 0)))
         return replace(resolution, changed_in=tuple(m.get("changed_in", ())))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 

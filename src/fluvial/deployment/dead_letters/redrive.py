@@ -10,7 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.transport.admin import KafkaAdmin
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
 TRANSACTIONAL_ID = "fluvial-dead-letters"
 TRANSACTION_SECONDS = 20.0
 BATCH = 500
-T = TypeVar("T")
 # A record and its topic.
 AddressedRecord = tuple[str, ProducerRecord]
 OPEN: frozenset[str] = frozenset({"open", "failed again"})
@@ -287,7 +286,7 @@ class DeadLetterHandler:
         failpoints.hit("dead-letters.after-commit")
         return None
 
-    def _run(self, what: str, step: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, what: str, step: Coroutine[Any, Any, T]) -> T:
         try:
             return self._runner.run(step)
         except PublishError as e:

@@ -66,5 +66,5 @@ def _ask(path: str, port: int) -> str | None:
         with closing(HTTPConnection("127.0.0.1", port, timeout=ANSWER_SECONDS)) as connection:
             connection.request("GET", path)
             return connection.getresponse().read().decode()
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None

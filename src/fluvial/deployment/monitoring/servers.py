@@ -18,7 +18,7 @@ from importlib import import_module
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Thread
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import urlsplit
 from zipfile import BadZipFile, ZipFile
 
@@ -58,8 +58,6 @@ OTHER_SERVER = "another kind of server answers at this address"
 # How long `fluvial status` and `fluvial doctor` wait for a slow server.
 TIMEOUT_SECONDS = 20.0
 SLOW_HINT = "check the load of its machine, and the network"
-
-T = TypeVar("T")
 
 
 class UnreachableError(FluvialError):
@@ -279,7 +277,7 @@ def _probe_registry(url: str, seconds: float) -> None:
         raise _Failure(str(e)) from None
     except HTTPException:
         raise _Failure(OTHER_SERVER) from None
-    except (ConnectionError, ssl.SSLError):
+    except ConnectionError, ssl.SSLError:
         return  # a server answered, but closed the connection
 
 
@@ -537,7 +535,7 @@ def table_sizes(session: Any, keyspace: str) -> dict[str, int | None]:
         raise FluvialError(f"Cassandra does not answer: {e}") from None
 
 
-def _answer(read: Callable[[], T], failure: NotAnswering | None) -> T | NotAnswering:
+def _answer[T](read: Callable[[], T], failure: NotAnswering | None) -> T | NotAnswering:
     if failure is not None:
         return failure
     try:

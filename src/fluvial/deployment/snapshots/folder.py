@@ -197,7 +197,7 @@ class SnapshotFolder:
             return None
         try:
             document: dict[str, Any] = SNAPSHOT.parse(gzip.decompress(content), location)
-        except (gzip.BadGzipFile, EOFError, zlib.error, json.JSONDecodeError):
+        except gzip.BadGzipFile, EOFError, zlib.error, json.JSONDecodeError:
             raise LostFileError(f"the snapshot {location} is damaged", hint=_LIST_HINT) from None
         del document[FORMAT_FIELD]
         return document

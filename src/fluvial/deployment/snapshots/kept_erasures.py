@@ -93,7 +93,7 @@ class KeptErasure:
             mark = ErasureMark.from_json(json.dumps(document["mark"]).encode())
             columns = {table: ErasedColumn(**column) for table, column in document["columns"].items()}
             return cls(int(document["number"]), int(document["previous_number"]), ErasureScope(mark, columns))
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             log.warning("the record of an erasure in %s is damaged", location)
             return None
 

@@ -59,6 +59,6 @@ class WriteFolder:
         for name in names:
             try:
                 writes.append(RecordedWrite(**json.loads(self._storage.get(name.string) or b"")))
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 log.warning("%s/%s is damaged, so that write cannot be undone", self._storage.url, name.string)
         return writes

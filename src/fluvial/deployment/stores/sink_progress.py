@@ -7,7 +7,7 @@ import dataclasses
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from fluvial.base.cassandra import prepare_cached
 from fluvial.base.cassandra.names import SINK_PROGRESS_TABLE, protect_name
@@ -86,9 +86,6 @@ def _refill_note(view: str) -> _Note:
 def _erasure_note(group: str) -> _Note:
     """Return the note with the number of a worker group's last erasure."""
     return _Note(f"{group}:erasure")
-
-
-_Part = TypeVar("_Part", TopicEnds, WrittenOffsets)
 
 
 def has_sink_progress_table(session: Any, keyspace: str) -> bool:
@@ -182,7 +179,7 @@ def _table(keyspace: str) -> str:
     return f"{protect_name(keyspace)}.{SINK_PROGRESS_TABLE}"
 
 
-def _parse_part(part_class: type[_Part], stored: Mapping[str, Any]) -> _Part:
+def _parse_part[Part: (TopicEnds, WrittenOffsets)](part_class: type[Part], stored: Mapping[str, Any]) -> Part:
     field_names = [field.name for field in dataclasses.fields(part_class)]
     SINK_PROGRESS.require_known_fields(stored, field_names, f"table {SINK_PROGRESS_TABLE}")
     return part_class(**_with_tuples(stored))

@@ -3,15 +3,12 @@
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from fluvial.base.diagnostics import failpoints
 from fluvial.deployment.journal import Journal
 
-Context = TypeVar("Context", contravariant=True)
 
-
-class Step(Generic[Context]):
+class Step[Context]:
     """One action. It must be safe to repeat, also if it was killed halfway. Its class is named like an instruction."""
 
     def run(self, run: Context, /) -> None:
@@ -27,7 +24,7 @@ class PlanAgain(Step[object]):
     """Ends a plan that only lets views continue that stand still. Nothing else can be planned before that."""
 
 
-def execute(steps: Iterable[Step[Context]], context: Context, journal: Journal | None = None) -> None:
+def execute[Context](steps: Iterable[Step[Context]], context: Context, journal: Journal | None = None) -> None:
     """Run steps, for the holder of the lease. Those that prepare a plan precede its operation, and have no journal."""
     for step in steps:
         step.run(context)

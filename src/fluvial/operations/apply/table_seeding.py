@@ -9,7 +9,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
@@ -97,7 +97,7 @@ class SeedWriter:
                 for stage in stages:
                     stage.join_views()
                     place = StateId(seed_name(stage.plan.topic, number), stage.partition, settings.worker.generation)
-                    state = stage.state() | {"topic_id": shape.id, "partitions": shape.partitions}
+                    state: dict[str, Any] = stage.state() | {"topic_id": shape.id, "partitions": shape.partitions}
                     for name, arrays in rows.items() if stage.partition == 0 else ():
                         state["components"][name]["arrays"] |= arrays
                     await store.write(publisher, place, stage.next_offset, state)

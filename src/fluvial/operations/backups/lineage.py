@@ -39,7 +39,7 @@ def read_lineage(storage: FileStorage) -> list[LineageEntry]:
         path = f"{folder}/{length}"
         try:
             return [LineageEntry(one["root"], one["since_ms"]) for one in json.loads(storage.get(path) or b"")]
-        except (ValueError, KeyError, TypeError):  # a restore must go on
+        except ValueError, KeyError, TypeError:  # a restore must go on
             log.warning("%s/%s is damaged, so the newest deployment of that folder is not known", storage.url, path)
     # The folder of a deployment may have been opened by its URL.
     return [LineageEntry(_read_source(storage) or "/".join(str(storage).split("/")[-2:]))]

@@ -86,7 +86,7 @@ def memory_mb(process: ProcessId) -> float | None:
     """Return the resident memory in MiB, None if unknown."""
     try:
         pages = int((Path("/proc") / str(process.pid) / "statm").read_text().split()[1])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return None
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
 

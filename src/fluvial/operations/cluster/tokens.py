@@ -42,7 +42,7 @@ def _authenticated(authorization: str, security: Security) -> str | None:
     """Return the user of an Authorization header with user and password; None if they are wrong."""
     try:
         client, _, secret = base64.b64decode(authorization.removeprefix("Basic ")).decode().partition(":")
-    except (binascii.Error, UnicodeDecodeError):
+    except binascii.Error, UnicodeDecodeError:
         return None
     user = unquote_plus(client)
     known = user in USERS and hmac.compare_digest(unquote_plus(secret).encode(), security.password(user).encode())

@@ -21,7 +21,7 @@ class IdTranslation:
         """Return what ``target.ids`` returns for the keys with these ids; −1 stays −1."""
         # The last place is never used, so that it translates −1.
         self._target_ids = grown(self._target_ids, self.source.count + 1, no_places)
-        ids = self._target_ids.take(source_ids)
+        ids: I64 = self._target_ids.take(source_ids)
         if len(new := np.flatnonzero((ids < 0) & (source_ids >= 0))):
             keys = [self.source.column(field, source_ids[new]) for field in range(self.source.fields)]
             ids[new] = self._target_ids[source_ids[new]] = self._target.ids(keys)
@@ -33,7 +33,7 @@ class IdTranslation:
         These rarely change, like the site of a sensor. So they are first compared with those that the source's key had last.
         """
         self._target_ids = grown(self._target_ids, self.source.count + 1, no_places)
-        ids = self._target_ids.take(source_ids)
+        ids: I64 = self._target_ids.take(source_ids)
         is_right = np.logical_and.reduce([self._target.matches(field, ids, columns[field]) for field in further_fields])
         if len(new := np.flatnonzero(~is_right & (source_ids >= 0))):
             ids[new] = self._target_ids[source_ids[new]] = self._target.ids([column.take(new) for column in columns])

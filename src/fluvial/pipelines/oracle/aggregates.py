@@ -78,7 +78,9 @@ def _result(declared: Any, items: list[Item]) -> Any:
         return distinct(_hashed_bytes(value) for _, (value,) in items)
     if name not in _RESULTS:
         kinds = [kind for _, kind in declared.input_fields() if kind is not FieldPresence]
-        return run_methods(declared, [(1, (time, *map(_as_input, values, kinds))) for time, values in items])
+        return run_methods(
+            declared, [(1, (time, *map(_as_input, values, kinds, strict=False))) for time, values in items]
+        )
     return _RESULTS[name](declared, items) if items else None
 
 

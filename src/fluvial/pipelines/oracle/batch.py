@@ -33,7 +33,7 @@ def _newest_copies(
     for _, event in events:
         if (version := event.get("upstream_version")) is not None:
             row = event["upstream_row"], event[event_time]
-            newest[row] = max(version, newest.get(row, version))
+            newest[row] = max(version, newest[row]) if row in newest else version
     seen = set()
     for record, event in events:
         row = event.get("upstream_row", 0), event[event_time]

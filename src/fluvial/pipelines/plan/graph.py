@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from fluvial.base.facets import Facet
 from fluvial.pipelines.declare.alert_rules import AlertRule
@@ -22,8 +22,6 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.plans import TopicPlan, plan_workload
 from fluvial.stream_apps.plan.results import ResultTable
-
-_Facet = TypeVar("_Facet", bound=Facet)
 
 # `PipelineGraph.place_steps` runs these. The steps of a topic run in this order.
 STEP_PASSES = (
@@ -51,7 +49,7 @@ class PipelineGraph(EngineGraph):
         join_inputs = (rekey.join_input for rekey in rekeys if rekey.join)
         return cls(tuple(pipelines), (*rekeys, *join_inputs), lookups, tuple(alerts))
 
-    def load_facet(self, kind: type[_Facet]) -> _Facet:
+    def load_facet[FacetT: Facet](self, kind: type[FacetT]) -> FacetT:
         return kind.load()
 
     def list_results(self, schemas: Mapping[str, Mapping[str, Any]]) -> Sequence[ResultTable]:

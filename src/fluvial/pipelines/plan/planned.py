@@ -124,7 +124,8 @@ class PlannedRekey(Rekey):
         if not isinstance(declared.join, PlannedJoin | None):
             raise invalid_argument(declared, "join", "to copy joined events, make the Join the source of a pipeline")
         selection = declared.selection and PlannedPipeline.from_declaration(declared.selection)
-        return cls(**_read_arguments(declared) | {"selection": selection})
+        arguments: dict[str, Any] = _read_arguments(declared) | {"selection": selection}
+        return cls(**arguments)
 
     @property
     def event_time(self) -> str:

@@ -30,7 +30,8 @@ def newest_of_several(versions: I64) -> I64:
     codes, timestamps, offsets = versions[:, np.lexsort((versions[1], versions[0]))]
     is_first, is_last = np.ones((2, len(codes)), np.bool_)
     is_first[1:] = is_last[:-1] = codes[1:] != codes[:-1]
-    return np.sort(offsets[is_last][timestamps[is_last] > timestamps[is_first]])
+    newest_offsets: I64 = offsets[is_last][timestamps[is_last] > timestamps[is_first]]
+    return np.sort(newest_offsets)
 
 
 async def read_newest_of_several(

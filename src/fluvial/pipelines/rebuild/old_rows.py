@@ -127,5 +127,5 @@ class OldRows:
         ends = numbers(rows, "window_end")
         if ends.min() <= self._earliest_ms and not self._is_earliest_exact:
             self._earliest_ms = self._find_earliest(int(ends.min()) - 1)
-            self._is_earliest_exact = self._earliest_ms >= ends.min()
+            self._is_earliest_exact = self._earliest_ms >= int(ends.min())
         return rows.filter(ends > self._earliest_ms)

@@ -5,7 +5,7 @@ Nothing here does I/O. Generators yield requests, which `service` or `offline` c
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -86,16 +86,15 @@ class Seek:
     offset: int = 0
 
 
-_Result = TypeVar("_Result")
-Requests = Generator[Read | Seek, None, _Result]
+type Requests[Result] = Generator[Read | Seek, None, Result]
 
 
-def resume(requests: Requests[_Result]) -> Read | Seek | _Result:
+def resume[Result](requests: Requests[Result]) -> Read | Seek | Result:
     """Return the next request, or at the end the result."""
     try:
         return next(requests)
     except StopIteration as end:
-        result: _Result = end.value
+        result: Result = end.value
         return result
 
 

@@ -86,7 +86,7 @@ def _find_row(record: AlertRecord) -> bytes | None:
     row: bytes = dict(record.headers).get(ROW_HEADER) or b""
     try:
         return row if isinstance(json.loads(row.decode()), dict) else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 
@@ -183,7 +183,7 @@ def _retry_after(text: str | None, now: datetime) -> float | None:
         pass
     try:
         return max(0.0, (parsedate_to_datetime(text) - now).total_seconds())
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

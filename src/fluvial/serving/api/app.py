@@ -177,7 +177,7 @@ class _StaticFiles(StaticFiles):
     async def get_response(self, path: str, scope: Scope) -> Response:
         try:
             response: Response = await super().get_response(path, scope)
-        except (ValueError, OSError):
+        except ValueError, OSError:
             raise HTTPException(404, "no such file") from None
         response.headers.update(self._extra)
         return response

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.requests import ClientDisconnect, Request
 
@@ -23,8 +23,6 @@ from fluvial.base.query.cancellation import run_cancellable
 from fluvial.base.query.scan_turns import SCAN_TURNS
 from fluvial.serving.api.fair_queue import FairQueue
 from fluvial.serving.api.problems import ApiError
-
-T = TypeVar("T")
 
 # Enough to hide Cassandra's latency. With more, one key's lookups would be ahead of another's there.
 LOOKUP_SLOTS = 64
@@ -45,7 +43,7 @@ class ThreadShare:
         self.pool = pool
         self._queue = queue
 
-    async def run(self, key: str | None, work: Callable[..., T], *arguments: Any) -> T:
+    async def run[T](self, key: str | None, work: Callable[..., T], *arguments: Any) -> T:
         """Run blocking work for an API key. Cancelling the task stops it before its next read.
 
         Raises:
@@ -71,7 +69,7 @@ class ThreadShare:
 class ScanLane(ThreadShare):
     """The threads for scans, which also take turns with SQL statements while there are lookups."""
 
-    async def run(self, key: str | None, work: Callable[..., T], *arguments: Any) -> T:
+    async def run[T](self, key: str | None, work: Callable[..., T], *arguments: Any) -> T:
         """See `ThreadShare.run`."""
         return await super().run(key, SCAN_TURNS.run, partial(work, *arguments))
 
@@ -132,7 +130,7 @@ class Capacity:
 
 
 @contextmanager
-def _counting(counts: Counter[T], kind: T) -> Iterator[None]:
+def _counting[T](counts: Counter[T], kind: T) -> Iterator[None]:
     counts[kind] += 1
     try:
         yield
@@ -148,7 +146,7 @@ def _refuse_waiting() -> ApiError:
     return _refuse_more(f"the query has waited {WAIT_SECONDS:g} s for other queries to end")
 
 
-async def run_while_connected(request: Request, work: Awaitable[T]) -> T:
+async def run_while_connected[T](request: Request, work: Awaitable[T]) -> T:
     """Return the result of some work, or cancel it when the client disconnects.
 
     Raises:

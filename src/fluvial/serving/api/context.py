@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from fastapi import Depends, Request
 from fastapi.security import HTTPBearer
@@ -29,7 +29,6 @@ from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.api.stored_views import StoredViews
 from fluvial.stream_apps.declare.windows import Window
 
-T = TypeVar("T")
 ReadinessCheck = Callable[[], Awaitable[str | None]]
 Headers = Mapping[str, str]
 
@@ -87,7 +86,7 @@ class Api:
     stored_views: StoredViews | None = None
     key_lookups: KeyLookups | None = None
 
-    async def run_query(
+    async def run_query[T](
         self, request: Request, access: ReadAccess, work: Callable[[], T], *, is_scan: bool = False
     ) -> T:
         """Run blocking work in a thread when it is the caller's turn, and stop it if the client leaves.

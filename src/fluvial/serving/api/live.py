@@ -211,7 +211,7 @@ class LiveHub:
 
     async def _events(
         self, table: str, feed: _TableFeed, subscriber: Subscriber, after: Positions | None
-    ) -> AsyncGenerator[LiveEvent, None]:
+    ) -> AsyncGenerator[LiveEvent]:
         if subscriber not in feed.subscribers:
             while not feed.started.is_set():
                 yield ping_event(table, None, after or {})

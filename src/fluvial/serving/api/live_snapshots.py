@@ -94,7 +94,7 @@ class SnapshotStream:
             async with aclosing(self._report_end(versions)) as events:
                 yield events
 
-    async def _report_end(self, versions: RowVersions) -> AsyncGenerator[LiveEvent, None]:
+    async def _report_end(self, versions: RowVersions) -> AsyncGenerator[LiveEvent]:
         try:
             async with aclosing(self._send_all(versions)) as events:
                 async for event in events:
@@ -107,7 +107,7 @@ class SnapshotStream:
             log.warning("api: live stream of %s: %s", self._view, error)
             yield _dropped_event("the rows cannot be read now")
 
-    async def _send_all(self, versions: RowVersions) -> AsyncGenerator[LiveEvent, None]:
+    async def _send_all(self, versions: RowVersions) -> AsyncGenerator[LiveEvent]:
         loading = asyncio.create_task(self._load(versions))
         try:
             while not (await asyncio.wait([loading], timeout=self._hub.heartbeat_seconds))[0]:

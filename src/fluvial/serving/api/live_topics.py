@@ -210,7 +210,7 @@ class LiveRowEncoder(_Encoder):
         columns = limited(redact_values(columns, erased), self._aggregates)
         batch = pa.RecordBatch.from_arrays(list(columns.values()), list(columns))
         keys = _list_key_texts([columns[name] for name in self._key], len(good))
-        rows = list(map(LiveRow, keys, (records.offset[good] + 1).tolist(), json_rows(batch).to_pylist()))
+        rows = list(map(LiveRow, keys, (records.offset[good] + 1).tolist(), json_rows(batch).to_pylist(), strict=True))
         changes = _mark_deletions(rows, is_deletion(records)[good], batch, blank_fields(self._fields))
         return LiveBatch(records.partition, changes, next_offset, _watermark(events, good))
 

@@ -76,7 +76,7 @@ class CursorSigner:
             return None
         try:
             raw = base64.b64decode(cursor + "=" * (-len(cursor) % 4), b"-_", validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             return None
         signature, payload = raw[:_SIGNATURE], raw[_SIGNATURE:]
         return payload if hmac.compare_digest(signature, self._signature(payload)) else None

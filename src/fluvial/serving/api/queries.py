@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime
 from functools import lru_cache
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -45,8 +45,6 @@ from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
 from fluvial.stream_apps.declare.calendars import load_zone
 from fluvial.stream_apps.declare.windows import AlignedWindow, Window
-
-T = TypeVar("T")
 
 # Columns that are also read, to determine whether the response can still change.
 _SETTLED = ("window_end", "final")
@@ -112,7 +110,7 @@ def plan_query(
     return plan_on_table(table, request, access, after, (windows or {}).get(table.name))
 
 
-def repeat_after_edit(reader: ApiReader, plan_and_read: Callable[[], T]) -> T:
+def repeat_after_edit[T](reader: ApiReader, plan_and_read: Callable[[], T]) -> T:
     """Return the result of a function, which runs again if an edit has just dropped a column that it reads."""
     try:
         return plan_and_read()

@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 import pyarrow as pa
 
@@ -33,7 +32,6 @@ from fluvial.serving.sql.archives import NotArchivedError
 from fluvial.serving.sql.views.lookup_text import Dialect
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class StatementRunner:
@@ -101,7 +99,7 @@ class StatementRunner:
         """See `Database.list_results`. ``key`` is the name of the caller's API key."""
         return await self._run_in_slot(key, partial(self.database.list_results, statement, options))
 
-    async def _run_in_slot(self, key: str | None, work: Callable[[], T]) -> T:
+    async def _run_in_slot[T](self, key: str | None, work: Callable[[], T]) -> T:
         async with self.queue.slot(key):
             try:
                 return await asyncio.get_running_loop().run_in_executor(self._threads, SCAN_TURNS.run, work)

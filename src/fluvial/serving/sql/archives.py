@@ -40,7 +40,7 @@ def may_be_archived(location: str, topic: str) -> bool:
 
     try:
         return bool(storage_at(location).partitions(topic))
-    except (FluvialError, OSError):
+    except FluvialError, OSError:
         return True
 
 

@@ -165,7 +165,7 @@ class Sandbox:
             while not self._connection.poll(POLL_SECONDS):
                 deadline.check()
             return self._connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise self._ended() from None
 
     def _ended(self) -> LimitError:

@@ -225,7 +225,7 @@ def main() -> None:
     limit_process(memory_bytes, threads)
     try:
         serve(Parent(Connection(descriptor)), database)
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         os._exit(0)
 
 

@@ -105,7 +105,8 @@ class FrozenContents:
         """Undo `to_json`."""
         stored: dict[str, Any] = json.loads(text)
         stored |= {name: tuple(stored[name]) for name in ("groups", "required_fields")}
-        return cls(**stored | {"values": tuple(Value(*value) for value in stored["values"])})
+        stored["values"] = tuple(Value(*value) for value in stored["values"])
+        return cls(**stored)
 
 
 class _Branch(NamedTuple):

@@ -10,7 +10,6 @@ This does not depend on the retentions of the tables, because adding or removing
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from fluvial.stream_apps.plan.views.builder import Builder
 from fluvial.stream_apps.plan.views.nodes import (
@@ -26,10 +25,8 @@ from fluvial.stream_apps.plan.views.nodes import (
 )
 from fluvial.stream_apps.plan.views.traversal import list_nodes
 
-Matching = TypeVar("Matching", bound=Recompute)
 
-
-def mark_join(builder: Builder, node: Matching) -> Matching:
+def mark_join[Matching: Recompute](builder: Builder, node: Matching) -> Matching:
     """Return a join or subquery with the times of its events, if its view has the option."""
     if builder.on_expiry != "freeze":
         return node

@@ -33,7 +33,7 @@ def move_conditions_into_key(builder: Builder, node: Node) -> Node:
     equalities = f"{node.safe_condition} AND ({flags[0]} = {flags[1]})"
     return replace(
         join,
-        inputs=tuple(map(_add_flag, node.inputs, flags, conditions_by_side)),
+        inputs=tuple(map(_add_flag, node.inputs, flags, conditions_by_side, strict=True)),
         accesses=tuple(replace(one, scope=(*one.scope, flag)) for one, flag in zip(node.accesses, flags, strict=True)),
         safe_condition=equalities,
         clauses=f"FROM __input0 {node.join_type} JOIN __input1 ON {equalities}",

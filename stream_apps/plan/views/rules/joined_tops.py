@@ -78,7 +78,7 @@ def _find_multiplying_join(rows: Node) -> DeltaJoin | None:
     """Return the join that has the same rows as a node, if each of its sides can have several rows with one key."""
     while isinstance(rows, Exchange) or (isinstance(rows, Map) and not rows.where and not rows.multiplies):
         [rows] = rows.inputs
-    if type(rows) is not DeltaJoin or any(map(is_unique_in, rows.inputs, rows.accesses)):
+    if type(rows) is not DeltaJoin or any(map(is_unique_in, rows.inputs, rows.accesses, strict=False)):
         return None
     return rows
 

@@ -8,7 +8,6 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 import psutil
 
@@ -39,8 +38,6 @@ KILL_DELAY_FACTOR = 5
 OVERLAP_DELAY_SECONDS = 3.0
 READ_PATIENCE_SECONDS = 120.0
 _API_KEY = re.compile(r"flv_\S+")
-
-Result = TypeVar("Result")
 
 
 class ServiceSite(RealSite):
@@ -122,7 +119,7 @@ class ServiceSite(RealSite):
 
     # --- records and rows
 
-    def _read_patiently(self, read: Callable[[], Result]) -> Result:
+    def _read_patiently[Result](self, read: Callable[[], Result]) -> Result:
         """A server that has just returned can still be too slow."""
         with self.fault_lock:
             deadline = time.monotonic() + READ_PATIENCE_SECONDS

@@ -14,7 +14,7 @@ MICROS = [0, 1, -1, 10, 100, 1_000, -1_500, 1_790_000_000_123_450, 1000 * FIRST_
 def test_cells_equal_those_of_duckdb(monkeypatch):
     pairs = [(seen, local) for seen in MICROS for local in (*MICROS, None)]
     types = (pa.timestamp("us", "UTC"), pa.timestamp("us"))
-    values = pa.table(list(map(pa.array, zip(*pairs, strict=True), types)), [name for name, _ in COLUMNS])
+    values = pa.table(list(map(pa.array, zip(*pairs, strict=True), types, strict=True)), [name for name, _ in COLUMNS])
     ids = np.arange(len(values))
     with monkeypatch.context() as patch:
         patch.delattr(rows, "run_query")

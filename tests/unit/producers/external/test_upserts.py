@@ -223,7 +223,7 @@ def infer_compacted(records, name="json", record_format=None):
 )
 def test_the_inferred_primary_key_is_the_record_key(keys, primary_key):
     values = [{"shop_id": 1, "item": item} for item in ("1.1", "1.10", "1.2")]
-    records = [*map(ExternalRecord, values, keys), ExternalRecord(None, keys[2])]
+    records = [*map(ExternalRecord, values, keys, strict=False), ExternalRecord(None, keys[2])]
     table = infer_compacted(records)
     rows, errors, _ = follow(table, records)
     assert (table.primary_key, len(rows), errors) == (primary_key, 2, [])

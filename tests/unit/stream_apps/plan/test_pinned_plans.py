@@ -70,7 +70,7 @@ def generate_catalog(seed):
         try:
             pipeline = Pipeline(key=key, window=rng.choice(WINDOWS), table=f"table_{number}", **arguments)
             catalog = Catalog([Declaration((pipeline, *pipelines), schemas=SCHEMAS)], kafka, retention_days=seed % 2)
-        except (PipelineError, SchemaError):
+        except PipelineError, SchemaError:
             continue
         pipelines.insert(0, pipeline)
     return catalog

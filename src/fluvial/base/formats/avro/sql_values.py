@@ -230,7 +230,7 @@ def _is_json(text: bytes) -> bool:
         value = json.loads(text.decode(), parse_constant=_reject_constant)
         if b"\\u" in text:  # Python accepts half of a surrogate pair, DuckDB does not
             json.dumps(value, ensure_ascii=False).encode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

@@ -123,7 +123,7 @@ def key_value(text: str, cql_type: str, name: str) -> Any:
         if low is not None and not low <= value <= high:
             raise ValueError(value)
         return value
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise KeyTextError(f"{name}: {text!r} is not a valid {cql_type}", hint="correct the key") from None
 
 

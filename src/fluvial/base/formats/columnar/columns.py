@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -20,11 +20,10 @@ from fluvial.base.formats.columnar.records import (
     take,
 )
 
-_Item = TypeVar("_Item", bound=np.generic)
 _BINARY_TYPES = (bytes, memoryview)
 
 
-def read_only(buffer: NDArray[_Item]) -> NDArray[_Item]:
+def read_only[Item: np.generic](buffer: NDArray[Item]) -> NDArray[Item]:
     """Return a contiguous read-only view: numba compiles separate code for writable, read-only and strided arrays."""
     view = np.ascontiguousarray(buffer)
     if view.flags.writeable:
@@ -33,7 +32,7 @@ def read_only(buffer: NDArray[_Item]) -> NDArray[_Item]:
     return view
 
 
-def repeat_number(number: float, count: int, kind: type[_Item]) -> NDArray[_Item]:
+def repeat_number[Item: np.generic](number: float, count: int, kind: type[Item]) -> NDArray[Item]:
     """Like ``np.full``, which takes twice as long for a short array."""
     numbers = np.empty(count, kind)
     numbers.fill(number)

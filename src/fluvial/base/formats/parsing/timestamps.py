@@ -42,7 +42,7 @@ def parse_time(text: str, now: datetime, zone: tzinfo = UTC) -> datetime:
         else:
             moment = datetime.fromisoformat(given)
         moment = (moment.replace(tzinfo=zone) if moment.tzinfo is None else moment).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise TimeFormatError(
             f"{text!r} is not a valid time",
             hint="use 2026-03-01T12:00:00Z, 2026-03-01, now, or a relative time: -1h, -30m, -7d",

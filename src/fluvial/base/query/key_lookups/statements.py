@@ -6,14 +6,12 @@ Lookups are coroutines. With `BlockingSession` they are never suspended, so `run
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from fluvial.base.cassandra import prepare_cached
 from fluvial.base.cassandra.loop_connections import find_loop_connections
 from fluvial.base.query.cells import RawPage, RawProtocol, execute_raw
 from fluvial.base.query.key_lookups.decoding import UnusualValueError
-
-T = TypeVar("T")
 
 
 class BlockingSession:
@@ -25,11 +23,11 @@ class BlockingSession:
     def __init__(self, session: Any) -> None:
         self.driver = session
 
-    async def call(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def call[T](self, work: Callable[..., T], *arguments: Any) -> T:
         """Return the result of a blocking function."""
         return work(*arguments)
 
-    async def gather(self, read: Callable[[Any], Coroutine[Any, Any, T]], keys: Sequence[Any]) -> list[T]:
+    async def gather[T](self, read: Callable[[Any], Coroutine[Any, Any, T]], keys: Sequence[Any]) -> list[T]:
         """Return the result for each key."""
         return [await read(key) for key in keys]
 
@@ -44,10 +42,10 @@ class LoopSession(BlockingSession):
 
     max_keys = 50
 
-    async def call(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def call[T](self, work: Callable[..., T], *arguments: Any) -> T:
         return await asyncio.to_thread(work, *arguments)
 
-    async def gather(self, read: Callable[[Any], Coroutine[Any, Any, T]], keys: Sequence[Any]) -> list[T]:
+    async def gather[T](self, read: Callable[[Any], Coroutine[Any, Any, T]], keys: Sequence[Any]) -> list[T]:
         return [await read(keys[0])] if len(keys) == 1 else await asyncio.gather(*map(read, keys))
 
     async def execute(self, statement: Any) -> RawPage:
@@ -102,7 +100,7 @@ class Select:
         return await self._session.execute(statement)
 
 
-def run_blocking(lookup: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](lookup: Coroutine[Any, Any, T]) -> T:
     """Return the result of a lookup in a `BlockingSession`."""
     try:
         lookup.send(None)

@@ -58,7 +58,7 @@ class ViewLookup:
         try:
             prepared = self._prepared.get(shape) or self._prepare(shape, query)
             return await prepared.read(query, ConsistencyLevel.name_to_value[consistency] if consistency else None)
-        except (UnusualValueError, ReadFailure, ReadTimeout, InvalidRequest):  # other queries can pass tombstones
+        except UnusualValueError, ReadFailure, ReadTimeout, InvalidRequest:  # other queries can pass tombstones
             return None
         except DRIVER_ERRORS as error:
             raise no_answer(self.table.name, error) from None

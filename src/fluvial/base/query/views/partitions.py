@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import date
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -25,8 +25,6 @@ from fluvial.base.results.layout import BUCKET_DTYPES, FIRST_MS, LAST_MS, PARTIT
 STORED_ORDER = (RANK, PARTITION, ROW_ID)
 # In the last row of a shard's page, the number of the shard; otherwise −1.
 _ENDED_SHARD = "fluvial_ended"
-
-Label = TypeVar("Label")
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +108,7 @@ class CqlPartitionReader:
         else:
             yield from (replace(bounds, partition=(*key, bucket)) for bucket in self._list_buckets(key, times))
 
-    def read(self, requests: Iterable[tuple[Label, Sequence[KeyRange]]]) -> Iterator[tuple[Label, pa.Table]]:
+    def read[Label](self, requests: Iterable[tuple[Label, Sequence[KeyRange]]]) -> Iterator[tuple[Label, pa.Table]]:
         """Yield pages with a `RANK` as in `STORED_ORDER`, each with the label of its request: some ranges of one partition."""
         if self._layout.shards > 1:
             for label, ranges in requests:

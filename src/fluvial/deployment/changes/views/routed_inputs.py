@@ -183,7 +183,7 @@ class RoutedInputs(TableInputs):
         first = max(self.available_offsets[former.number], former.history.repeated_before, *seed_offsets)
         return min(self.skip_deletions(former, first), former.next_offset)
 
-    def _read_tail(self, former: FormerPartition) -> aclosing[AsyncGenerator[RecordColumns, None]]:
+    def _read_tail(self, former: FormerPartition) -> aclosing[AsyncGenerator[RecordColumns]]:
         return aclosing(self.read(former.number, former.next_offset, self.former.log.end_offsets[former.number]))
 
     async def _read_first_timestamp(self, number: int, first: int, end: int) -> float:

@@ -71,7 +71,9 @@ class RoutedRows(TableRows):
         listeners = [listen(source.former) for source in sources]
         replays = [EditReplay(self._step.table, self.edits, self._former.workspace) for _ in sources]
         invalid_ids: list[list[I64]] = [[] for _ in sources]
-        partitions = self._leave_task_log(list(map(self._read_tail, sources, listeners, replays, invalid_ids)))
+        partitions = self._leave_task_log(
+            list(map(self._read_tail, sources, listeners, replays, invalid_ids, strict=False))
+        )
         all_ends = [*(edit.end_offsets for edit in self.edits), self._former.origin_log.end_offsets]
         for number, end_offsets in enumerate(all_ends):
             stages = [self._open_before_edit(one, replays[one.table.partition], number) for one in partitions]
@@ -204,7 +206,7 @@ class RoutedRows(TableRows):
         if not count_between(stored_offsets, ends):
             return
         readable_offsets = find_greatest_offsets([stored_offsets, inputs.available_origin_offsets])
-        firsts = list(map(min, readable_offsets, ends))
+        firsts = list(map(min, readable_offsets, ends, strict=False))
         is_keyed_as_declared = inputs.rereads_origin or self._regroups_keys
         keyed = tables[0].declared if is_keyed_as_declared else self._former.keyed_table
         division = replace(keyed.division, tasks=len(stages))

@@ -133,7 +133,7 @@ class TableInputs:
         """Return from which offsets the table's own topic is read, if it continues the stored rows."""
         return [one.first_offset for one in self.partitions] if self.has_former_log else None
 
-    def read(self, number: int, first: int, end: int) -> AsyncGenerator[RecordColumns, None]:
+    def read(self, number: int, first: int, end: int) -> AsyncGenerator[RecordColumns]:
         """Yield the records of a partition; see `read_with_archive`."""
         return read_with_archive(
             self.settings, self.recipe.step.table.task_topic, self.former.log, number, (first, end)
@@ -206,7 +206,7 @@ class TableInputs:
 
 async def read_with_archive(
     settings: Settings, topic: str, log: Log, number: int, bounds: tuple[int, int]
-) -> AsyncGenerator[RecordColumns, None]:
+) -> AsyncGenerator[RecordColumns]:
     """Yield records of a partition; those that Kafka has deleted from the archive. The first batch may begin earlier."""
     first, end = bounds
     log_start = min(max(log.first_offsets[number], first), end)

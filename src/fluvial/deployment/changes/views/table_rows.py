@@ -182,7 +182,7 @@ class TableRows:
         histories = [table.history for table in sources]
         if self._recipe.log == "recreated":
             histories.append(TableHistory(missing_records=self._inputs.skipped_records))
-        targets = list(map(self._new_table, range(count), combine_histories(histories, count)))
+        targets = list(map(self._new_table, range(count), combine_histories(histories, count), strict=False))
         for source, target in zip(sources, targets, strict=False) if self._recipe.log == "same" else ():
             target.history = replace(target.history, deletions=source.history.deletions)
         choose: rewriting.ChoosePartitions = rewriting.keep_partition

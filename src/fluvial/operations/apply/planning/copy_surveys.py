@@ -146,7 +146,7 @@ def stretches_of(log: Log) -> Stretches:
     return dict(enumerate(zip(log.first_offsets, log.end_offsets, strict=True)))
 
 
-async def read_records(kafka: KafkaSettings, topic: str, stretches: Stretches) -> AsyncGenerator[RecordColumns, None]:
+async def read_records(kafka: KafkaSettings, topic: str, stretches: Stretches) -> AsyncGenerator[RecordColumns]:
     """Yield the committed records of a topic between some offsets.
 
     Raises:

@@ -47,7 +47,7 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan, damag
                     keeper.remove_expired()
             if summary := keeper.take("before restore" if restores else f"before apply: {named_changes}"):
                 return describe_way_back(settings, summary, summary.id)
-    except (OutdatedStorageError, UnknownFormatError):
+    except OutdatedStorageError, UnknownFormatError:
         raise
     except FluvialError as error:  # the change may be the remedy, as when a table has filled the storage
         return f"No snapshot can undo this: {error.message}."

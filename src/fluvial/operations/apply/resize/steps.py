@@ -67,7 +67,7 @@ class MoveState(Step[Run]):
 
         try:
             division = asyncio.run(move.copy_state(record_seal, run.report))
-        except (Exception, KeyboardInterrupt):
+        except Exception, KeyboardInterrupt:
             _undo(run)
             raise
         run.journal.commit_division(move.seal, division)

@@ -322,7 +322,7 @@ def _remove_close(ascending: list[tuple[float, ...]], doubles: tuple[float, ...]
     place = bisect(ascending, doubles)
     for indexes in (range(place, len(ascending)), reversed(range(place))):
         for index in takewhile(lambda index: _is_close(ascending[index][0], doubles[0]), indexes):
-            if all(map(_is_close, ascending[index], doubles)):
+            if all(map(_is_close, ascending[index], doubles, strict=False)):
                 del ascending[index]
                 return True
     return False

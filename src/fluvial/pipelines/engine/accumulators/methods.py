@@ -69,8 +69,9 @@ class MethodKernel:
             copy = self._copy(function, namespace, cells)
             self._compiled[function] = self._decorator(copy)
             for name in _names(function.__code__):
-                if _is_plain_function(namespace.get(name)):
-                    namespace[name] = self._compile(namespace[name])
+                used: Any = namespace.get(name)
+                if _is_plain_function(used):
+                    namespace[name] = self._compile(used)
             for cell in cells:
                 if _is_plain_function(cell.cell_contents):
                     cell.cell_contents = self._compile(cell.cell_contents)

@@ -6,6 +6,7 @@ A position is an offset of the lookup's topic: the versions before it are known.
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 
@@ -192,7 +193,7 @@ class LookupTable:
             )
         added = take(concat_columns([column, take(before, np.array([NO_VERSION]))]), sources)
         assert isinstance(added, Doubles | Longs)
-        values = np.concatenate([before.values[:-1], added.values])
+        values: Any = np.concatenate([before.values[:-1], added.values])
         valid = np.append(before.valid[:-1], added.valid)
         return Doubles(values, valid) if isinstance(before, Doubles) else Longs(values, valid)
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 from mysql_mimic.errors import ErrorCode, MysqlError
@@ -31,8 +31,6 @@ from fluvial.serving.sql import Options
 from fluvial.serving.sql.errors import NotUnderstoodError
 from fluvial.serving.sql.statements import check_text
 from fluvial.serving.sql.zones import duckdb_zone
-
-T = TypeVar("T")
 
 # How often a running statement checks that its client is still there.
 WATCH_SECONDS = 0.2
@@ -194,7 +192,7 @@ class ClientSession(Session):  # type: ignore[misc]
             return await self._select(translation.Translation(call.statement), call)
         try:
             return await self._answer_as_mysql(call)
-        except (SqlglotError, RecursionError):
+        except SqlglotError, RecursionError:
             as_mysql = None
         except ApiError as error:
             if not isinstance(error.__cause__, NotUnderstoodError):
@@ -210,7 +208,7 @@ class ClientSession(Session):  # type: ignore[misc]
         self.warnings.append(_ONLY_DUCKDB)
         return rows
 
-    async def _in_thread(self, call: _Call, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, call: _Call, work: Callable[[], T]) -> T:
         is_short = len(call.statement) <= SHORT_STATEMENT_LENGTH
         async with nullcontext() if is_short else self._statements.queue.slot(call.reservation.key):
             return await asyncio.to_thread(work)

@@ -116,6 +116,6 @@ class PacketStream:
                 if not (part := await asyncio.get_running_loop().sock_recv(self._socket, length - len(data))):
                     raise EOFError
                 data += part
-        except (OSError, EOFError, ValueError):
+        except OSError, EOFError, ValueError:
             raise ConnectionClosed from None
         return data

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 import pyarrow as pa
 
@@ -44,7 +43,6 @@ RETRY_SECONDS = 30.0
 CLOSE_SECONDS = 5.0
 
 Check = Callable[[], None]
-_T = TypeVar("_T")
 
 
 class _LongTailError(Exception):
@@ -270,9 +268,9 @@ def _fits_in_memory(saved: SavedRows) -> bool:
     return sum(file.rows for run in saved.runs[:-1] for file in run) <= MAX_NEWER_ENTRIES
 
 
-def _start(work: Callable[[], _T]) -> Future[_T]:
+def _start[T](work: Callable[[], T]) -> Future[T]:
     """Do some work in a thread for which the process does not wait at its end."""
-    future = Future[_T]()
+    future = Future[T]()
 
     def run() -> None:
         try:
@@ -284,7 +282,7 @@ def _start(work: Callable[[], _T]) -> Future[_T]:
     return future
 
 
-def _wait_for(future: Future[_T], check: Check, seconds: float = math.inf) -> None:
+def _wait_for[T](future: Future[T], check: Check, seconds: float = math.inf) -> None:
     deadline = time.monotonic() + seconds
     while not wait([future], POLL_SECONDS).done and time.monotonic() < deadline:
         check()

@@ -82,7 +82,7 @@ def insert_rows(seed):
         values = ", ".join("NULL" if value is None else quote_text(str(value)) for value in row.values())
         try:
             database.execute(f"INSERT INTO t ({', '.join(row)}) VALUES ({values})")
-        except (duckdb.ConstraintException, duckdb.ConversionException):
+        except duckdb.ConstraintException, duckdb.ConversionException:
             continue
         accepted.append(row)
     assert 30 < len(accepted) < len(rows) - 30

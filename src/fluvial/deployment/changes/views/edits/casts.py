@@ -21,7 +21,7 @@ def cast_values(values: pa.ChunkedArray, former_type: str, new_type: str) -> tup
     query = f"FROM ({both}) SELECT converted::{carrier_type(new_type)}, {differs}"
     try:
         converted, is_altered = run_query(query, [values])
-    except (duckdb.BinderException, duckdb.TypeMismatchException):  # such as structs without a common member
+    except duckdb.BinderException, duckdb.TypeMismatchException:  # such as structs without a common member
         converted, is_altered = run_query(f"FROM input SELECT NULL::{carrier_type(new_type)}, c0 IS NOT NULL", [values])
     return converted, is_altered.to_numpy()
 

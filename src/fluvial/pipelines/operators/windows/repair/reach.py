@@ -125,7 +125,7 @@ def find_reach(
     known_last = last
     own_first = needed_first
     if readings := events.readings():
-        preceding = np.min([some.greatest_through(keys, needed_first - 1) for some in readings], axis=0)
+        preceding: I64 = np.stack([some.greatest_through(keys, needed_first - 1) for some in readings]).min(axis=0)
         needed_first = np.where(preceding > -ENDLESS, window.first_start(preceding), -ENDLESS)
         following = np.array([some.least_after(keys, entries["last"]) for some in readings])
         known_last = np.maximum(last, np.where(following < ENDLESS, following, -ENDLESS).max(axis=0))

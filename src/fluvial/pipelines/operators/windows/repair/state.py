@@ -317,7 +317,8 @@ class WindowRepairs(RepairQueue):
             return np.zeros_like(key_ids)
         if self._live_from is not None:
             self._live_from = grown(self._live_from, self._aggregation.key_count + 1, _no_offsets)
-            return np.minimum(self._live_from[key_ids], self._index.end)
+            live_from: I64 = self._live_from[key_ids]
+            return np.minimum(live_from, self._index.end)
         counts, offsets = np.array([(0, 0), *self._births, (self._key_count, self._index.end)], np.int64).T
         first_offsets: I64 = offsets[np.searchsorted(counts, key_ids, side="right") - 1]
         return first_offsets
