@@ -38,6 +38,7 @@ _COLUMN_CODEC = 4
 _COLUMN_VALUES = 5
 _COLUMN_DICTIONARY_OFFSET = 11
 _PAGE_DATA_HEADER = 5
+_PAGE_DATA_HEADER_V2 = 8
 _DATA_VALUES = 1
 # A PageLocation has three fields, each with a header, and an end. All of these look like varints.
 _LOCATION_VARINTS = 7
@@ -113,7 +114,9 @@ def _describe_leaf(footer: bytes, chunk: Struct, rows: int) -> Leaf:
 
 
 def _count_values(page: bytes) -> int:
-    return int(ThriftReader(page).read_struct()[_PAGE_DATA_HEADER][_DATA_VALUES])
+    """With pyarrow 27 or later, release 0.5 writes pages of version 2. Both headers begin with the number of values."""
+    header = ThriftReader(page).read_struct()
+    return int(header[_PAGE_DATA_HEADER if _PAGE_DATA_HEADER in header else _PAGE_DATA_HEADER_V2][_DATA_VALUES])
 
 
 def _encode_chunk(leaf: Leaf, values: int, offset: int, size: int) -> bytes:

@@ -71,6 +71,27 @@ def test_uncompressed_rows_are_published_as_the_same_bytes(value):
         assert serialize_rows(blocks.take(np.arange(len(blocks)))) == serialize_rows(expected)
 
 
+def test_single_pages_of_both_versions_are_read(monkeypatch):
+    """Release 0.5 writes the version that its pyarrow has by default."""
+    named = pa.table({"items": [[number, None] for number in range(ROWS)]})
+    rows = with_columns(named, dict.fromkeys((SCOPE, POSITION, ID), np.arange(ROWS)))
+    written = compress_with_index(rows, 256)
+    open_writer = pq.ParquetWriter
+    for version in ("1.0", "2.0"):
+        monkeypatch.setattr(
+            pq,
+            "ParquetWriter",
+            lambda *args, v=version, **options: open_writer(*args, **options | {"data_page_version": v}),
+        )
+        content = compress_with_index(rows, 256)
+        assert (content == written) == (version == "1.0")
+        file = OpenFile.of_buffer(content)
+        assert (
+            read_index(file).read_blocks(file, np.array([1]))["items"].to_pylist()
+            == named["items"][256:512].to_pylist()
+        )
+
+
 def test_internal_columns_cost_little_and_declared_ones_stay_readable(tmp_path):
     times = np.random.default_rng(1).integers(1, 1 << 20, 20_000).cumsum() * 1_000
     declared = pa.table({"time": pa.array(times, pa.timestamp("us"))})
