@@ -15,6 +15,7 @@ import pyarrow as pa
 from fluvial.base.formats.avro.intervals import Interval, format_interval, parse_interval
 from fluvial.base.formats.avro.sql_types import SqlType
 from fluvial.base.formats.avro.sql_values import encode_integer
+from fluvial.base.formats.parsing.timestamps import parse_time_of_day
 from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenBytes, WrittenNumber
 
 _EPOCH_DAY = date(1970, 1, 1).toordinal()
@@ -124,7 +125,7 @@ def _parse_clock(text: str) -> time:
     if match := _TWELVE_HOURS.fullmatch(text):
         hour = int(match["hour"]) % 12 + (12 if match["half"] in "Pp" else 0)
         text = f"{hour}{match['rest']}"
-    return time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)
+    return parse_time_of_day(f"0{text}" if text[1:2] == ":" else text)
 
 
 def _store_interval(value: Any) -> str:

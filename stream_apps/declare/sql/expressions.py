@@ -15,6 +15,7 @@ from fluvial.base.formats.avro.intervals import format_interval, parse_interval
 from fluvial.base.formats.avro.sql_types import SqlType, TableCheck, parse_sql_type
 from fluvial.base.formats.duckdb_connections import connect_duckdb
 from fluvial.base.formats.duckdb_extensions import explain_missing_extension
+from fluvial.base.formats.parsing.timestamps import parse_time_of_day
 from fluvial.base.formats.quoting import quote_name
 from fluvial.stream_apps.declare.sql.column_types import NamedTypes, expand_named_types
 from fluvial.stream_apps.declare.sql.definitions import ColumnDefault, Location, SqlColumn
@@ -206,8 +207,8 @@ def _convert_default(value: Any, text: str, sql_type: SqlType) -> tuple[Any, Any
     if isinstance(value, date):
         return text, (value - _EPOCH.date()).days
     if isinstance(value, time):
-        # Unlike Arrow, Python refuses 24:00.
-        return text, (datetime.combine(_EPOCH, time.fromisoformat(text)) - _EPOCH) // _MICROSECOND
+        # Arrow has made 00:00 of 24:00.
+        return text, (datetime.combine(_EPOCH, parse_time_of_day(text)) - _EPOCH) // _MICROSECOND
     return value, value
 
 

@@ -1,7 +1,7 @@
 """Instants from and to text (RFC 3339, dates, ``now``, relative ones like ``-1h``) and epoch milliseconds."""
 
 import re
-from datetime import UTC, date, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
 
 from fluvial.errors import FluvialError
 
@@ -108,3 +108,14 @@ def bucket_from_ms(ms: int, kind: str) -> date:
     """Return the first day of the day or month (UTC) that contains a time."""
     day = datetime_from_ms(ms).date()
     return day if kind == "day" else day.replace(day=1)
+
+
+def parse_time_of_day(text: str) -> time:
+    """Return a time in ISO 8601.
+
+    Raises:
+        ValueError: it is none, or 24:00, which Python would take for the beginning of the day.
+    """
+    if text.removeprefix("T").startswith("24"):
+        raise ValueError("hour must be in 0..23")
+    return time.fromisoformat(text)
