@@ -10,7 +10,7 @@
 name: fluvial
 
 x-kafka: &kafka
-  image: apache/kafka:4.3.1
+  image: apache/kafka:4.4.0
   restart: unless-stopped
   stop_grace_period: 30s
   healthcheck:
@@ -184,7 +184,7 @@ services:
       context: ..
       dockerfile: docker/Dockerfile
       args:
-        BASE_IMAGE: ${BASE_IMAGE:-python:3.12-slim}
+        BASE_IMAGE: ${BASE_IMAGE:-python:3.14-slim}
     healthcheck: {disable: true}
     restart: on-failure
     command: [init]

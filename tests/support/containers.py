@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from testcontainers.core.container import DockerContainer
 
 # docker/compose.yaml uses the same images.
-KAFKA_IMAGE = "apache/kafka:4.3.1"
+KAFKA_IMAGE = "apache/kafka:4.4.0"
 CASSANDRA_IMAGE = "cassandra:5.0.9"
 REGISTRY_IMAGE = "apicurio/apicurio-registry:3.3.3"
 HOST = "127.0.0.1"

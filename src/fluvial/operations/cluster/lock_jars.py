@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 # jgo's coordinates are group:name:version, or group:name:packaging:classifier:version.
 ROOTS = {
-    "kafka": ("org.apache.kafka:kafka_2.13:4.3.1", "ch.qos.logback:logback-classic:1.5.18"),
+    "kafka": ("org.apache.kafka:kafka_2.13:4.4.0", "ch.qos.logback:logback-classic:1.6.10"),
     "cassandra": ("org.apache.cassandra:cassandra-all:5.0.9",),
     "cassandra4": (
         "org.apache.cassandra:cassandra-all:4.1.10",
