@@ -1,6 +1,6 @@
 # fluvial's services: docker build -f docker/Dockerfile -t fluvial .
-# The base needs `python3` (3.11 to 3.13) with venv, glibc, and useradd.
-ARG BASE_IMAGE=python:3.12-slim
+# The base needs `python3` (3.14) with venv, glibc, and useradd.
+ARG BASE_IMAGE=python:3.14-slim
 
 FROM ${BASE_IMAGE} AS base
 # The processor that kernels are compiled for. With `generic`, they run on every model of the image's architecture.

@@ -42,7 +42,8 @@ def open_spreadsheet(
         if sheet is not None and sheet not in book.sheet_names:
             raise ImportFileError(f"{path} has no sheet {sheet}", hint=f"sheets are {', '.join(book.sheet_names)}")
         chosen = None
-        for found in map(book.get_sheet_by_name, names if sheet is None else [sheet]):
+        for name in names if sheet is None else [sheet]:
+            found = book.get_sheet_by_name(name, load_merged_cells=False)
             chosen = chosen or (found if found.height else None)
             if found.height > 1 and found.width > 1:
                 chosen = found

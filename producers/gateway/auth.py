@@ -10,6 +10,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -129,9 +130,7 @@ def parse_keys(content: bytes) -> Keys:
     """
     text = content.decode()
     if not text.lstrip().startswith("{"):
-        if any(_is_key_for(text, a) for a in ALGORITHMS):
-            return {None: text}
-        raise ValueError("not a public key of type RSA, P-256 or Ed25519")
+        return {None: _load_pem_key(text)}
     listed = json.loads(text).get("keys")
     keys: dict[str | None, Any] = {}
     for one in listed if isinstance(listed, list) else ():
@@ -152,12 +151,11 @@ def _fetched(url: str) -> bytes:
     return answer.content
 
 
-def _is_key_for(public_key: str, algorithm: str) -> bool:
-    try:
-        jwt.get_algorithm_by_name(algorithm).prepare_key(public_key)
-    except jwt.PyJWTError, ValueError, TypeError:
-        return False
-    return True
+def _load_pem_key(text: str) -> jwt.Key:
+    for algorithm in ALGORITHMS:
+        with suppress(jwt.PyJWTError, ValueError, TypeError):
+            return jwt.Key.load(text, algorithm)
+    raise ValueError("not a public key of type RSA, P-256 or Ed25519")
 
 
 CLOCK_DIFFERENCE_SECONDS = 30

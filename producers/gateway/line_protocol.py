@@ -34,7 +34,6 @@ PRECISIONS = {
 PLAUSIBLE_MS = range(315_532_800_000, 4_102_444_800_000)
 
 # A string value may contain line breaks, so lines cannot be split first. Possessive quantifiers keep the time linear.
-# Repeated groups are atomic: otherwise, Python before 3.11.5 consumes the text of a repetition that fails halfway.
 _NAME = r"(?>[^,= \r\n\\]|\\.)++"
 _VALUE = r'(?:"(?>[^"\\]|\\[\s\S])*+"|[^, \r\n"]++)'
 _POINT = re.compile(

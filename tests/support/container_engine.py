@@ -21,7 +21,7 @@ from support.waiting import until
 
 ROOT = Path(__file__).parents[2]
 IMAGE = "localhost/fluvial-test:latest"
-DEFAULT_BASE_IMAGE = "docker.io/library/python:3.12-slim"
+DEFAULT_BASE_IMAGE = "docker.io/library/python:3.14-slim"
 START_SECONDS = 300
 
 

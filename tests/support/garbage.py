@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from unittest import mock
 
 import pytest
+from hypothesis import given, strategies
 
 # Hypothesis, the oracle and the compiler create many short-lived objects.
 THRESHOLD = 20_000
@@ -23,6 +24,8 @@ def pytest_collection() -> None:
 
 def pytest_collection_finish() -> None:
     """Exclude all modules and tests from garbage collections, which would check them again and again."""
+    # At its first use, Hypothesis looks for the owner of its generator, and would not find a frozen one.
+    given(strategies.none())(lambda _: None)()
     _freeze()
     gc.set_threshold(THRESHOLD)
     gc.enable()

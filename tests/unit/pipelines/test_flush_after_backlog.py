@@ -78,7 +78,7 @@ def test_backlog_changes_no_final_row_and_loses_no_early_one(window, data):
         rows = rows_of(aggregation.process_backlog(batch_of(batch, FIELDS, pipeline)).columns)
         assert all(row["final"] for row in rows)
         table |= by_window(pipeline, rows)
-        if data.draw(st.booleans(), "restart"):
+        if data.draw(st.booleans(), label="restart"):
             state = arrays_of(aggregation.state())
             aggregation = Aggregation(pipeline, partition=0, upstream_partitions=upstream)
             aggregation.restore(state)

@@ -213,9 +213,7 @@ def unpack(
             partial = target.with_name(target.name + ".partial")
             shutil.rmtree(partial, ignore_errors=True)
             with tarfile.open(archive) as tar:
-                # Python before 3.11.4 (Debian 12) has no filters.
-                tar.extraction_filter = getattr(tarfile, "data_filter", None)
-                tar.extractall(partial)  # noqa: S202 — the checksum of the archive is pinned
+                tar.extractall(partial, filter="data")
             partial.rename(target)
             archive.unlink()
     return target

@@ -65,7 +65,8 @@ class Security:
 
         now = datetime.now(UTC)
         claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": user, "iat": now, "exp": now + lifetime}
-        return jwt.encode(claims, (self.folder / "tokens.pem").read_bytes(), "RS256", {"kid": "1"})
+        key = jwt.Key.load((self.folder / "tokens.pem").read_bytes(), "RS256")
+        return jwt.encode(claims, key, "RS256", {"kid": "1"})
 
     def public_key(self) -> str:
         """Return the public key of the tokens in base64 (DER)."""

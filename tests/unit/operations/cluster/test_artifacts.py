@@ -122,7 +122,6 @@ def test_interrupted_unpacking_is_repeated(tmp_path: Path) -> None:
     assert [p.name for p in folder.iterdir()] == ["b.txt"]
 
 
-@pytest.mark.skipif(not hasattr(tarfile, "data_filter"), reason="needs Python 3.11.4")
 def test_archive_cannot_write_outside_of_its_folder(tmp_path: Path) -> None:
     archive = _archive({"../outside.txt": b""})
     artifact = Artifact("org.example", "app", "tar.gz", "", "3", hashlib.sha256(archive).hexdigest())

@@ -92,9 +92,9 @@ def test_engine_and_replay_write_the_rows_of_the_oracle(log: Any, data: st.DataO
     for batch in cut(records, data.draw(batchings(len(records)))):
         assert not len(aggregation.process(batch_of(batch, FIELDS, pipeline)).late.record)
         replay.process(0, batch_of(batch, FIELDS, pipeline))
-        if data.draw(st.booleans(), "publish"):
+        if data.draw(st.booleans(), label="publish"):
             rows += rows_of(dirty_rows) if (dirty_rows := aggregation.flush(Flush(FlushReason.END_OF_BACKLOG))) else []
-        if data.draw(st.booleans(), "restart"):
+        if data.draw(st.booleans(), label="restart"):
             state = arrays_of(aggregation.state())
             aggregation = Aggregation(pipeline, partition=0, upstream_partitions=upstream)
             aggregation.restore(state)

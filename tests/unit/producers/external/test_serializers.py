@@ -84,7 +84,8 @@ def write_avro(avro_type: Any, value: Any, registered_type: Any = None) -> Writt
     ],
 )
 def test_an_avro_value_is_exact_and_only_matters_if_it_is_read(avro_type: Any, value: Any, text: str) -> None:
-    written = write_avro(avro_type, value)
+    # fastavro does not write an invalid UUID.
+    written = write_avro("string", value, avro_type) if value == "" else write_avro(avro_type, value)
     assert read(written, "qty", "long") == 2
     assert read(written, "x") == text
 

@@ -78,4 +78,7 @@ async def test_token_is_valid_for_its_audience_and_time(tmp_path: Path) -> None:
             ({"exp": now - timedelta(minutes=1)}, WRONG_KEY),
             ({"nbf": now + timedelta(minutes=1)}, WRONG_KEY), ({"topics": ["social.posts"]}, NOT_PERMITTED),
         ):  # fmt: skip
-            assert await status_codes(served, jwt.encode({**claims, **changed}, private, "EdDSA")) == expected, changed
+            assert (
+                await status_codes(served, jwt.encode({**claims, **changed}, jwt.Key.load(private, "EdDSA")))
+                == expected
+            ), changed

@@ -38,7 +38,7 @@ def test_token_is_checked_with_the_key_it_names_and_new_keys_are_read_at_once(tm
         import time
 
         claims = {"iss": "us", "aud": "gw", "sub": "d", "exp": time.time() + 60 - age, "topics": ["t"]}
-        token = jwt.encode(claims, private, algorithm, headers={"kid": kid} if kid else None)
+        token = jwt.encode(claims, jwt.Key.load(private, algorithm), headers={"kid": kid} if kid else None)
         return authenticate(f"Bearer {token}") is not None
 
     assert accepted(first, "EdDSA", "one")

@@ -154,7 +154,7 @@ def test_token_of_the_issuer_defines_the_grant(
 ) -> None:
     private, settings = issuer
     authenticate = authenticator(settings)
-    token = jwt.encode(claims(), private, "EdDSA")
+    token = jwt.encode(claims(), jwt.Key.load(private, "EdDSA"))
     assert authenticate(f"Bearer {token}") == Grant("jwt:d1", ("iot.readings",), "d1")
 
 
@@ -167,17 +167,17 @@ def test_token_with_wrong_claims_is_rejected(
     issuer: tuple[Ed25519PrivateKey, GatewaySettings], changed: dict[str, Any]
 ) -> None:
     private, settings = issuer
-    assert authenticator(settings)(f"Bearer {jwt.encode(claims(**changed), private, 'EdDSA')}") is None
+    assert authenticator(settings)(f"Bearer {jwt.encode(claims(**changed), jwt.Key.load(private, 'EdDSA'))}") is None
 
 
 def test_foreign_and_unsigned_tokens_are_rejected(issuer: tuple[Ed25519PrivateKey, GatewaySettings]) -> None:
     _, settings = issuer
     authenticate = authenticator(settings)
-    assert authenticate(f"Bearer {jwt.encode(claims(), Ed25519PrivateKey.generate(), 'EdDSA')}") is None
+    assert authenticate(f"Bearer {jwt.encode(claims(), jwt.Key.load(Ed25519PrivateKey.generate(), 'EdDSA'))}") is None
     assert authenticate(f"Bearer {jwt.encode(claims(), None, 'none')}") is None
     public = Path(settings.jwt_public_key or "").read_text()
     with pytest.raises(jwt.InvalidKeyError):
-        jwt.encode(claims(), public, "HS256")  # the classic confusion; the gateway allows no symmetric algorithm
+        jwt.Key.load(public, "HS256")  # the classic confusion; the gateway allows no symmetric algorithm
     assert authenticate("Bearer a.b.c") is None
 
 

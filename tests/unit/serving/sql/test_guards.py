@@ -176,7 +176,7 @@ def test_memory_is_limited(store):
         ("SELECT sensor_id::INT FROM sensor_hour", "Could not convert"),
         ("SELECT '\0'", "NUL"),
         ("SELECT '\ud800'", "not valid UTF-8"),
-        ("SELECT " + "1+" * 900 + "1", "nested too deeply|depth"),
+        ("SELECT " + "1+" * 1_100 + "1", "nested too deeply|depth"),
         ("SELECT 1" + " " * 200_000, "the limit is 200,000"),
     ],
     ids=range(9),

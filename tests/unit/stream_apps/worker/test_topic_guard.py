@@ -1,6 +1,7 @@
 """A worker confirms that its topics are unchanged before it publishes final rows, with few requests."""
 
 import asyncio
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -16,9 +17,12 @@ class Kafka:
     def __init__(self):
         self.shapes, self.requests, self.now = SHAPES, 0, 0.0
         self.guard = TopicGuard(SHAPES, self.describe, lambda: self.now)
+        self.may_answer = threading.Event()
+        self.may_answer.set()
 
     def describe(self):
         self.requests += 1
+        self.may_answer.wait()
         if self.shapes is None:
             raise TransportError("no answer")
         return self.shapes
@@ -40,8 +44,12 @@ async def test_one_request_covers_a_backlog_but_no_later_record():
 
 async def test_partitions_that_wait_together_share_a_request():
     kafka = Kafka()
+    kafka.may_answer.clear()
 
-    await asyncio.gather(*(kafka.guard.confirm(batch(1, 1, partition)) for partition in range(4)))
+    confirmations = asyncio.gather(*(kafka.guard.confirm(batch(1, 1, partition)) for partition in range(4)))
+    await asyncio.sleep(0)  # all of them begin
+    kafka.may_answer.set()
+    await confirmations
 
     assert kafka.requests == 2  # the first one had begun before the other batches were seen
 
