@@ -9,9 +9,12 @@ from functools import cached_property
 from pathlib import Path
 
 from environments import UnavailableError
-from interpreters import find_python
 
 from fluvial.settings import ENV_PREFIX, Settings
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+
+from support.interpreters import find_python
 
 ROOT = Path(__file__).resolve().parents[2]
 OTHER = "@other"

@@ -9,11 +9,11 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 import pytest
-from bench.interpreters import FORMER_VERSIONS, find_python
 from uv import find_uv_bin
 
 from support.commands import Commands
 from support.forked import Process
+from support.interpreters import FORMER_VERSIONS, find_python
 
 RELEASE_0_4 = "8f177c67"
 RELEASE_0_5 = "c32cb563"

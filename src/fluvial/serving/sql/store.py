@@ -247,8 +247,9 @@ class CassandraStore:
         if table.bucket is None:
             return pa.table([keys, [None] * len(keys), [None] * len(keys)], schema=SERIES_SCHEMA)
         first = np.array([partition[-1].date() for partition in partitions], "datetime64[D]")
-        following = first.astype(BUCKET_DTYPES[table.bucket]) + 1
-        hours = (first.astype("datetime64[h]"), following.astype("datetime64[h]") - 1)
+        unit = BUCKET_DTYPES[table.bucket]
+        following = (first.astype(unit).astype(np.int64) + 1).astype(unit)
+        hours = (first.astype("datetime64[h]"), following.astype("datetime64[h]") - np.timedelta64(1, "h"))
         times = [pa.array(hour.astype("datetime64[ms]"), UTC_MS) for hour in hours]
         return pa.table([keys, *times], schema=SERIES_SCHEMA)
 
