@@ -35,7 +35,7 @@ from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.deployment.provision.table_grants import list_grants
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
-from fluvial.operations.cluster.artifacts import read_lock, resolve
+from fluvial.operations.cluster.artifacts import Artifact, read_lock, resolve
 from fluvial.operations.cluster.java import find_java
 from fluvial.settings import RegistrySettings, Settings, load_settings
 from fluvial.stream_apps.plan.loading import load_catalog
@@ -251,7 +251,10 @@ def test_other_permissions_are_denied(secured: Secured) -> None:
 
 
 def test_java_client_logs_in_with_the_same_user(secured: Secured) -> None:
-    jars = ":".join(map(str, resolve(read_lock()["kafka"])))
+    tools = Artifact.parse(
+        "org.apache.kafka:kafka-tools:jar:4.4.0", "4eb9a7fbfd63badfd8d1a677aa2d54b47b2b2d442ff7d68fd223972afea1954c"
+    )
+    jars = ":".join(map(str, resolve([*read_lock()["kafka"], tools])))
     properties = secured.files("status") / "java.properties"
     command = ["--command-config", properties, "--describe", "--entity-type", "topics", "--entity-name", READINGS]
     brokers = secured.settings("status").kafka.brokers
@@ -260,7 +263,7 @@ def test_java_client_logs_in_with_the_same_user(secured: Secured) -> None:
         "-XX:TieredStopAtLevel=1",
         "-cp",
         jars,
-        "kafka.admin.ConfigCommand",
+        "org.apache.kafka.tools.ConfigCommand",
         "--bootstrap-server",
         brokers,
     ]
