@@ -257,7 +257,7 @@ def _write_parquet(rows: pa.Table, block_rows: int | None) -> pa.Buffer:
         stored.schema,
         compression=compression,
         compression_level=level,
-        data_page_version="1.0",  # release 0.5 cannot read single pages of version 2
+        data_page_version="1.0",  # a former release that takes over cannot read single pages of version 2
         write_batch_size=_WRITTEN_ROWS,
         max_rows_per_page=block_rows,
         data_page_size=None if block_rows is None else _MAX_PAGE_BYTES,

@@ -114,7 +114,7 @@ def _describe_leaf(footer: bytes, chunk: Struct, rows: int) -> Leaf:
 
 
 def _count_values(page: bytes) -> int:
-    """With pyarrow 27 or later, release 0.5 writes pages of version 2. Both headers begin with the number of values."""
+    """Files that were written with the defaults of pyarrow 27 have pages of version 2. Both headers begin with this number."""
     header = ThriftReader(page).read_struct()
     return int(header[_PAGE_DATA_HEADER if _PAGE_DATA_HEADER in header else _PAGE_DATA_HEADER_V2][_DATA_VALUES])
 
