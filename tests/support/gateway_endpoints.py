@@ -121,6 +121,10 @@ def _certificate(name: str, issuer: tuple[Any, Any] | None) -> tuple[Any, Any]:
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()), critical=False)
     )
+    if issuer is None:
+        unused = ("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
+        flags = dict.fromkeys((*unused, "encipher_only", "decipher_only"), False)
+        builder = builder.add_extension(x509.KeyUsage(key_cert_sign=True, crl_sign=True, **flags), critical=True)
     return key, builder.sign(issuer_key, hashes.SHA256())
 
 
