@@ -72,6 +72,29 @@ def test_task_that_is_left_at_the_end_is_destroyed_silently(loop: VirtualLoop) -
     handler.assert_not_called()
 
 
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_abandoned_generator_is_closed_unless_its_process_is_killed(loop, is_killed, recwarn) -> None:
+    closings = []
+
+    async def count():
+        try:
+            yield 1
+        finally:
+            closings.append(current_process())
+
+    async def main() -> None:
+        await anext(count())
+        if is_killed:
+            process.kill()
+        await asyncio.sleep(1)
+
+    process = Process(loop, "worker")
+    process.start(main)
+    loop.run_until_complete(asyncio.sleep(2))
+    assert closings == ([] if is_killed else [process])
+    assert not recwarn.list
+
+
 def test_shutting_down_also_closes_the_tasks_that_it_causes():
     report = asyncio.sleep(0)
 

@@ -11,7 +11,7 @@ import asyncio
 import contextvars
 import hashlib
 import heapq
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from typing import Any
 
 _PROCESS: contextvars.ContextVar["Process | None"] = contextvars.ContextVar("process", default=None)
@@ -156,6 +156,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _check_closed(self) -> None:
         """Accept late callbacks. What an asynchronous generator awaits is only closed when it is collected."""
+
+    def _asyncgen_finalizer_hook(self, agen: AsyncGenerator[Any]) -> None:
+        """Call ``aclose`` only when the callback runs. If its process is killed before, Python would warn of that call."""
+        self._asyncgens.discard(agen)  # type: ignore[attr-defined]
+        if not self.is_closed():
+            self.call_soon(lambda: self.create_task(agen.aclose()))
 
     def _close_coroutine(self, coroutine: Any) -> None:
         # `close` raises RuntimeError when a `finally` block awaits something.
