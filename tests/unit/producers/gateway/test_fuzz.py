@@ -1,7 +1,9 @@
 """All decoders of the gateway with random input: no crash, limited memory, a reason (`make fuzz` runs longer)."""
 
 import json
+import re
 import tracemalloc
+from itertools import product
 from typing import Any
 
 import cbor2
@@ -65,6 +67,18 @@ def test_damaged_input_is_handled(kind: str) -> None:
 @given(st.sampled_from([k for k in sorted(DECODERS) if "json" in k or k == "mqtt"]), trees)
 def test_any_json_is_handled(kind: str, tree: Any) -> None:
     DECODERS[kind](json.dumps(tree).encode())
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", [kind for kind in sorted(DECODERS) if "json" in kind or kind == "mqtt"])
+@pytest.mark.parametrize(("opening", "closing"), [(b"[", b"]"), (b'{"a":', b"}")])
+def test_any_value_may_be_nested_deeply(kind: str, opening: bytes, closing: bytes) -> None:
+    """Python parses far deeper JSON than its functions can recurse."""
+    seed = seeds()[kind]
+    places = [(0, len(seed)), *(value.span(1) for value in re.finditer(rb': ?("[^"]*"|[\d.]+)', seed))]
+    assert len(places) > 1
+    for (begin, end), depth in product(places, (2_000, 20_000)):
+        DECODERS[kind](seed[:begin] + depth * opening + b"1" + depth * closing + seed[end:])
 
 
 @given(packs)
