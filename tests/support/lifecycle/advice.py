@@ -4,6 +4,7 @@ import re
 import shlex
 from collections.abc import Callable
 from enum import IntEnum
+from weakref import WeakKeyDictionary
 
 from support.lifecycle.sites import Kill, LifecycleError, Site
 
@@ -15,6 +16,7 @@ _QUOTED_COMMAND = re.compile(r"`fluvial ([^`]+)`")
 _NEXT_COMMAND = re.compile(r"Next: fluvial (.+)")
 _WAY_BACK = re.compile(r"To undo this.*: fluvial (.+)")
 _ADVISED_OPTION = re.compile(r"--max-attempts \d+")
+_UNFINISHED_COMMAND = re.compile(r"^`fluvial [^`]+` is not finished: its next step", re.MULTILINE)
 _REPETITION = re.compile(r"\b(again|repeat)\b")
 
 
@@ -26,6 +28,9 @@ class Consent(IntEnum):
     LOSSES = 1
     #: Records are gone, so the plan may also say NEEDS.
     INCOMPLETE = 2
+
+
+_CONSENTS_OF_RUNS: WeakKeyDictionary[Site, list[Consent]] = WeakKeyDictionary()
 
 
 class Operator:
@@ -45,14 +50,25 @@ class Operator:
 
     def run(self, command: str, consent: Consent = Consent.NOTHING) -> None:
         """Return when a command has succeeded, or one that it has advised in its place."""
+        consents = _CONSENTS_OF_RUNS.setdefault(self._site, [])
+        consents.append(consent)
+        try:
+            self._follow_advice(command, consent)
+        finally:
+            consents.remove(consent)
+
+    def _follow_advice(self, command: str, consent: Consent) -> None:
         waiting = [command]
         for _ in range(MAX_ATTEMPTS):
             command = waiting.pop(0)
+            consent_of_any_run = max(_CONSENTS_OF_RUNS[self._site])
             outcome = self._site.run_fluvial(_complete_arguments(command), self._kill, self._send_traffic)
             if not outcome.exit_code:
                 self._kill = None
             self.output += outcome.output
-            _require_consent(command, outcome.output, consent)
+            # `apply` may finish the interrupted command of an overlapping step, and then prints the plan of that one.
+            finishes_command = command == "apply" and _UNFINISHED_COMMAND.search(outcome.output)
+            _require_consent(command, outcome.output, consent_of_any_run if finishes_command else consent)
             if outcome.exit_code is None:
                 waiting.insert(0, command)
             elif outcome.exit_code:
