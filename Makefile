@@ -49,7 +49,8 @@ ifeq ($(wildcard $(VENV)/lib/*/site-packages/__editable__.fluvial-*),)
 $(VENV)/.installed: $(VENV)/.build $(VENV)/.required pyproject.toml $(SOURCES)
 	@rm -rf build/wheel build/lib && mkdir -p build/wheel
 	$(BIN)/uv build --quiet --python $(BIN)/python --wheel --no-build-isolation --out-dir build/wheel .
-	$(BIN)/uv pip install --quiet --python $(BIN)/python --no-deps --reinstall build/wheel/fluvial-*.whl
+	@# A hard link from another environment would change the files' ctime, and so invalidate the cached plans.
+	$(BIN)/uv pip install --quiet --python $(BIN)/python --no-deps --link-mode copy --reinstall build/wheel/fluvial-*.whl
 	@rm -rf build/lib build/bdist.*
 	@touch $@
 else
