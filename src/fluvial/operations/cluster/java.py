@@ -70,6 +70,17 @@ def find_java(environ: Mapping[str, str] = os.environ, report: ReportProgress = 
     )
 
 
+def advise_after_failed_start(log: Path, environ: Mapping[str, str] = os.environ) -> str:
+    """Return what to try after a server has exited during its start.
+
+    Another Java is not refused beforehand, because it may suit some servers: only Cassandra needs one before 24.
+    """
+    advice = f"see its log {log}"
+    if chosen_java := environ.get("FLUVIAL_JAVA"):
+        return f"unset FLUVIAL_JAVA unless {chosen_java!r} is Java 21, which all servers support; otherwise {advice}"
+    return advice
+
+
 class ClassArchive:
     """The archive for a command line ``java … -cp JARS …`` (or ``-jar JAR``); ``kind`` is the prefix of its files.
 

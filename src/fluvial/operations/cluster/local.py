@@ -16,7 +16,7 @@ from signal import SIGCONT, SIGKILL, SIGSTOP
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.errors import ClusterError
 from fluvial.operations.cluster.artifacts import read_lock, resolve, unpack
-from fluvial.operations.cluster.java import ClassArchive, find_java
+from fluvial.operations.cluster.java import ClassArchive, advise_after_failed_start, find_java
 from fluvial.operations.cluster.processes import (
     is_alive,
     memory_mb,
@@ -154,7 +154,9 @@ class Starter:
                     )
             if not is_alive(process):
                 kind = PortTakenError if PORT_FAILURE.search(log.read_text(errors="replace")) else ClusterError
-                raise kind(f"{server.name} exited during its start:{quote_log(log)}", hint=f"see its log {log}")
+                raise kind(
+                    f"{server.name} exited during its start:{quote_log(log)}", hint=advise_after_failed_start(log)
+                )
 
         def check() -> None:
             # A JVM lives for seconds before it binds its ports. Until then, another cluster's server may answer there.

@@ -119,6 +119,17 @@ def test_failed_start_quotes_the_log_and_stops_all_servers(cluster: LocalCluster
     assert not any(s.running for s in cluster.status())
 
 
+@pytest.mark.parametrize(("java", "advice"), [("", "see its log"), ("system", "unset FLUVIAL_JAVA unless 'system' is")])
+def test_failed_start_suspects_a_java_that_the_user_has_chosen(
+    cluster: LocalCluster, fake: FakeServers, monkeypatch: pytest.MonkeyPatch, java: str, advice: str
+) -> None:
+    monkeypatch.setenv("FLUVIAL_JAVA", java)
+    fake.commands["registry"] = "exit 1"
+    with pytest.raises(ClusterError) as failure:
+        cluster.start()
+    assert failure.value.hint.startswith(advice)
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("server", "purpose"),
