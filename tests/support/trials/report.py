@@ -10,13 +10,16 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+import fluvial
+
 ROOT = Path(__file__).parents[3]
 RECORD = ROOT / "build" / "faults.ndjson"
 PAGE = ROOT / "docs" / "reference" / "faults-report.md"
 HEAD = """# Fault report
 
 The latest results of the runs that [testing](../../tests/README.md) explains. Each run checks the
-[invariants](../../tests/README.md#invariants). Servers and clients share one machine. `make faults-report` writes this page."""
+[invariants](../../tests/README.md#invariants). Servers and clients share one machine.
+Each result has the version of fluvial, the date and the machine of its run. `make faults-report` writes this page."""
 TRIALS_HEAD = """## Fault trials
 
 `make faults` and `make faults-of-servers`. After each trial, the log, the tables and the ledger are compared with the oracle.
@@ -57,7 +60,8 @@ class Outcome:
         """Add the trial to the stored results."""
         RECORD.parent.mkdir(parents=True, exist_ok=True)
         with RECORD.open("a") as out:
-            out.write(json.dumps({"at": _now(), "machine": _machine(), **asdict(self)}) + "\n")
+            circumstances = {"version": fluvial.__version__, "at": _now(), "machine": _machine()}
+            out.write(json.dumps(circumstances | asdict(self)) + "\n")
         recovery = f", recovered in at most {max(self.recoveries):.1f} s" if self.recoveries else ""
         more = f": {json.dumps(self.seen, ensure_ascii=False)}" if self.seen else ""
         print(
@@ -127,7 +131,7 @@ def _endurance(run: dict[str, Any], heading: str, part: str) -> str:
         "largest process": f"{run['peak_mb']:.0f} MB",
         "levels in the middle and at the end, and peaks with their ceilings": "<br>".join(seen.get("levels", ())),
         "violations": _violations([run]),
-        "run": _when_and_where(run),
+        "run": _describe_run(run),
     }
     lines = "".join(f"\n| {name} | {fact} |" for name, fact in facts.items() if fact is not None)
     command = " ".join([f"make endurance ONLY={part} SEED={run['seed']}", *seen.get("variables", ())])
@@ -136,7 +140,7 @@ def _endurance(run: dict[str, Any], heading: str, part: str) -> str:
 
 def _simulation(runs: Sequence[dict[str, Any]]) -> str:
     seeds, failed = sum(run["seen"]["seeds"] for run in runs), sum(len(run["violations"]) for run in runs)
-    result = f"of {seeds:,} new seeds, {failed:,} failed ({_when_and_where(runs[-1])})."
+    result = f"of {seeds:,} new seeds, {failed:,} failed ({_describe_run(runs[-1])})."
     details = f"\n\n{_violations(runs)}" if failed else ""
     return f"## Simulation\n\n`pytest tests/simulation --seeds`: {result}{details}"
 
@@ -156,13 +160,13 @@ def _line(trials: Sequence[dict[str, Any]]) -> str:
     cells = (
         last["row"], last["title"], len(trials), sum(len(t["faults"]) for t in trials),
         f"{sum(t['events'] for t in trials):,}", f"{sum(t['rows'] for t in trials):,}", _violations(trials),
-        len(recoveries), *times, f"{max(t['peak_mb'] for t in trials):.0f}", _when_and_where(last),
+        len(recoveries), *times, f"{max(t['peak_mb'] for t in trials):.0f}", _describe_run(last),
     )  # fmt: skip
     return f"| {' | '.join(map(str, cells))} |"
 
 
-def _when_and_where(run: dict[str, Any]) -> str:
-    return f"{run['at'][:10]}, {run['machine']}"
+def _describe_run(run: dict[str, Any]) -> str:
+    return f"{run['version']}, {run['at'][:10]}, {run['machine']}"
 
 
 def _machine() -> str:

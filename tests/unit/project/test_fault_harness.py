@@ -75,14 +75,15 @@ def test_percentile_is_one_of_the_values() -> None:
 
 
 def report_of(*outcomes: Outcome, published: str = "") -> str:
-    return page([asdict(o) | {"at": "2026-03-01T12:00:00Z", "machine": "2 cores"} for o in outcomes], published)
+    circumstances = {"version": "0.6.0", "at": "2026-03-01T12:00:00Z", "machine": "2 cores"}
+    return page([asdict(outcome) | circumstances for outcome in outcomes], published)
 
 
 def test_report_has_a_line_per_row_and_all_violations() -> None:
     good = Outcome(1, "a kill", 5, events=1000, faults=["1.0 kill"], recoveries=[2.0, 4.0])
     bad = Outcome(2, "another", 6, events=10, violations=["I2: a cell differs"])
     text = report_of(good, bad)
-    assert "| 1 | a kill | 1 | 1 | 1,000 | 0 | 0 | 2 | 2.0 | 4.0 | 4.0 | 0 | 2026-03-01, 2 cores |" in text
+    assert "| 1 | a kill | 1 | 1 | 1,000 | 0 | 0 | 2 | 2.0 | 4.0 | 4.0 | 0 | 0.6.0, 2026-03-01, 2 cores |" in text
     assert "| 1<br>seed 6: I2: a cell differs |" in text
     assert "## Endurance" not in text
 
