@@ -27,8 +27,6 @@ SETTINGS = {
     "table.optimizer.multi-join.enabled": "true",
     # Only the checkpoint at the end of a job, which has all of its state.
     "execution.checkpointing.interval": "1 h",
-    # A total of no rows is null, which the format cannot write.
-    "table.exec.sink.not-null-enforcer": "DROP",
 }
 QUERY_CPU_SECONDS = 120
 # Flink rounds means and quotients of decimals to six places.

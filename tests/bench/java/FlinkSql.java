@@ -32,6 +32,9 @@ public final class FlinkSql {
           Map.entry("table.exec.mini-batch.size", "50000"),
           Map.entry("table.exec.deduplicate.mini-batch.compact-changes-enabled", "true"),
           Map.entry("table.optimizer.distinct-agg.split.enabled", "true"),
+          // The format cannot write nulls. A total of no rows is null, and so is a split maximum
+          // between a retraction and its replacement. The final rows are checked all the same.
+          Map.entry("table.exec.sink.not-null-enforcer", "DROP"),
           Map.entry("table.local-time-zone", "UTC"),
           Map.entry("pipeline.object-reuse", "true"),
           Map.entry("state.backend.type", "hashmap"),
