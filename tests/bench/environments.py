@@ -4,10 +4,13 @@
 """
 
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from uv import find_uv_bin
+
+# Several of these releases have no builds for a later Python.
+PYTHON_VERSIONS = ">=3.11,<3.14"
 BUILD = Path(__file__).resolve().parents[2] / "build"
 PACKAGES = {
     # ClickHouse 25.8. Later releases of this library refuse tables with the Kafka engine.
@@ -37,8 +40,9 @@ def python(name: str, echo: Callable[[str], None]) -> Path:
     if installed.exists() and installed.read_text().split() == list(packages):
         return interpreter
     echo(f"installing {packages[0]} into {folder}")
+    search = ["--no-project", "--no-python-downloads", "--python", PYTHON_VERSIONS]
     for command in (
-        [sys.executable, "-m", "venv", "--clear", str(folder)],
+        [find_uv_bin(), "venv", "--quiet", "--clear", "--seed", *search, str(folder)],
         [str(interpreter), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *packages],
     ):
         done = subprocess.run(command, capture_output=True, text=True, check=False)
