@@ -9,7 +9,7 @@ from pathlib import Path
 
 from uv import find_uv_bin
 
-# Several of these releases have no builds for a later Python.
+# DuckDB 1.1.3 has no builds for a later Python, and the peers were pinned for these versions.
 PYTHON_VERSIONS = ">=3.11,<3.14"
 BUILD = Path(__file__).resolve().parents[2] / "build"
 PACKAGES = {
