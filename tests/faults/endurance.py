@@ -2,7 +2,7 @@
 
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -33,8 +33,11 @@ def replicated_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Itera
         yield cluster
 
 
-def run_and_report(trial: LongTrial) -> list[str]:
-    """Return the violations."""
+def run_and_report(trial: LongTrial, variables: Sequence[str]) -> list[str]:
+    """Return the violations. The report repeats those ``variables`` of the environment that are set."""
+    trial.outcome.seen["variables"] = [
+        f"{name}={shlex.quote(os.environ[name])}" for name in variables if os.environ.get(name)
+    ]
     print(f"samples: {trial.levels.path}", flush=True)
     outcome = trial.run()
     print(f"{outcome.events:,} events, {outcome.rows:,} rows; seconds until each phase: {outcome.phases}")
@@ -51,13 +54,11 @@ def test_application(request: pytest.FixtureRequest) -> None:
     year = Year(sequence, FLEET, install_release(RELEASE_0_5), APPLICATION_SECONDS)
     cluster = request.getfixturevalue("replicated_cluster")
     trial = YearTrial(year, SEED, cluster.settings, RECORD.parent / "faults", cluster)
-    trial.outcome.seen["variables"] = [
-        f"{name}={shlex.quote(os.environ[name])}" for name in ("MINUTES", "KEYS", "STEPS") if os.environ.get(name)
-    ]
-    violations = run_and_report(trial)
+    violations = run_and_report(trial, ("MINUTES", "KEYS", "STEPS"))
     assert not violations, "\n".join(violations)
 
 
 def test_pipelines(replicated_cluster: LocalCluster) -> None:
-    violations = run_and_report(EnduranceTrial(PIPELINE_SECONDS, SEED, replicated_cluster, RECORD.parent / "faults"))
+    trial = EnduranceTrial(PIPELINE_SECONDS, SEED, replicated_cluster, RECORD.parent / "faults")
+    violations = run_and_report(trial, ("MINUTES",))
     assert not violations, "\n".join(violations)
