@@ -85,7 +85,6 @@ def test_node_is_cut_off_from_the_others(nodes: tuple[LocalCluster, dict[str, Pr
         restored = time.monotonic()
         until(lambda: rows.older_at(NODE_HOSTS[2], "ONE", range(KEYS), 1) == 0, 120, "the node is consistent")
         healed = time.monotonic()
-        time.sleep(5)
     writers = [a for a in loops if a.purpose == "write"]
     missing = {w.level: w.missing() for w in writers}
     events = sum(len(w.journal.acknowledged) for w in writers)

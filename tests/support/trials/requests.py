@@ -36,6 +36,7 @@ RATES: dict[Consistency, float] = {"ONE": 25.0, "LOCAL_QUORUM": 25.0, "ALL": 2.0
 KEYS = 1000
 TIMEOUT_SECONDS = 5.0
 LONG_TIMEOUT_SECONDS = 60.0
+HINTED_HANDOFF_SECONDS = 120.0
 KEYSPACE = "trial"
 INSERT = f"INSERT INTO {KEYSPACE}.rows (key, value) VALUES (?, ?) USING TIMESTAMP ?"
 SELECT = f"SELECT value FROM {KEYSPACE}.rows WHERE key = ?"
@@ -331,9 +332,15 @@ class RequestLoop(NumberedRequests):
         return f"{self.purpose} at {self.level}"
 
     def missing(self) -> int:
-        """Count the acknowledged rows that a read at quorum does not find."""
+        """Count the acknowledged rows that a read at quorum does not find.
+
+        A quorum need not include the one replica that has acknowledged a write at ONE, so such rows get time to reach another.
+        """
         keys = [self._rows.key(f"{self.level}-{n}") for n in self.journal.acknowledged]
-        return self._rows.missing("LOCAL_QUORUM", keys)
+        deadline = time.monotonic() + (HINTED_HANDOFF_SECONDS if self.level == "ONE" else 0.0)
+        while (missing := self._rows.missing("LOCAL_QUORUM", keys)) and time.monotonic() < deadline:
+            time.sleep(1.0)
+        return missing
 
     def send(self, number: int) -> None:
         """Write or read a row."""
