@@ -80,9 +80,15 @@ def registry(url: str, credentials: tuple[str, str] | None = None) -> SchemaById
         except (OSError, HTTPException, ValueError) as e:
             raise RegistryUnreachableError(f"cannot get schema {number} from {url}: {e}") from None
 
+    def fetch_with_retry(number: int | UUID) -> Schema | None:
+        try:
+            return fetch(number)
+        except RegistryUnreachableError:  # even a healthy Apicurio now and then leaves a request unanswered
+            return fetch(number)
+
     def schema(number: int | UUID) -> Schema:
         if number not in known:
-            known[number] = fetch(number)
+            known[number] = fetch_with_retry(number)
         if known[number] is None:
             raise LookupError(f"no schema {number}")
         return known[number]

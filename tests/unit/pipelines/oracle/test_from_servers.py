@@ -1,6 +1,7 @@
 """Read a partition and a table for the oracle, without servers."""
 
 import io
+import json
 import struct
 from dataclasses import replace
 from typing import Any
@@ -17,7 +18,8 @@ from fluvial.pipelines.oracle.from_kafka import decode
 from fluvial.pipelines.oracle.oracle import Record
 from fluvial.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.declare.tables import Table
-from support.kafka_oracle import run_oracle
+from support.http_server import Handler, http_server
+from support.kafka_oracle import registry, run_oracle
 from support.oracle_tables import compare
 
 pytestmark = pytest.mark.slow
@@ -94,6 +96,22 @@ def test_invalid_payload_is_bad() -> None:
     good = framed("a", 5, 1.5)
     for value in (None, b"", b"\1" + good[1:], good[:-1], good + b"\0", b"\0\0\0\0\x08" + good[5:]):
         assert decoded(b"a", value).kind == "bad"
+
+
+def test_schema_is_requested_again_if_the_response_is_lost() -> None:
+    requested_paths = []
+
+    class ForgetfulRegistry(Handler):
+        def do_GET(self) -> None:
+            requested_paths.append(self.path)
+            if len(requested_paths) > 1:
+                self.send_response(200)
+                self.end_headers()
+                self.wfile.write(json.dumps({"schema": json.dumps(READING)}).encode())
+
+    with http_server(ForgetfulRegistry) as url:
+        assert registry(url)(7) == parse(READING)
+    assert requested_paths == ["/schemas/ids/7"] * 2
 
 
 @pytest.fixture
