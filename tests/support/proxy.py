@@ -75,11 +75,15 @@ class Proxy:
         self.port = self._listener.sockets[0].getsockname()[1]
 
     async def _close(self) -> None:
+        # asyncio leaks a socket that it has accepted, unless that gets its transport before the listener closes.
+        self._loop.remove_reader(self._listener.sockets[0].fileno())
+        await asyncio.sleep(0)
         self._listener.close()
-        serving = asyncio.all_tasks() - {asyncio.current_task()}  # includes tasks that have not started yet
-        for task in serving:
-            task.cancel()
-        await asyncio.gather(*serving, return_exceptions=True)
+        # A connection that was just accepted starts its tasks while the others end.
+        while serving := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in serving:
+                task.cancel()
+            await asyncio.gather(*serving, return_exceptions=True)
         await self._reset()
         await asyncio.sleep(0)
 

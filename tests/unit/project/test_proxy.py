@@ -1,8 +1,10 @@
 """The proxy of the fault tests: it forwards, cuts, delays and resets connections."""
 
+import asyncio
 import socket
 import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
@@ -108,3 +110,17 @@ def test_refused_connections_are_reset_until_it_ends(proxy: Proxy) -> None:
         connect(proxy)
     proxy.restore()
     connect(proxy).close()
+
+
+@pytest.mark.parametrize("loop_iterations", range(8))
+def test_connection_that_arrives_during_the_close_leaves_no_task(echo: tuple[str, int], loop_iterations: int) -> None:
+    class ProxyWithLateClient(Proxy):
+        async def _close(self) -> None:
+            clients.enter_context(socket.create_connection(("127.0.0.1", self.port)))
+            for _ in range(loop_iterations):
+                await asyncio.sleep(0)
+            await super()._close()
+
+    with ExitStack() as clients, ProxyWithLateClient(echo) as proxy:
+        pass
+    assert not asyncio.all_tasks(proxy._loop)
