@@ -7,7 +7,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Self
 
@@ -337,10 +337,10 @@ class RequestLoop(NumberedRequests):
         A quorum need not include the one replica that has acknowledged a write at ONE, so such rows get time to reach another.
         """
         keys = [self._rows.key(f"{self.level}-{n}") for n in self.journal.acknowledged]
-        deadline = time.monotonic() + (HINTED_HANDOFF_SECONDS if self.level == "ONE" else 0.0)
-        while (missing := self._rows.missing("LOCAL_QUORUM", keys)) and time.monotonic() < deadline:
-            time.sleep(1.0)
-        return missing
+        if self.level == "ONE":
+            with suppress(AssertionError):  # the caller reports the rows that are still missing
+                until(lambda: self._rows.missing("LOCAL_QUORUM", keys) == 0, HINTED_HANDOFF_SECONDS)
+        return self._rows.missing("LOCAL_QUORUM", keys)
 
     def send(self, number: int) -> None:
         """Write or read a row."""
