@@ -26,7 +26,7 @@ If an option has two names, both work.
 | 0 | done; also a service that was stopped with Ctrl-C or SIGTERM |
 | 1 | failed; `init`, `status`, `doctor` and `audit`: something is wrong; `compare`: rows differ |
 | 2 | invalid arguments; `audit`: nothing could be verified |
-| 3 | `replay` and `promote`: the rows are published, but no sink has written them. `apply`: the change is not finished |
+| 3 | `apply`, `up`, `storage restore`: not finished. `replay`, `promote`: no sink has written the published rows |
 | 130 | interrupted with Ctrl-C |
 """
 METAVARS = {str: "TEXT", int: "INTEGER", float: "NUMBER", Path: "PATH"}

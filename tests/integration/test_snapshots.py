@@ -105,6 +105,24 @@ def test_rounding_type_and_dropped_table_are_undone(views, tmp_path):
     run("apply")
 
 
+def test_loss_without_a_snapshot_needs_more_than_yes(views, tmp_path):
+    run = views.commands.run
+    (Path(run("storage", "path").out.strip()) / "snapshots").touch()  # so that no snapshot can be written
+    mistake = ORDERS.replace("cents BIGINT", "cents BIGINT CHECK (cents < 0)")
+    (tmp_path / "views.sql").write_text(mistake + NOTES)
+    for command in (["apply"], ["apply", "--yes"], ["apply", "--yes", "--drop-removed"]):
+        assert "--accept-data-loss" in run(*command, code=1).err
+    (tmp_path / "views.sql").write_text(ORDERS + NOTES)
+    for statement in ("DELETE FROM orders", "DELETE FROM notes"):
+        assert "--accept-data-loss" in run("sql", "--yes", statement, code=1).err
+    assert views.differences() == {}
+
+    run("sql", "--accept-data-loss", "DELETE FROM notes")
+    (tmp_path / "views.sql").write_text(mistake + NOTES)
+    run("apply", "--accept-data-loss")
+    assert "n=0" in run("sql", "SELECT 'n=' || count(*) FROM (FROM orders UNION ALL BY NAME FROM notes)").out
+
+
 def test_erasure_reaches_a_dropped_table_in_snapshots_and_backups(views, tmp_path):
     run = views.commands.run
     run("storage", "backup", "backup")
@@ -240,7 +258,6 @@ def test_backup_in_s3_is_restored_onto_new_servers(views, tmp_path):
             restore(early, MANY_ORDERS + 1, "move its rows to the tasks")
 
 
-@pytest.mark.trial
 def test_script_accepts_the_losses_of_a_restore_in_the_next_apply(views, tmp_path):
     run = views.commands.run
     run("storage", "backup", "backup")
@@ -248,7 +265,7 @@ def test_script_accepts_the_losses_of_a_restore_in_the_next_apply(views, tmp_pat
     store_and_expire(views)
     shutil.rmtree(tmp_path / "storage")
 
-    assert "Next: fluvial apply --incomplete" in run("storage", "restore", "backup", "--yes").out
+    assert "`fluvial apply --incomplete`" in run("storage", "restore", "backup", "--yes", code=3).err
     assert "NEEDS" in run("apply", "--yes", code=1).out
     run("apply", "--yes", "--incomplete")
     assert f"n={MANY_ORDERS}" in run("sql", "SELECT 'n=' || sum(n) FROM spent").out

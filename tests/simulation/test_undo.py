@@ -62,8 +62,9 @@ class MistakenViews(OperatedViews):
         await self._apply(self._file, PlanOptions(rebuild=("orders",)))
 
     def _apply_mistake(self):
-        plan = plan_changes(self.settings, self.catalog, PlanOptions(drop_removed=True))
-        note = protect_change(self.settings, self.catalog, plan)
+        options = PlanOptions(drop_removed=True)
+        plan = plan_changes(self.settings, self.catalog, options)
+        note = protect_change(self.settings, self.catalog, plan, options).note
         self._snapshot_id = self._snapshot_id or note.split()[-1]
         carry_out(self, plan)
 
@@ -72,8 +73,9 @@ class MistakenViews(OperatedViews):
         restore = Restore(self.settings, self.catalog, None, snapshot)
         assert restore.tables.keys() == {"orders"}
         restore.prepare()
-        plan = plan_changes(self.settings, self.catalog, restore.extend_options(PlanOptions()))
-        protect_change(self.settings, self.catalog, plan)
+        options = restore.extend_options(PlanOptions())
+        plan = plan_changes(self.settings, self.catalog, options)
+        protect_change(self.settings, self.catalog, plan, options)
         self.undo_count += 1
         if self.undo_count == 1:
             self.loop.call_later(self.rng.uniform(0, 6), current_process().kill, context=NO_PROCESS)

@@ -4,11 +4,13 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluvial.cli.console import confirm, print_error, progress
+from fluvial.cli.consent import AcceptDataLossOption, Consent
+from fluvial.cli.console import print_error, progress
 from fluvial.cli.garbage import resume_collections
 from fluvial.cli.notices import warn_of_changed
 from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive, names
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from fluvial.base.diagnostics.progress import ReportProgress
     from fluvial.operations.apply.outcome import Applied
     from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
+    from fluvial.operations.backups.protected_writes import Protection
     from fluvial.settings import Settings
     from fluvial.stream_apps.plan.graph import Catalog
 
@@ -141,13 +144,15 @@ def apply(
         ),
     ] = True,
     yes: YesOption = False,
+    accept_data_loss: AcceptDataLossOption = False,
 ) -> None:
     """Make the deployment match the declarations.
 
     Does what `fluvial plan` shows, and asks first if something would be lost. Running workers and sinks follow the
     change and compute the new rows, while other views stay live. If none are running, this command does their work.
 
-    With storage.url, it first takes a snapshot of tables and views, and prints how to return to it.
+    With storage.url, it first takes a snapshot of tables and views, and prints how to return to it. --yes only
+    accepts the losses that this snapshot can undo.
 
     If another command is changing the deployment, it waits for up to a minute. If it is interrupted, run it again.
     Exit code 3 means that the change has begun, but that it waits for something that the message names.
@@ -165,16 +170,18 @@ def apply(
         incomplete, names(",".join(rebuild or ())), drop_removed, waits=wait, keep_copies=keep_copies, forgets_gaps=True
     )
     with hold_command_lease(settings_for({}), "fluvial apply"):
-        apply_changes(archive, options, None if yes else confirm_losses)
+        apply_changes(archive, options, partial(confirm_losses, Consent(yes, accept_data_loss)))
 
 
-def confirm_losses(changes: "ChangePlan") -> None:
+def confirm_losses(consent: Consent, changes: "ChangePlan", protection: "Protection") -> None:
     """End the command unless a plan loses nothing, or the user accepts that."""
     if changes.has_losses:
-        confirm("Apply this, and accept the losses?")
+        consent.ask_about_loss("Apply this, and accept the losses?", protection)
 
 
-def apply_changes(archive: str | None, options: "PlanOptions", ask: "Callable[[ChangePlan], None] | None") -> "Catalog":
+def apply_changes(
+    archive: str | None, options: "PlanOptions", ask: "Callable[[ChangePlan, Protection], None]"
+) -> "Catalog":
     """Print the plan, carry it out unless ``ask`` ends the command, and return the applied declarations.
 
     The caller holds the command lease.
@@ -182,7 +189,7 @@ def apply_changes(archive: str | None, options: "PlanOptions", ask: "Callable[[C
     from fluvial.operations.apply.run import Dialog, apply_declarations
 
     settings, catalog, options = _load(archive, options)
-    dialog = Dialog(typer.echo, show_plan, ask or (lambda _: None), show_progress, show_result)
+    dialog = Dialog(typer.echo, show_plan, ask, show_progress, show_result)
     apply_declarations(settings, catalog, options, dialog)
     return catalog
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from fluvial.cli.consent import AcceptDataLossOption, Consent
 from fluvial.cli.console import progress
 from fluvial.cli.options import TextOrJsonOption, YesOption, existing_file
 from fluvial.cli.settings import check_local_cluster, settings_for
@@ -54,6 +55,7 @@ def up(
         bool, typer.Option("--foreground", "-f", help="Keep running, and stop the servers on Ctrl-C.")
     ] = False,
     yes: YesOption = False,
+    accept_data_loss: AcceptDataLossOption = False,
 ) -> None:
     """Start local servers, with the views of a SQL file.
 
@@ -90,7 +92,7 @@ def up(
     _print_addresses(cluster)
     next_command = "fluvial init"
     if declarations:
-        next_command = _deploy(cluster, declarations, asks=not yes)
+        next_command = _deploy(cluster, declarations, Consent(yes, accept_data_loss))
     typer.echo(f"Data and logs are in {cluster.directory}. Next: {next_command}. Stop with: fluvial down")
     if foreground:
         _stay(cluster)
@@ -102,10 +104,10 @@ def _check_declarations(files: list[Path]) -> str:
     return check_files(files)
 
 
-def _deploy(cluster: "LocalCluster", declarations: str, *, asks: bool) -> str:
-    from fluvial.cli.local_declarations import ask_about, deploy
+def _deploy(cluster: "LocalCluster", declarations: str, consent: Consent) -> str:
+    from fluvial.cli.local_declarations import deploy
 
-    return deploy(cluster, declarations, ask_about if asks else None)
+    return deploy(cluster, declarations, consent)
 
 
 def down(

@@ -2,20 +2,23 @@
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import typer
 
 from fluvial.cli import ALL, SLOW_SECONDS
 from fluvial.cli.change import apply_changes, confirm_losses
-from fluvial.cli.console import confirm, progress
+from fluvial.cli.consent import Consent
+from fluvial.cli.console import progress
 from fluvial.cli.settings import settings_for
 from fluvial.deployment.monitoring.servers import require
 from fluvial.deployment.provision.lease import hold_command_lease
 from fluvial.errors import SettingsError
 from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
+from fluvial.operations.backups.protected_writes import Protection
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import DECLARATIONS_FILE, load_settings
 from fluvial.stream_apps.plan.loading import load_undeployed_catalog
@@ -50,12 +53,12 @@ def check_files(files: Sequence[Path]) -> str:
     return ",".join(str(file.absolute()) for file in files)
 
 
-def ask_about(changes: ChangePlan) -> None:
+def _ask_about(consent: Consent, changes: ChangePlan, protection: Protection) -> None:
     """End the command unless the user accepts the losses, and on a terminal the removals: a file is easily forgotten."""
     removed = [change.name for change in changes.changes if change.action == "remove"]
-    confirm_losses(changes)
+    confirm_losses(consent, changes, protection)
     if removed and sys.stdin.isatty():
-        confirm(f"These files do not declare {', '.join(removed)}. Stop computing them?")
+        consent.ask(f"These files do not declare {', '.join(removed)}. Stop computing them?")
 
 
 @contextmanager
@@ -72,14 +75,14 @@ def _trying_declarations(cluster: LocalCluster, declarations: str) -> Iterator[N
         raise
 
 
-def deploy(cluster: LocalCluster, declarations: str, ask: Callable[[ChangePlan], None] | None) -> str:
+def deploy(cluster: LocalCluster, declarations: str, consent: Consent) -> str:
     """Apply declarations, copy their external topics, and return the command that the user most likely needs next."""
     from fluvial.operations.running.catching_up import catch_up
 
     settings = settings_for({"worker.declarations": declarations})
     require(settings, ALL, SLOW_SECONDS)  # some of them may not be local
     with hold_command_lease(settings, "fluvial up"), _trying_declarations(cluster, declarations):
-        catalog = apply_changes(None, PlanOptions(), ask)
+        catalog = apply_changes(None, PlanOptions(), partial(_ask_about, consent))
     if not catalog.external_topics(settings.worker.pipelines):
         return "fluvial run --serve, or fluvial import TABLE FILE --wait"
     with progress() as report:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fluvial.cli.consent import AcceptDataLossOption, Consent
 from fluvial.cli.console import print_error
 from fluvial.cli.options import ZoneOption
 from fluvial.cli.preloading import preload_parser
@@ -50,12 +51,13 @@ def sql(
     ] = None,
     wait: WaitOption = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask on a terminal before events are deleted.")] = False,
+    accept_data_loss: AcceptDataLossOption = False,
 ) -> None:
     """Run SQL over tables, views, alerts and archives.
 
     Conditions on keys and time decide what is read. SHOW TABLES lists what you can read, and DESCRIBE its columns.
     INSERT and DELETE change the rows of a table, and views follow. Several statements run in order, until one fails.
-    With storage.url, each prints the command that takes it back.
+    With storage.url, each prints the command that takes it back. A DELETE that has no such undo needs your consent.
     At the prompt, end each statement with a semicolon, and leave with Ctrl-D.
 
     Example: fluvial sql "SELECT building, max(typical) FROM building_day WHERE day > now() - INTERVAL 7 DAY GROUP BY 1"
@@ -97,8 +99,8 @@ def sql(
         open_database = cache(lambda: connections.enter_context(connect(settings, catalog, catalogs.view_names)))
         if statement is None or not _MAY_BE_SCRIPT.search(statement):  # the form of a script is checked without servers
             open_database()
-        may_ask = not yes and sys.stdin.isatty()
-        session = SqlSession(settings, catalog, catalogs, open_database, options, form, output, may_ask)
+        consent = Consent(yes or not sys.stdin.isatty(), accept_data_loss)
+        session = SqlSession(settings, catalog, catalogs, open_database, options, form, output, consent)
         run = _build_runner(session, connections)
         if statement is None:
             prompt(run)

@@ -1,7 +1,7 @@
 """``fluvial sql`` for a text that may write, or may have several statements."""
 
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -16,6 +16,7 @@ from fluvial.serving.sql import StatementError
 
 if TYPE_CHECKING:
     from fluvial.deployment.snapshots.model import WriteKind
+    from fluvial.operations.backups.protected_writes import Protection
     from fluvial.operations.writing.table_writer import TableWriter
 
 
@@ -69,23 +70,26 @@ class ScriptRunner:
         kind: WriteKind = "DELETE" if is_deletion else "INSERT"
         if (table, kind) not in self._write_ids:
             protection = protect_write(self._session.settings, table, kind)
-            self._write_ids[table, kind] = protection.statement
             if protection.statement or is_deletion:
                 typer.echo(protection.note, err=True)
+            if is_deletion and protection.is_irreversible:
+                self._ask(f"Delete rows from {table}?", protection)
+            self._write_ids[table, kind] = protection.statement
         return self._write_ids[table, kind]
 
     def _confirm_deletion(self, table: str, count: int, statement: str) -> None:
         from fluvial.operations.backups.protected_writes import protect_write  # slow to import
 
         # Before the question, whose answer may depend on whether there is a way back.
-        typer.echo(protect_write(self._session.settings, table, "DELETE", statement).note, err=True)
-        if not self._session.may_ask:
-            return
-        question = f"Delete {count_of(count, 'event')} from {table}?"
-        with suppress(typer.Abort):  # Ctrl-C ends the statement, not the prompt
-            if typer.confirm(question, err=True):
-                return
-        raise DeletionError("nothing was deleted", hint="try the condition in a SELECT")
+        protection = protect_write(self._session.settings, table, "DELETE", statement)
+        typer.echo(protection.note, err=True)
+        self._ask(f"Delete {count_of(count, 'event')} from {table}?", protection)
+
+    def _ask(self, question: str, protection: "Protection") -> None:
+        try:
+            self._session.consent.ask_about_loss(question, protection)
+        except typer.Abort:  # Ctrl-C ends the statement, not the prompt
+            raise DeletionError("nothing was deleted", hint="try the condition in a SELECT") from None
 
     def _check_output(self, statements: Sequence[Statement]) -> None:
         queries = sum(isinstance(statement, ScriptQuery) for statement in statements)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fluvial.base.output.tabular import atomic_file, write
+from fluvial.cli.consent import Consent
 from fluvial.cli.console import progress
 from fluvial.cli.query import Format, write_stream
 from fluvial.cli.sql_catalog import SqlCatalogs
@@ -30,7 +31,7 @@ class SqlSession:
     options: Options
     format: Format
     output: Path | None
-    may_ask: bool = False
+    consent: Consent
 
     def print_result(self, statement: str) -> None:
         """Run a query and write its rows.

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from fluvial.cli.console import columns, confirm
+from fluvial.cli.change import EXIT_UNFINISHED, show_plan, show_progress, show_result
+from fluvial.cli.consent import AcceptDataLossOption, Consent
+from fluvial.cli.console import columns, print_error
 from fluvial.cli.options import archive_place, existing_archive
 from fluvial.cli.settings import settings_for
 from fluvial.errors import LostFileError, StorageError
@@ -15,6 +17,7 @@ from fluvial.errors import LostFileError, StorageError
 if TYPE_CHECKING:
     from fluvial.operations.backups.backup import Backup, CopiedPartition
     from fluvial.operations.backups.checking import FileChecker
+    from fluvial.operations.backups.protected_writes import Protection
     from fluvial.settings import Settings
 
 SHOWN_WRITES = 20
@@ -187,19 +190,13 @@ def snapshots(source: SourceArgument = None) -> None:
         typer.echo(f"\n{columns(('ID', 'LAST WRITES', 'TABLE'), rows_of_writes)}")
 
 
-def _confirm(question: str) -> None:
-    if not sys.stdin.isatty():
-        raise StorageError("no table was restored", hint="confirm with --yes")
-    confirm(question)
-
-
 def _format_time(time_ms: int | None) -> str:
     return "unknown" if time_ms is None else f"{datetime.fromtimestamp(time_ms // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _leave(message: str) -> NoReturn:
-    typer.echo(message)
-    raise typer.Exit
+def _leave_unfinished(next_command: str) -> NoReturn:
+    print_error("the restore is not finished", f"finish it with `{next_command}`")
+    raise typer.Exit(EXIT_UNFINISHED)
 
 
 def restore(
@@ -215,6 +212,7 @@ def restore(
         bool, typer.Option("--incomplete", help="Go on although records or expired events are lost.")
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask before tables and files are restored.")] = False,
+    accept_data_loss: AcceptDataLossOption = False,
 ) -> None:
     """Recover from a loss, or return to a snapshot.
 
@@ -225,24 +223,30 @@ def restore(
     If your files have changed since a snapshot, it offers to put the former ones back, and keeps yours beside them.
 
     If it is interrupted, run it again. Once it has begun its plan, `fluvial apply` finishes it too.
+    Exit code 3 means that it has begun, but is not finished.
 
     Example: fluvial storage restore s3://backups/fluvial
 
     Example: fluvial storage restore --snapshot 20260301-093000-123456
     """
-    from fluvial.cli.change import show_plan, show_progress, show_result
     from fluvial.deployment.journal import RestoreRequest
     from fluvial.deployment.provision.lease import hold_command_lease
     from fluvial.operations.apply.planning.changes import ChangePlan
     from fluvial.operations.apply.restore import RestoreDialog, restore_deployment
 
-    def ask(question: str) -> None:
-        if not yes:
-            _confirm(question)
+    consent = Consent(yes, accept_data_loss)
 
-    def approve(plan: ChangePlan) -> None:
-        if plan.changes:
-            ask("Restore, and accept the losses?" if plan.has_losses else "Restore?")
+    def ask(question: str) -> None:
+        if not consent.skips_questions and not sys.stdin.isatty():
+            raise StorageError("no table was restored", hint="confirm with --yes")
+        consent.ask(question)
+
+    def approve(plan: ChangePlan, protection: "Protection") -> None:
+        question = "Restore, and accept the losses?" if plan.has_losses else "Restore?"
+        if protection.is_irreversible:
+            consent.ask_about_loss(question, protection)
+        elif plan.changes:
+            ask(question)
 
     dialog = RestoreDialog(
         say=typer.echo,
@@ -251,9 +255,9 @@ def restore(
         show_progress=show_progress,
         show_result=show_result,
         confirm=ask,
-        leave=_leave,
+        leave=_leave_unfinished,
         is_script=not sys.stdin.isatty(),
-        has_consent=yes,
+        has_consent=consent.skips_questions,
     )
     settings = settings_for({})
     with hold_command_lease(settings, "fluvial storage restore"):

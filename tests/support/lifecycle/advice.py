@@ -13,7 +13,6 @@ _COMMANDS_THAT_ASK = ("apply", "storage restore", "erase", "sql", "dead-letters 
 # They would only show a passing fault of a server, or start other servers. So the operator tries again instead.
 _DIAGNOSES = ("status", "doctor", "init --rights show", "up")
 _QUOTED_COMMAND = re.compile(r"`fluvial ([^`]+)`")
-_NEXT_COMMAND = re.compile(r"Next: fluvial (.+)")
 _WAY_BACK = re.compile(r"To undo this.*: fluvial (.+)")
 _ADVISED_OPTION = re.compile(r"--max-attempts \d+")
 _UNFINISHED_COMMAND = re.compile(r"^`fluvial [^`]+` is not finished: its next step", re.MULTILINE)
@@ -74,8 +73,6 @@ class Operator:
             elif outcome.exit_code:
                 waiting[:0] = _read_remedy(command, outcome.output, consent)
                 self._site.wait_for_servers()
-            else:
-                waiting[:0] = _NEXT_COMMAND.findall(outcome.output)
             if not waiting:
                 return
         raise LifecycleError(f"the advice does not lead to an end:\n{outcome.output}")

@@ -13,3 +13,9 @@ class ChangeError(FluvialError):
 
 class UnfinishedError(ChangeError):
     """The changes are recorded, but something has to happen before `fluvial apply` can finish them."""
+
+
+class HarmlessLoss(str):
+    """A loss in a plan that destroys no data, such as rows that readers miss for a while. It needs no snapshot."""
+
+    __slots__ = ()

@@ -26,7 +26,7 @@ class RestoreDialog(Dialog):
 
     Attributes:
         confirm: asks a question, and raises an exception unless the user agrees.
-        leave: ends the command successfully, with a message.
+        leave: ends the command as unfinished, and names the command that finishes it.
         is_script: nobody can be asked.
         has_consent: the user has agreed in advance.
     """
@@ -104,4 +104,4 @@ def _show_or_leave(
     lacks_consent = has_needs if dialog.has_consent else bool(plan.changes) and not restore.tables
     if dialog.is_script and is_plain_restore and lacks_consent and restore.replaces_only_lost_tables:
         Journal(settings).begin(operation)
-        dialog.leave(f"The restore is not finished.\nNext: fluvial apply{' --incomplete' if has_needs else ''}")
+        dialog.leave(f"fluvial apply{' --incomplete' if has_needs else ''}")

@@ -19,6 +19,7 @@ from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.apply.planning.protection import protect_change
 from fluvial.operations.apply.planning.restoring import continue_restore
 from fluvial.operations.apply.steps.context import Run
+from fluvial.operations.backups.protected_writes import Protection
 from fluvial.operations.running.preloading import WorkerPreloader
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files
@@ -31,7 +32,7 @@ class Dialog:
 
     say: Callable[[str], None]
     show_plan: Callable[[Settings, Catalog, ChangePlan], None]
-    approve: Callable[[ChangePlan], None]
+    approve: Callable[[ChangePlan, Protection], None]
     show_progress: Callable[[], AbstractContextManager[ReportProgress]]
     show_result: Callable[[ChangePlan, PlanOptions, Applied], None]
 
@@ -75,10 +76,10 @@ def converge(settings: Settings, catalog: Catalog, options: PlanOptions, operati
             plan.require_applicable()
             require_service_permissions(settings, catalog, plan)
             # Before the question, whose answer may depend on whether there is a way back.
-            damaged_steps = options.survey.list_damaged_steps() if options.survey else []
-            if note := protect_change(settings, catalog, plan, damaged_steps):
-                dialog.say(note)
-            dialog.approve(plan)
+            protection = protect_change(settings, catalog, plan, options)
+            if protection.note:
+                dialog.say(protection.note)
+            dialog.approve(plan, protection)
             if options.waits and catalog.views and any(one.action in ("add", "rebuild") for one in plan.changes):
                 preloader.load_kernels(settings)
             with dialog.show_progress() as report:

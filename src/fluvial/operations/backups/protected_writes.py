@@ -1,6 +1,6 @@
 """Gives a statement or an import its way back: a snapshot before it, and an id by which an undo leaves its records out.
 
-It needs no lease, and a failure never prevents the write. All functions block.
+It needs no lease. If it fails, the caller decides whether the write may go on. All functions block.
 """
 
 from contextlib import suppress
@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from fluvial.base.formats.durations import HOUR_MS
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.admin import count_partitions
 from fluvial.base.transport.deployment import encode_deployment, read_deployment
 from fluvial.deployment.snapshots.folder import format_id
 from fluvial.deployment.snapshots.keeper import SnapshotKeeper, open_keeper
@@ -16,6 +17,7 @@ from fluvial.deployment.snapshots.records import read_applied_declarations
 from fluvial.deployment.snapshots.writes import WriteFolder
 from fluvial.errors import FluvialError, StorageError
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.log.bounds import Log, read_logs
 
@@ -25,10 +27,17 @@ SHARED_LIFETIME = 1 / 7
 
 @dataclass(frozen=True, slots=True)
 class Protection:
-    """The way back for the user, or why there is none. The ``statement`` for the records is empty then."""
+    """Whether and how a change or a write can be undone.
 
-    note: str
+    Attributes:
+        note: for the user: the command that undoes it, or why there is none.
+        statement: the id by which an undo finds the records of a write; empty if it has no undo.
+        is_irreversible: no snapshot could bring back the data that it removes, so that needs the user's explicit consent.
+    """
+
+    note: str = ""
     statement: str = ""
+    is_irreversible: bool = False
 
 
 def protect_write(settings: Settings, table: str, kind: WriteKind, marked_statement: str = "") -> Protection:
@@ -42,11 +51,11 @@ def protect_write(settings: Settings, table: str, kind: WriteKind, marked_statem
                 WriteFolder(keeper.folder.storage).add(write)
                 return Protection(describe_way_back(settings, summary, write.id), write.statement)
     except FluvialError as error:
-        return Protection(f"No snapshot can undo this: {error.message}.")
-    obstacle = explain_no_snapshot(
-        settings, f"workers have not stored {table} yet, or you may not read their checkpoints"
-    )
-    return Protection(f"No snapshot can undo this: {obstacle}.")
+        return Protection(f"No snapshot can undo this: {error.message}.", is_irreversible=True)
+    if obstacle := find_snapshot_obstacle(settings):
+        return Protection(f"No snapshot can undo this: {obstacle}.", is_irreversible=True)
+    # Nothing is stored that the write could remove: the table consists of its records in Kafka, which stay.
+    return Protection(f"No snapshot can undo this: workers have not stored {table} yet.")
 
 
 def describe_way_back(settings: Settings, summary: SnapshotSummary, undo_id: str) -> str:
@@ -58,11 +67,15 @@ def describe_way_back(settings: Settings, summary: SnapshotSummary, undo_id: str
     return way_back
 
 
-def explain_no_snapshot(settings: Settings, other_cause: str) -> str:
-    """Return the setting that prevents snapshots, or else the other cause."""
+def find_snapshot_obstacle(settings: Settings) -> str | None:
+    """Return the setting or the missing permission that prevents all snapshots."""
     if not settings.storage.url:
         return "storage.url is not set"
-    return other_cause if settings.storage.snapshot_days else "storage.snapshot_days is 0"
+    if not settings.storage.snapshot_days:
+        return "storage.snapshot_days is 0"
+    if not count_partitions(settings.kafka, settings.kafka.topic(checkpoint_topic(settings.worker.group))):
+        return "the workers' checkpoints are missing, or you may not read them"
+    return None
 
 
 def _describe_write(

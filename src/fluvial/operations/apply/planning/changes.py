@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 from fluvial.base.transport.deployment import DeploymentRecord
-from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes import ChangeError, HarmlessLoss
 from fluvial.deployment.changes.views.table_changes import TableSeeds
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.deployment.snapshots.model import RestoredTable
@@ -109,6 +109,11 @@ class Change:
     def is_edit(self) -> bool:
         """Whether it gives the services something new to compute, or takes something away."""
         return self.action not in ("finish", "configure", "restore", "resize", "resolve", "skip")
+
+    @property
+    def loses_data(self) -> bool:
+        """Whether it removes or alters stored data."""
+        return any(not isinstance(loss, HarmlessLoss) for loss in self.losses)
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, KafkaRequestError
 from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes import ChangeError, HarmlessLoss
 from fluvial.deployment.changes.compare import describe_changes
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.reach import Cut, ReachFinder
@@ -153,7 +153,7 @@ class CopyPlanner:
         self._new_converter(self._declared)  # fails if the declaration cannot work
         effect = f"keep its events, and copy further records of {self._external.topic} by the new declaration"
         loss = "the change for all events that are copied already: in them and in their rows, a new field is null or its default"
-        return CopyChange(self._topic, (effect,), () if self.changes_only_defaults else (loss,))
+        return CopyChange(self._topic, (effect,), () if self.changes_only_defaults else (HarmlessLoss(loss),))
 
     def skip_gaps(self, change: CopyChange) -> CopyChange:
         """Add that copiers go on without the records which the source has deleted before they were copied."""
@@ -185,7 +185,7 @@ class CopyPlanner:
         return replace(
             change,
             reasons=(*change.reasons, "--rebuild names its table"),
-            losses=(*change.losses, loss),
+            losses=(*change.losses, HarmlessLoss(loss)),
             forgets_gaps=True,
         )
 

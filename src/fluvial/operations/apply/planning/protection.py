@@ -5,9 +5,10 @@ from collections.abc import Sequence
 
 from fluvial.base.diagnostics.housekeeping import Housekeeping
 from fluvial.deployment.snapshots.keeper import open_keeper
+from fluvial.deployment.snapshots.model import SnapshotSummary
 from fluvial.errors import FluvialError, OutdatedStorageError, UnknownFormatError
-from fluvial.operations.apply.planning.changes import ChangePlan
-from fluvial.operations.backups.protected_writes import describe_way_back, explain_no_snapshot
+from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
+from fluvial.operations.backups.protected_writes import Protection, describe_way_back, find_snapshot_obstacle
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
@@ -18,10 +19,8 @@ log = logging.getLogger(__name__)
 NAMED_CHANGES = 3
 
 
-def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan, damaged_steps: Sequence[str] = ()) -> str:
-    """Take a snapshot if a plan changes tables or views. Return what the user must know about that, if anything. Blocking.
-
-    ``damaged_steps`` are the tables and views that are known to lack files.
+def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan, options: PlanOptions) -> Protection:
+    """Take a snapshot if a plan changes tables or views, and return whether that can undo its losses. Blocking.
 
     Raises:
         OutdatedStorageError, UnknownFormatError: the change itself would be unsafe.
@@ -30,32 +29,59 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan, damag
     changes = [change for change in plan.changes if change.is_edit and change.name not in pipelines]
     has_tables = catalog.tables or any(change.name.startswith(TABLE_PREFIX) for change in changes)
     if not changes or not has_tables:
-        return ""
+        return Protection()
+    damaged_steps = options.survey.list_damaged_steps() if options.survey else []
+    lost_tables = _list_restored_lost_tables(plan)
+    endangered = {
+        change.name.removeprefix(TABLE_PREFIX)
+        for change in changes
+        if change.loses_data and not _is_accepted(change, options)
+    }
+    # What these lose is gone already, or stays in the backup.
+    lost_names = {name.removeprefix(TABLE_PREFIX) for name in (*damaged_steps, *lost_tables)}
+    endangered -= {*lost_names, *(view.name for view in catalog.views if not lost_names.isdisjoint(view.tables))}
+
+    def go_without_snapshot(obstacle: str) -> Protection:
+        return Protection(f"No snapshot can undo this: {obstacle}.", is_irreversible=bool(endangered))
+
     if damaged_steps:
-        return f"No snapshot can undo this: the present files of {', '.join(damaged_steps)} are lost."
+        return go_without_snapshot(f"the present files of {', '.join(damaged_steps)} are lost")
     # Workers may have begun empty tables on the new topics. A return to these would discard all that is restored now.
-    if lost_names := _list_restored_lost_tables(plan):
-        return f"No snapshot can undo this: Kafka has lost the records of {', '.join(lost_names)}."
-    continues_snapshot = bool(plan.seeds.continuations) and plan.seeds.replayed_views is not None
-    restores = continues_snapshot or plan.seeds.restored_tables
-    descriptions = [f"{change.action} {change.name}" for change in changes]
-    named_changes = ", ".join(descriptions[:NAMED_CHANGES]) + (", …" if descriptions[NAMED_CHANGES:] else "")
+    if lost_tables:
+        return go_without_snapshot(f"Kafka has lost the records of {', '.join(lost_tables)}")
     try:
-        if keeper := open_keeper(settings):
-            if not restores:  # the snapshot that is being restored may expire just now
-                with Housekeeping(log, "expired snapshots stay for now").attempt():
-                    keeper.remove_expired()
-            if summary := keeper.take("before restore" if restores else f"before apply: {named_changes}"):
-                return describe_way_back(settings, summary, summary.id)
+        summary = _take_snapshot(settings, plan, changes)
     except OutdatedStorageError, UnknownFormatError:
         raise
     except FluvialError as error:  # the change may be the remedy, as when a table has filled the storage
-        return f"No snapshot can undo this: {error.message}."
-    obstacle = explain_no_snapshot(settings, "storage.url has no table of this deployment")
+        return go_without_snapshot(error.message)
+    if summary is not None:
+        is_irreversible = not endangered.isdisjoint(summary.unsaved_views)
+        return Protection(describe_way_back(settings, summary, summary.id), is_irreversible=is_irreversible)
+    obstacle = find_snapshot_obstacle(settings)
+    if obstacle and any(change.action != "add" for change in changes):
+        return go_without_snapshot(obstacle)
     if any(change.losses for change in changes):
-        return f"No snapshot can undo these losses: {obstacle}."
-    is_unprotected = not settings.storage.url and any(change.action != "add" for change in changes)
-    return f"No snapshot can undo this: {obstacle}." if is_unprotected else ""
+        return go_without_snapshot("storage.url has no table of this deployment")
+    return Protection()
+
+
+def _is_accepted(change: Change, options: PlanOptions) -> bool:
+    """Return whether the user has given an option whose purpose is to accept the losses of a change."""
+    return options.incomplete or (options.drop_removed and change.action == "remove")
+
+
+def _take_snapshot(settings: Settings, plan: ChangePlan, changes: Sequence[Change]) -> SnapshotSummary | None:
+    if (keeper := open_keeper(settings)) is None:
+        return None
+    continues_snapshot = bool(plan.seeds.continuations) and plan.seeds.replayed_views is not None
+    if continues_snapshot or plan.seeds.restored_tables:
+        return keeper.take("before restore")  # nothing is removed, because the restored snapshot may expire just now
+    with Housekeeping(log, "expired snapshots stay for now").attempt():
+        keeper.remove_expired()
+    descriptions = [f"{change.action} {change.name}" for change in changes]
+    named_changes = ", ".join(descriptions[:NAMED_CHANGES]) + (", …" if descriptions[NAMED_CHANGES:] else "")
+    return keeper.take(f"before apply: {named_changes}")
 
 
 def _list_restored_lost_tables(plan: ChangePlan) -> list[str]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fluvial.base.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE, TAKES_TIME_OF_RECEIPT
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, KeptGeneration, Rebuild, ViewRebuild
+from fluvial.deployment.changes import HarmlessLoss
 from fluvial.deployment.changes.compare import describe_changes, find_state_failures, has_state, view_changes
 from fluvial.deployment.changes.rebuilds import plan_view_rebuild
 from fluvial.deployment.changes.views.plan_versions import choose_sharing_version
@@ -55,6 +56,10 @@ _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its decla
 _FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
 _NEW_IDS = "give its rows ids that later edits keep; this once, readers may see old and new rows side by side"
 _DIFFERENCES = "write only the rows that differ from the former ones"
+_MIXED_ROWS = HarmlessLoss("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
+_MISSING_ROWS = HarmlessLoss(
+    "its rows for a while: with --no-wait, the new Cassandra table is incomplete until they are written"
+)
 _NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
 _READABLE_RECORDS = (
     "columns with which its existing records can be read: new ones must allow null, and Avro must be able to read "
@@ -294,17 +299,17 @@ class ViewPlanner:
             if loss not in input_losses and (loss.kind, loss.topic) not in ended_losses
         ]
         frozen_losses = [loss for loss in self._last.losses if loss.kind == "frozen" and not self._is_new]
-        losses = []
+        losses: list[str] = []
         # Only the user knows whether the records were published again.
         is_declared_complete = name in self._options.rebuild and not self._options.incomplete
         repaired_losses = list_repaired_losses(tables)
         for loss in earlier_losses:
             if is_declared_complete or (loss.kind, loss.topic) in repaired_losses:
-                losses.append(f"the warning that it lacks {loss.description}")
+                losses.append(HarmlessLoss(f"the warning that it lacks {loss.description}"))
             else:
                 input_losses.append(loss)
         if is_declared_complete:
-            losses += [f"the warning that it lacks {loss.description}" for loss in frozen_losses]
+            losses += [HarmlessLoss(f"the warning that it lacks {loss.description}") for loss in frozen_losses]
             frozen_losses = []
         accepted_gaps = self._list_accepted_gaps(self._last, tables)
         effects += [f"still lack {gap.description}" for gap in accepted_gaps]
@@ -352,7 +357,7 @@ class ViewPlanner:
             else:
                 effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
             if not self._options.waits:
-                losses.append("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
+                losses.append(_MIXED_ROWS)
         elif self._table.replaced_because and not self._is_new:
             losses.append(self._describe_replacement())
         change = Change(
@@ -400,10 +405,10 @@ class ViewPlanner:
         components = list_components(self.view.name, self._deployed)
         return self.view.id_key is not None and not all(component.get(HAS_IDS_BY_KEY) for component in components)
 
-    def _describe_replacement(self) -> str:
+    def _describe_replacement(self) -> HarmlessLoss:
         if not self._options.waits:
-            return "its rows for a while: with --no-wait, the new Cassandra table is incomplete until they are written"
-        return describe_replacement(sum(map(len, self._sources.rows.scan_view(self.view.name))))
+            return _MISSING_ROWS
+        return HarmlessLoss(describe_replacement(sum(map(len, self._sources.rows.scan_view(self.view.name)))))
 
     def _list_lost_kept_events(self, tables: "Sequence[TablePlanner]") -> list[str]:
         """Return what goes with ``on_expiry = 'keep'``, even if no row changes."""

@@ -8,7 +8,7 @@ from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import AcceptedLoss, Rebuild, RebuildInput
-from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes import ChangeError, HarmlessLoss
 from fluvial.deployment.changes.compare import describe_changes
 from fluvial.deployment.changes.rebuilds import EARLIER_DIGESTS
 from fluvial.deployment.changes.views.edits.counts import EditCounts
@@ -523,7 +523,7 @@ class TablePlanner:
             return
         if count := self._count_forgotten_records():
             advice = "Only accept this if they were all published again; --incomplete keeps the warning"
-            yield f"the warning that it lacks up to {count:,} records. {advice}", ""
+            yield HarmlessLoss(f"the warning that it lacks up to {count:,} records. {advice}"), ""
         if count := self._inputs.skipped_records:
             when = "since the restored rows" if self._restored else "before they were stored"
             yield f"up to {count:,} records that Kafka has deleted {when}", ALL_RECORDS
