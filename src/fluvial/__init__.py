@@ -4,13 +4,9 @@ Everything that a declaration or a client needs is imported from here: ``from fl
 """
 
 import importlib
-import sys
 from typing import TYPE_CHECKING, Any
 
-from fluvial.upgrade.import_paths import ReleasedModuleImporter
 from fluvial.version import __version__
-
-sys.meta_path.insert(0, ReleasedModuleImporter())
 
 # Loaded when first used: a device that only needs the client must not wait for the rest.
 _EXPORTS = {

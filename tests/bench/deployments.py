@@ -8,7 +8,7 @@ from pathlib import Path
 
 import load
 import processes
-from bench import Bench, change_settings, without_bulk_load
+from bench import Bench, change_settings
 from releases import Release
 
 from fluvial.base.cassandra import connected
@@ -54,8 +54,6 @@ def new_deployment(
     sections["kafka"] = sections.get("kafka", {}) | {"topic_prefix": prefix, "id_prefix": f"{prefix}{run_id}."}
     sections["cassandra"] = {"keyspace": f"bench_{run_id}"}
     servers = bench.servers()
-    if not bench.release.can_bulk_load:
-        servers = without_bulk_load(servers)
     settings = change_settings(servers, sections)
     # Commands add the prefix when they load the settings. This process must find the same checkpoints and commits.
     settings = change_settings(settings, {"worker": {"group": settings.kafka.id(settings.worker.group)}})

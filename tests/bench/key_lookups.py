@@ -98,7 +98,7 @@ def run_api(release: Release, servers: Settings) -> Iterator[RunningApi]:
         duckdb.sql(RIDES).write_parquet(str(folder / "rides.parquet"))
         deployment.run("import", "rides", str(folder / "rides.parquet"), "--wait")
         keys = KeyFile(folder / deployment.settings.api.keys_file)
-        key, analyst_key = (keys.add(name, (), tables=("all",)) for name in ("application", "analyst"))
+        key, analyst_key = (keys.add(name, (), tables=("all-views",)) for name in ("application", "analyst"))
         with deployment.start("api") as service:
             until(lambda: is_ready(service, port), 300, "the API is ready")
             yield RunningApi(deployment.settings, service, port, mysql_port, key, analyst_key)

@@ -13,25 +13,16 @@ async def gateway(settings_json: str, topic: str) -> None:
     """Serve gRPC and HTTP without authentication."""
     import uvicorn
 
-    try:
-        from fluvial.avro.decoder import Decoder
-        from fluvial.avro.encoder import Encoder
-        from fluvial.avro.schema import StaticSchemas, load_schema
-    except ImportError:  # an older release is measured
-        from fluvial.schemas.avro import StaticSchemas, load_schema
-        from fluvial.schemas.decoder import Decoder
-        from fluvial.schemas.encoder import Encoder
+    from fluvial.base.formats.avro.decoder import Decoder
+    from fluvial.base.formats.avro.encoder import Encoder
+    from fluvial.base.formats.avro.schema import StaticSchemas, load_schema
+    from fluvial.base.transport.bulk import BulkPublisher
+    from fluvial.base.web.keys import ANONYMOUS
     from fluvial.producers.gateway.grpc_service import grpc_server
     from fluvial.producers.gateway.http_app import http_app
     from fluvial.producers.gateway.ingest import IngestService
     from fluvial.producers.gateway.validation import EventValidator
     from fluvial.settings import Settings
-    from fluvial.web.keys import ANONYMOUS
-
-    try:
-        from fluvial.transport.bulk import BulkPublisher as Publisher
-    except ImportError:  # an older release is measured
-        from fluvial.transport.publisher import Publisher
 
     settings, schema = Settings.model_validate_json(settings_json), load_schema(EVENT)
     limits = settings.gateway
@@ -44,7 +35,7 @@ async def gateway(settings_json: str, topic: str) -> None:
     async def ready() -> str | None:
         return None
 
-    async with Publisher(settings.kafka) as publisher:
+    async with BulkPublisher(settings.kafka) as publisher:
         service = IngestService(
             publisher, {topic: validator}, max_in_flight=limits.max_in_flight,
             max_in_flight_bytes=limits.max_in_flight_bytes, ack_timeout_seconds=limits.ack_timeout_seconds,

@@ -15,16 +15,16 @@ SCHEMA_ID = 1
 
 async def bridge(settings_json: str, topic: str, url: str) -> None:
     """Bridge all topics under plants/ until killed."""
-    from fluvial.formats.avro.decoder import Decoder
-    from fluvial.formats.avro.encoder import Encoder
-    from fluvial.formats.avro.schema import StaticSchemas, load_schema
+    from fluvial.base.formats.avro.decoder import Decoder
+    from fluvial.base.formats.avro.encoder import Encoder
+    from fluvial.base.formats.avro.schema import StaticSchemas, load_schema
+    from fluvial.base.transport.publisher import Publisher
     from fluvial.producers.gateway.ingest import IngestService
     from fluvial.producers.gateway.metrics import BridgeCounts
     from fluvial.producers.gateway.mqtt import MqttBridge
     from fluvial.producers.gateway.mqtt_routes import MqttRoute
     from fluvial.producers.gateway.validation import EventValidator
     from fluvial.settings import Settings
-    from fluvial.transport.publisher import Publisher
 
     settings, schema = Settings.model_validate_json(settings_json), load_schema(EVENT)
     limits = settings.gateway

@@ -5,8 +5,8 @@ In a long backfill on a slow machine, the sink of some releases leaves partition
 
 import sys
 
+from fluvial.base.transport import lag
 from fluvial.cli import main
-from fluvial.transport import lag
 
 if __name__ == "__main__":
     find_stalled = lag.find_stalled

@@ -13,15 +13,15 @@ import time
 from faust.types import TP
 from processes import peak_mb
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.run.lifecycle import run_apps
-from fluvial.run.worker import Worker, build_worker
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.registry import Registry
+from fluvial.services.lifecycle import run_apps
+from fluvial.services.worker import Worker, build_worker
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
-from fluvial.transport.groups import GroupProgress
 
-# As in `fluvial.run.together`, which would also load the sink.
+# As in `fluvial.services.together`, which would also load the sink.
 POLL_SECONDS = 0.01
 MAX_RECORDS_PER_SECOND = 10_000_000
 

@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from faust.types import TP
 from workloads import catalog_of
 
-from fluvial.formats.avro.registry import Registry
-from fluvial.run.lifecycle import run_apps
-from fluvial.run.worker import Worker, build_worker
+from fluvial.base.transport.registry import Registry
+from fluvial.services.lifecycle import run_apps
+from fluvial.services.worker import Worker, build_worker
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog
 
 EVERY_SECONDS = 0.01
 

@@ -5,7 +5,6 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
 
 from environments import UnavailableError
@@ -44,21 +43,6 @@ class Release:
             return [str(self.python), str(Path(__file__).with_name("measured_release.py"))]
         return [str(self.commands / "fluvial")]
 
-    @cached_property
-    def can_bulk_load(self) -> bool:
-        """Whether it has the setting ``cassandra.bulk_load``, which older releases would refuse."""
-        return self._can_run("from fluvial.settings import CassandraSettings; CassandraSettings().bulk_load")
-
-    @cached_property
-    def has_storage(self) -> bool:
-        """The same for the section ``storage``."""
-        return self._can_run("from fluvial.settings import Settings; Settings.model_fields['storage']")
-
-    def _can_run(self, probe: str) -> bool:
-        if self.suffix != OTHER:
-            return True
-        return subprocess.run([self.python, "-c", probe], capture_output=True, check=False).returncode == 0
-
     def environment(self, settings: Settings) -> dict[str, str]:
         """Return the complete environment of a command. Defaults are left out, because releases have their own."""
         inherited = {
@@ -69,7 +53,6 @@ class Release:
         configured = {
             f"{ENV_PREFIX}{section}__{name}".upper(): str(value)
             for section, values in settings.model_dump(mode="json", exclude_defaults=True).items()
-            if section != "storage" or self.has_storage
             for name, value in values.items()
         }
         return inherited | configured | ENVIRONMENT

@@ -128,7 +128,7 @@ class ScaleTrial:
         """Start ``fluvial worker`` as a new member."""
         name = f"worker-{len(self.started)}"
         pipelines = ",".join(p.name for p in CATALOG.engine.pipelines)
-        command = [sys.executable, "-m", "fluvial", "worker", "--pipelines", pipelines, "--instance-id", name]
+        command = [sys.executable, "-m", "fluvial", "worker", "--only", pipelines, "--instance-id", name]
         with (FOLDER / f"{name}.log").open("wb") as log:
             environment = os.environ | {"FLUVIAL_CLUSTER_DIR": str(FOLDER / "cluster")}
             self.workers.append(subprocess.Popen(command, env=environment, stdout=log, stderr=log))

@@ -17,7 +17,7 @@ from deployments import Deployment
 from releases import ROOT, THIS_RELEASE, Release, other_release
 from ways_in import deploy, is_ready, print_ratio
 
-from fluvial.base.web.keys import KeyFile, raw_permission
+from fluvial.base.web.keys import KeyFile
 from fluvial.operations.cluster import LocalCluster
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -117,9 +117,7 @@ def measure_size(release: Release, cluster: LocalCluster, rows: int, repeats: in
     server_ids = list_server_ids(cluster)
     with deploy(release, servers, "scans.sql") as deployment:
         folder = deployment.log.parent
-        key = KeyFile(folder / deployment.settings.api.keys_file).add(
-            "analyst", (), tables=(VIEW, raw_permission(TABLE))
-        )
+        key = KeyFile(folder / deployment.settings.api.keys_file).add("analyst", (), tables=(VIEW, f"table:{TABLE}"))
         usage = import_rides(deployment, rows, 0)
         print(f"{'import --wait':<26}{usage.cpu_seconds:8.2f} CPU s of the command", flush=True)
         with run_api(deployment, key, server_ids) as api:

@@ -268,4 +268,4 @@ def test_commands_in_the_docs(environment: dict[str, str], tmp_path: Path) -> No
             assert sample in text
         samples = [line.rpartition(" ")[0] for line in text.splitlines() if not line.startswith("#")]
         assert len(samples) == len(set(samples)), "Prometheus rejects duplicate samples"
-        assert httpx.get(f"{api.url}/v1/pipeline", timeout=60).json()["servers"][0]["ok"]
+        assert httpx.get(f"{api.url}/v1/status", timeout=60).json()["servers"][0]["ok"]

@@ -67,7 +67,7 @@ def test_no_task_fails_for_any_kind_of_view(cluster_settings, tmp_path, monkeypa
         list_waiting_timers = watch.begin_round()
         until(lambda: not list_waiting_timers(), 120)
         with views.serving_api() as api:
-            status = api.get("/v1/pipeline").json()
+            status = api.get("/v1/status").json()
             assert any(problem["text"].startswith("view failing is paused") for problem in status["problems"])
             assert status["inspection"]["open_dead_letters"] == {}
             assert "fluvial_view_complete_through_seconds" in api.get("/metrics").text

@@ -45,7 +45,7 @@ HOURS = Pipeline(
 NEWEST = Pipeline(READINGS, key="sensor_id", window=Latest(), aggregates={"unit": Last("unit")}, table="newest")
 DECLARATION = Declaration((HOURS, NEWEST), alerts=AlertRule("high", "hours", Threshold(above=0), column="peak"))
 """
-ROUTES_WITHOUT_ROWS = ("/v1/tables", "/v1/status", "/v1/pipeline", "/v1/declaration")
+ROUTES_WITHOUT_ROWS = ("/v1/tables", "/v1/status", "/v1/declaration")
 # Services, and commands that write, manage servers, or read another system's topic. `plot` draws what `query` prints, and
 # `compare` and `promote` need a side table, which is erased like any other. `storage` prints no rows, and
 # test_erased_tables.py searches its files. For views, tests/simulation/test_compare.py asks `compare` after an erasure.

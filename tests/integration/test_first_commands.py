@@ -70,7 +70,7 @@ def test_view_of_the_readme_moves_and_has_its_rows(commands: Commands, settings:
 def test_join_of_the_tutorial_moves_and_a_new_table_takes_events(commands: Commands) -> None:
     tutorial_views().write(commands.folder)
     commands.run("up", "views.sql")
-    own_key = commands.run("keys", "add", "own", "--topic", "doors", "--show-only-key").out.strip()
+    own_key = commands.run("keys", "add", "own", "--publish", "doors", "--show-only-key").out.strip()
     key_file = (commands.folder / "fluvial-keys.json").read_text()
     section = Section(DOCS / "getting-started.md", "See it move")
     for step in follow_live_steps(section, commands.folder, commands.environment):

@@ -35,7 +35,7 @@ def test_api_follows_a_view_and_a_column(cluster_settings, tmp_path):
 
         until(lambda: api.get("/v1/query?table=paid&wait=10").is_success, 120)
         assert api.post("/v1/sql", json={"sql": "SELECT id, note FROM payments"}).json()["rows"] == [[1, None]]
-        until(lambda: [one["view"] for one in api.get("/v1/pipeline").json()["freshness"]] == ["paid"], 120)
+        until(lambda: [one["view"] for one in api.get("/v1/status").json()["freshness"]] == ["paid"], 120)
         with api.stream("GET", "/v1/live?table=paid") as stream:
             assert stream.is_success
 

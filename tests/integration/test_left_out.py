@@ -78,7 +78,7 @@ def shops(cluster_settings, tmp_path) -> Iterator[Shops]:
 def test_a_left_out_view_catches_up_unless_its_records_are_gone(shops):
     views = shops.views
     shops.sell(20)
-    views.catch_up("--pipelines", "shops")
+    views.catch_up("--only", "shops")
     shops.declare(OLDER_SQL)
     views.commands.run("apply", "--yes")
     shops.sell(20)
@@ -93,7 +93,7 @@ def test_a_left_out_view_catches_up_unless_its_records_are_gone(shops):
 
     rows = views.read("sizes")
     shops.sell(20)
-    views.catch_up("--pipelines", "shops,visited")
+    views.catch_up("--only", "shops,visited")
     shops.expire()
     shops.sell(20)
     error = shops.fail_to_catch_up()

@@ -61,7 +61,7 @@ def api(
 ) -> Iterator[tuple[str, str]]:
     """Provide the URL of `fluvial api` and an API key."""
     url = f"http://127.0.0.1:{PORTS.pick()}"
-    key = KeyFile(tmp_path / "keys.json").add("analysts", (), tables=("all",))
+    key = KeyFile(tmp_path / "keys.json").add("analysts", (), tables=("all-views",))
     environment = {k: v for k, v in os.environ.items() if not k.startswith("FLUVIAL_")} | {
         "FLUVIAL_KAFKA__BROKERS": kafka.brokers, "FLUVIAL_REGISTRY__URL": registry.url,
         "FLUVIAL_CASSANDRA__CONTACT_POINTS": tables.contact_points, "FLUVIAL_CASSANDRA__PORT": str(tables.port),

@@ -77,7 +77,7 @@ def test_an_archive_fills_a_gap_and_edits_keep_each_event_once(views):
     assert views.differences() == {}
 
     declare(views, SQL)
-    refusal = views.commands.run("run", "--until-caught-up", "--pipelines", "sales", code=1)
+    refusal = views.commands.run("run", "--until-caught-up", "--only", "sales", code=1)
     assert "the record key of table sales has changed" in refusal.err
 
 

@@ -143,7 +143,7 @@ def test_every_interface_has_the_history_and_the_newest_rows(views, request):
 
     results_key, raw_key = (
         views.commands.run("keys", "add", name, "--read", tables, "--show-only-key").out.strip()
-        for name, tables in (("analysts", "all"), ("engineers", "raw:readings"))
+        for name, tables in (("analysts", "all-views"), ("engineers", "table:readings"))
     )
     api = views.settings.api
     with views.commands.started("api"), httpx.Client(base_url=api.url, timeout=120) as client:

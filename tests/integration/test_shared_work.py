@@ -112,7 +112,7 @@ def test_reader_falls_back_to_its_own_copy_and_continues_a_slow_view(cluster_set
         assert (views.differences(), count_copies(views)) == ({}, 2)
 
         views.publish("sales", SALES[20:])
-        views.catch_up("--pipelines", "sales")
+        views.catch_up("--only", "sales")
         assert "compute view counts again, because it is paused or left out" in run("plan", "--rebuild", "sizes").out
         # Without that flag, its checkpoint is that of a slow view.
         with mock.patch("fluvial.operations.apply.loading.states.IS_LEFT_OUT", "unused"):

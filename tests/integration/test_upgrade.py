@@ -1,7 +1,4 @@
-"""This version continues deployments of releases whose only copy of their history is their state, and restores their backups.
-
-Release 0.5 can take over again, until a command has said that it ends the way back.
-"""
+"""This version continues deployments of releases whose only copy of their history is their state, and restores their backups."""
 
 import json
 import random
@@ -13,19 +10,15 @@ from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
-from pathlib import Path
 
 import pyarrow as pa
 import pytest
 
 from fluvial.base.cassandra import connected
-from fluvial.base.transport.admin import admin_client
-from fluvial.base.transport.deployment import read_deployment
+from fluvial.base.transport.deployment import open_worker_records, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.messages import write_records
 from fluvial.deployment.changes.deployed import delete_checkpoints
-from fluvial.deployment.provision.topics import delete_topics
-from fluvial.deployment.upgrade.way_back import OPEN_WAY_BACK
 from fluvial.stream_apps.checkpoints.format import Manifest, encode_manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic, manifest_key
 from fluvial.stream_apps.checkpoints.reading import read_topic
@@ -33,10 +26,10 @@ from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_ca
 from support.commands import Commands, environment, stop
 from support.deployment import separate_deployment
 from support.horizons import set_horizon
-from support.old_releases import RELEASE_0_4, RELEASE_0_5, install_release, started_release
+from support.old_releases import RELEASE_0_4, RELEASE_0_5, RELEASE_0_6, install_release, started_release
 from support.settings import configured
-from support.upgrade_steps import follow_steps_back, follow_upgrade_steps
-from support.view_deployments import ViewDeployment, deployed_views
+from support.upgrade_steps import follow_upgrade_steps
+from support.view_deployments import ViewDeployment
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -57,7 +50,7 @@ CREATE MATERIALIZED VIEW idle AS SELECT meter, t FROM readings WHERE power = 0;
 CREATE MATERIALIZED VIEW idle_days AS SELECT meter, t::DATE AS day FROM readings WHERE power = 0;
 CREATE MATERIALIZED VIEW fuses AS SELECT label_fuse(amperes) AS fuse, count(*) AS n FROM meters GROUP BY ALL;
 """
-# This version would plan all of them in another way.
+# Release 0.5 has planned all of them in another way.
 FURTHER_SQL = """
 CREATE MATERIALIZED VIEW loads AS
 SELECT amperes, count(*) AS n, sum(power) AS power FROM readings JOIN meters USING (meter) GROUP BY ALL;
@@ -66,12 +59,14 @@ CREATE MATERIALIZED VIEW strong AS SELECT meter, amperes FROM meters WHERE amper
 CREATE MATERIALIZED VIEW overloaded WITH (alert = true, key = 'meter', value = 'amperes') AS
 SELECT meter, amperes FROM meters WHERE amperes > 30;
 """
-SMALL_SQL = """
-CREATE TABLE meters (meter VARCHAR PRIMARY KEY, amperes BIGINT);
-CREATE MATERIALIZED VIEW weakest AS SELECT min(amperes) AS amperes FROM meters;
-"""
 NEW_VIEW = "CREATE MATERIALIZED VIEW ratings AS SELECT amperes, count(*) AS n FROM meters GROUP BY ALL;"
-NOTICE = "This ends the way back to release 0.5"
+PIPELINE = """
+from fluvial import Count, Declaration, Pipeline, Sum, Topic, Tumbling
+
+PULSES = Topic("pulses", "fluvial.iot.SensorReading", key="sensor_id", identity=("sequence",))
+TOTALS = {"pulses": Count(), "total": Sum("value")}
+DECLARATION = Declaration((Pipeline(PULSES, key="sensor_id", window=Tumbling(60_000), aggregates=TOTALS, table="pulse_minute"),))
+"""
 FUNCTIONS = """
 import math
 
@@ -101,10 +96,10 @@ def label_fuse(amperes: int) -> str:
 
 
 @contextmanager
-def deployed_by_release(release, cluster_settings, folder, partitions, parallelism=None, sql=SQL):
+def deployed_by_release(release, cluster_settings, folder, partitions, parallelism=None, sql=SQL, pipeline=""):
     """Provide a deployment that a release has provisioned, and the function that runs the commands of that release."""
     (folder / "views.sql").write_text(sql)
-    (folder / "fuses.py").write_text(FUNCTIONS)
+    (folder / "fuses.py").write_text(FUNCTIONS + pipeline)
     declarations = f"{folder / 'views.sql'},{folder / 'fuses.py'}"
     cluster = configured(
         cluster_settings,
@@ -129,15 +124,17 @@ def deployment_of_0_4(request, cluster_settings, tmp_path):
         yield deployment
 
 
-@pytest.fixture
-def release_0_5():
-    with started_release(install_release(RELEASE_0_5)) as release:
+@pytest.fixture(
+    params=[pytest.param(RELEASE_0_5, id="0.5", marks=pytest.mark.trial), pytest.param(RELEASE_0_6, id="0.6")]
+)
+def release(request):
+    with started_release(install_release(request.param)) as release:
         yield release
 
 
 @pytest.fixture
-def deployment_of_0_5(release_0_5, cluster_settings, tmp_path):
-    with deployed_by_release(release_0_5, cluster_settings, tmp_path, partitions=2, parallelism=3) as deployment:
+def deployment_in_tasks(release, cluster_settings, tmp_path):
+    with deployed_by_release(release, cluster_settings, tmp_path, 2, parallelism=3, pipeline=PIPELINE) as deployment:
         yield deployment
 
 
@@ -195,7 +192,9 @@ def store_history(views, run_old):
 
 
 def lose_state(views):
-    delete_checkpoints(views.settings, list(read_deployed_catalog(views.settings, views.catalog).plans()))
+    """Pipelines are in no backup, so they keep their checkpoints."""
+    plans = read_deployed_catalog(views.settings, views.catalog).plans()
+    delete_checkpoints(views.settings, [topic for topic, plan in plans.items() if plan.tables or plan.views])
     shutil.rmtree(views.settings.storage.url)
 
 
@@ -236,12 +235,30 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
         assert_newer_checkpoint_stops_both(views, run_old)
 
 
-def test_deployment_of_0_5_continues_in_its_tasks_with_its_snapshot_and_its_backup(
-    deployment_of_0_5, release_0_5, tmp_path
-):
-    views, run_old = deployment_of_0_5
+def import_pulses(run, views, seconds, *options):
+    """Each meter has one pulse per second, whose value is that second."""
+    start = NOW.replace(second=0) - timedelta(hours=2)
+    pulses = (
+        {"sensor_id": meter, "metric": "pulse", "event_time": start + timedelta(seconds=n), "value": n, "sequence": n}
+        for n in seconds
+        for meter in METERS
+    )
+    (views.commands.folder / "pulses.ndjson").write_text("\n".join(json.dumps(one, default=str) for one in pulses))
+    run("import", "pulses", "pulses.ndjson", *options)
+
+
+def assert_pulses(run, minutes):
+    query = "SELECT pulses, total, count(*) AS meters FROM pulse_minute WHERE final GROUP BY ALL ORDER BY total"
+    rows = list(map(json.loads, run("sql", "--format", "json", query).out.splitlines()))
+    totals = (sum(range(60 * minute, 60 * minute + 60)) for minute in range(minutes))
+    assert rows == [{"pulses": 60, "total": total, "meters": len(METERS)} for total in totals]
+
+
+def test_deployment_continues_in_its_tasks_with_its_pipeline_its_snapshot_and_its_backup(deployment_in_tasks, tmp_path):
+    views, run_old = deployment_in_tasks
     run = views.commands.run
     declare = (tmp_path / "views.sql").write_text
+    import_pulses(run_old, views, range(150))  # the first minute is final, and two are open
     store_history(views, run_old)
     catalog = read_deployed_catalog(views.settings, views.catalog)
     assert read_deployment(views.settings).division.tasks == 3
@@ -253,28 +270,21 @@ def test_deployment_of_0_5_continues_in_its_tasks_with_its_snapshot_and_its_back
     declare(mistaken_sql)
     snapshot_id = run_old("apply", "--drop-removed", "--yes").partition("--snapshot ")[2].split()[0]
     old_rebuilds = read_deployment(views.settings).rebuilds
+    # Release 0.6 has left this in deployments that began with an earlier one.
+    open_worker_records(views.settings).write({"way-back": {"is_open": True}})
 
-    # Both versions take over from each other.
-    assert "No changes" in run("plan").out
-    for number, run_services in enumerate((run, run_old)):
-        import_rows(run_services, views, "readings", list_readings(5 + number, 50), {"unit": "W"})
-        import_rows(run_services, views, "meters", [{"meter": METERS[number], "amperes": 32}], {})
-        set_horizon(views, "readings", timedelta(days=60))
-        run_services("run", "--until-caught-up")
-        assert views.differences("idle,idle_days,fuses") == {}
-        assert_readings(run_services, MANY_READINGS + 50 * (number + 1))
-
-    first_check, *later_outputs = follow_upgrade_steps(views.commands, replace_services=views.catch_up)
+    first_check, *_ = follow_upgrade_steps(views.commands, replace_services=views.catch_up)
     assert "No changes" in first_check
-    assert NOTICE not in "".join([first_check, *later_outputs])
     assert read_deployment(views.settings).rebuilds == old_rebuilds
 
-    # The steps have written nothing that 0.5 cannot read.
-    first_check, *_, last_check = follow_steps_back(
-        views.commands, release_0_5, partial(run_old, "run", "--until-caught-up")
-    )
-    assert OPEN_WAY_BACK in first_check
-    assert "No changes" in last_check
+    import_rows(run, views, "readings", list_readings(5, 50), {"unit": "W"})
+    import_rows(run, views, "meters", [{"meter": METERS[0], "amperes": 32}], {})
+    import_pulses(run, views, range(140, 240), "--complete")  # ten of them are repetitions
+    set_horizon(views, "readings", timedelta(days=60))
+    views.catch_up()
+    assert views.differences("idle,idle_days,fuses") == {}
+    assert_readings(run, MANY_READINGS + 50)
+    assert_pulses(run, minutes=4)
 
     declare(SQL)
     run("storage", "restore", "--snapshot", snapshot_id, "--yes")
@@ -283,16 +293,9 @@ def test_deployment_of_0_5_continues_in_its_tasks_with_its_snapshot_and_its_back
     lose_state(views)
     run("storage", "restore", "backup", "--yes")
     assert views.differences() == {}
-    assert_readings(run, MANY_READINGS + 100)
+    assert_readings(run, MANY_READINGS + 50)
+    assert_pulses(run, minutes=4)
     assert read_deployment(views.settings).division.tasks == 3
-
-    # A plan says it as often as it is shown, but only one command that is carried out.
-    declare(SQL + NEW_VIEW)
-    assert NOTICE in run("plan").out
-    assert json.loads(run("plan", "--format", "json").out)["ends_way_back"]
-    assert NOTICE in run("apply", "--no-wait", "--yes").out
-    assert NOTICE not in run("plan", "--rebuild", "fuses").out
-    assert OPEN_WAY_BACK not in run("doctor").out
 
 
 class Traffic:
@@ -354,7 +357,7 @@ def assert_alerts(run, views):
     """The alerts that fire are the rows of their view."""
 
     def list_firing_keys():
-        return sorted(set(re.findall("|".join(METERS), run("alerts", "list", "--state", "firing"))))
+        return sorted(set(re.findall("|".join(METERS), run("alerts", "list", "--state", "firing").out)))
 
     expected_keys = sorted(views.read("overloaded")["meter"].to_pylist())
     until(lambda: list_firing_keys() == expected_keys, 120, "the alerts follow")
@@ -362,25 +365,23 @@ def assert_alerts(run, views):
 
 @pytest.mark.trial
 @pytest.mark.parametrize(("partitions", "tasks"), [(2, 3), (1, None)])
-def test_release_0_5_takes_over_again_under_traffic(release_0_5, cluster_settings, tmp_path, partitions, tasks):
+def test_deployment_is_upgraded_under_traffic(release, cluster_settings, tmp_path, partitions, tasks):
     sql = SQL + FURTHER_SQL
     with (
-        deployed_by_release(release_0_5, cluster_settings, tmp_path, partitions, tasks, sql) as (views, run_old),
+        deployed_by_release(release, cluster_settings, tmp_path, partitions, tasks, sql) as (views, run_old),
         switching_services(views) as switch,
     ):
         run = views.commands.run
-        switch_to_old = partial(switch, partial(release_0_5.start, views.commands))
-        switch_to_new = partial(switch, views.commands.started)
         traffic = Traffic(views)
         store_history(views, run_old)
         catalog = read_deployed_catalog(views.settings, views.catalog)
         views.expire(sorted({*(table.topic for table in catalog.tables.values()), *catalog.plans()}))
 
         with traffic.flowing():
-            switch_to_old()
+            switch(partial(release.start, views.commands))
         with traffic.flowing():
-            outputs = follow_upgrade_steps(views.commands, switch_to_new)
-            assert NOTICE not in "".join(outputs)
+            first_check, *_ = follow_upgrade_steps(views.commands, partial(switch, views.commands.started))
+            assert "No changes" in first_check
             set_horizon(views, "readings", timedelta(days=60))
         with traffic.flowing():
             # Each of these rows is removed again, so the reference needs neither.
@@ -389,84 +390,10 @@ def test_release_0_5_takes_over_again_under_traffic(release_0_5, cluster_setting
             run("erase", "--key", "meter=person", "--yes")
             run("storage", "backup", "backup")
             run("sql", "--yes", "DELETE FROM readings WHERE meter = 'mistake'")
-            *_, last_check = follow_steps_back(views.commands, release_0_5, switch_to_old)
-            assert "No changes" in last_check
             set_horizon(views, "readings", timedelta(days=50))
-        assert_alerts(run_old, views)
-        run_old("status")
-        run_old("storage", "verify")
+        assert_alerts(run, views)
+        run("storage", "verify")
 
         (tmp_path / "views.sql").write_text(sql + NEW_VIEW)
         with traffic.flowing():
-            run_old("apply", "--yes", "--rebuild", "fuses")
-        with traffic.flowing():
-            switch(partial(restore_and_start, release_0_5, views))
-        with traffic.flowing():
-            outputs = follow_upgrade_steps(views.commands, switch_to_new)
-            assert "No changes" in outputs[0]
-            assert OPEN_WAY_BACK in outputs[-1]
-
-
-def restore_and_start(release, views, *arguments):
-    lose_state(views)
-    release.run(views.commands, "storage", "restore", "backup", "--yes")
-    return release.start(views.commands, *arguments)
-
-
-@pytest.mark.trial
-def test_release_0_5_restores_the_snapshot_from_before_the_way_back_has_ended(deployment_of_0_5, tmp_path):
-    views, run_old = deployment_of_0_5
-    run = views.commands.run
-    declare = (tmp_path / "views.sql").write_text
-    settings = views.settings
-    store_history(views, run_old)
-    event_topics = [table.topic for table in views.catalog.tables.values()]
-    views.expire(event_topics)
-
-    declare(SQL.replace("power = 0", "power = 5"))
-    output = run("apply", "--yes").out
-    assert output.index(NOTICE) < output.index("To undo this")
-    import_rows(run, views, "readings", list_readings(4, 50), {"unit": "W"})
-    declare(SQL.replace("power = 0", "power = 5").replace("AS n FROM meters", "AS n, max(amperes) AS most FROM meters"))
-    assert NOTICE not in run("apply", "--yes").out
-    assert "written by a newer release" in run_old("plan", code=1)
-
-    folder = Path(run("storage", "path").out.strip())
-    declare(SQL)
-    group_topics = [
-        f"{settings.worker.group}.{name}" for name in ("deployment", "checkpoints", "checkpoints.segments", "lease")
-    ]
-    delete_topics(admin_client(settings.kafka), list(map(settings.kafka.topic, group_topics)))
-    snapshot_id = output.partition("--snapshot ")[2].split()[0]
-    for path in (folder / "snapshots").iterdir():
-        if path.name.partition(".")[0] > snapshot_id:
-            path.unlink()
-    run_old("storage", "restore", str(folder), "--snapshot", snapshot_id, "--yes")
-    assert views.differences() == {}
-    import_rows(run_old, views, "readings", list_readings(3, 50), {"unit": "W"})
-    run_old("run", "--until-caught-up")
-    assert views.differences() == {}
-    assert_readings(run_old, MANY_READINGS + 200)
-
-
-def test_worker_says_once_that_a_new_view_ends_the_way_back(release_0_5, cluster_settings, tmp_path):
-    declare = (tmp_path / "views.sql").write_text
-    with deployed_by_release(release_0_5, cluster_settings, tmp_path, partitions=1, sql=SMALL_SQL) as (views, run_old):
-        run = views.commands.run
-        views.publish("meters", [{"meter": METERS[0], "amperes": 16}])
-        run_old("run", "--until-caught-up")
-
-        declare(SMALL_SQL.replace("min(", "max("))  # workers refuse an edit, so it ends nothing
-        assert NOTICE not in run("run", "--until-caught-up", code=1).err
-        declare(SMALL_SQL + NEW_VIEW)
-        run("init")
-        assert OPEN_WAY_BACK in run("doctor").out
-        assert run("run", "--until-caught-up").err.count(NOTICE) == 1
-        assert NOTICE not in run("plan", "--rebuild", "weakest").out
-
-
-def test_deployment_of_this_version_is_told_of_no_way_back(cluster_settings, tmp_path):
-    with deployed_views(cluster_settings, tmp_path, SMALL_SQL, partitions=1) as views:
-        views.publish("meters", [{"meter": METERS[0], "amperes": 16}])
-        assert NOTICE not in views.commands.run("run", "--until-caught-up").err
-        assert NOTICE not in views.commands.run("plan", "--rebuild", "weakest").out
+            run("apply", "--yes", "--rebuild", "fuses")

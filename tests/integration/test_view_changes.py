@@ -299,12 +299,12 @@ def test_a_second_worker_group_begins_in_a_shortened_shuffle_topic(cluster_setti
             "FLUVIAL_WORKER__PIPELINES": "latest",
         }
         shop.sell(SALES)
-        views.catch_up("--pipelines", "items")
+        views.catch_up("--only", "items")
         shop.expire("fluvial.all-views.shuffle")
         shop.sell(SALES[:2])
         shop.run("init", **second_group)
         shop.run("run", "--until-caught-up", **second_group)
-        views.catch_up("--pipelines", "items")
+        views.catch_up("--only", "items")
         assert views.differences() == {}
         shop.run("audit", **second_group)
 

@@ -94,7 +94,7 @@ def test_commands_work_with_only_views(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, sql) as views:
         run = views.commands.run
         topic = views.catalog.tables["sales"].topic
-        views.catch_up("--pipelines", "total")
+        views.catch_up("--only", "total")
         assert views.read("total").to_pylist() == [{"sales": 0, "most": None}]
 
         views.publish("sales", [sale("a", 1, "tea", 1), sale("a", 2, "rice", 300), sale("a", 3, "salt", 400)])

@@ -66,22 +66,6 @@ def test_table_that_does_not_run_can_be_read_by_its_link(opened: OpenedPage) -> 
     expect(opened.page.locator(".facts").last).to_contain_text("360 rows of sensor_minute (not declared)")
 
 
-@pytest.mark.parametrize(
-    ("former", "current"),
-    [
-        ("sensors&key=sensor-0007,humidity&span=1h", "sensor_minute&key=sensor-0007,humidity&span=1h"),
-        ("sites&site=plant-2", "site_day&key=plant-2"),
-        ("hashtags&network=bluesky&tag=fluvial", "hashtag_minute&key=bluesky,fluvial"),
-        ("sessions&author=author-003", "author_sessions&key=author-003"),
-    ],
-)
-def test_shared_links_to_former_views_work(opened: OpenedPage, former: str, current: str) -> None:
-    # The series of a site have one row each, so they are a list without a chart.
-    shown = ".parts tbody tr" if former.startswith("sites") else ".readout tbody tr"
-    opened.go(f"/?view={former}").locator(shown).first.wait_for()
-    assert opened.page.url == f"{opened.api.url}/?view=tables&table={current}"
-
-
 def test_series_within_a_key_can_be_compared(opened: OpenedPage) -> None:
     show(opened, "sites")
     expect(opened.page.locator(".parts tbody tr")).to_have_count(120)

@@ -14,7 +14,6 @@ from support.lifecycle.running import SequenceRun
 from support.lifecycle.sequences import STORAGE_LOSSES, generate_sequences, shrink
 from support.lifecycle.simulated_site import simulate
 from support.lifecycle.steps import parse_sequence
-from support.lifecycle.way_back import require_announcements
 from support.seeds import choose_for_ci, mark_as_trials
 
 pytestmark = pytest.mark.extended
@@ -56,11 +55,6 @@ GIVEN_STEPS = [
         "files routed erase:keep backup erase:keep backup lose:storage",
     ),
 ]
-
-
-@pytest.fixture(autouse=True)
-def announced_formats(monkeypatch):
-    require_announcements(monkeypatch)
 
 
 def test_given_steps_keep_the_views_equal_to_sql(steps, seed):

@@ -21,8 +21,8 @@ from support.waiting import until
 # As long as a real one, which is longer than the challenge that masks it.
 KEY = "flv_0123abcd_" + "aB3-_xY9" * 5 + "end"
 GRANTS = {
-    KEY: Grant("analysts", tables=("all",)),
-    "key-of-a": Grant("tenant", prefix="a/", tables=("all",)),
+    KEY: Grant("analysts", tables=("all-views",)),
+    "key-of-a": Grant("tenant", prefix="a/", tables=("all-views",)),
     "key-of-a-device": Grant("device", topics=("iot.readings",)),
 }
 ENDLESS = "SELECT sum(hash(a.range, b.range) % 2) FROM range(10000000) a, range(10000000) b"

@@ -16,9 +16,9 @@ from support.servers import drop_keyspace
 
 SERVICES = ("worker", "sink", "ticker", "copier", "gateway", "api")
 KEY_OPTIONS = (
-    "--topic=room.readings",
-    "--topic=tenants",
-    "--topic=fluvial.lookup.rooms",
+    "--publish=room.readings",
+    "--publish=tenants",
+    "--publish=fluvial.lookup.rooms",
     "--read=all",
     "--show-only-key",
 )

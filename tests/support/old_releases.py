@@ -13,10 +13,11 @@ from uv import find_uv_bin
 
 from support.commands import Commands
 from support.forked import Process
-from support.interpreters import FORMER_VERSIONS, find_python
+from support.interpreters import find_python
 
 RELEASE_0_4 = "8f177c67"
 RELEASE_0_5 = "c32cb563"
+RELEASE_0_6 = "5b494b0b"
 
 _ROOT = Path(__file__).parents[2]
 _RELEASES = _ROOT / "build" / "releases"
@@ -47,7 +48,7 @@ def _extract(commit: str, folder: Path) -> None:
 def _install(folder: Path) -> None:
     """This is much quicker than its `make install`, which also compiles all kernels."""
     if (python := find_python(folder)) is None:
-        pytest.skip(f"former releases need Python {FORMER_VERSIONS}")
+        pytest.skip(f"the Python that release {folder.name} needs is not installed")
     uv = [find_uv_bin(), "--quiet"]
     subprocess.run([*uv, "venv", "--no-project", "--python", python], cwd=folder, check=True)
     locked = ["--constraints", "requirements.lock", "--build-constraints", "requirements.lock"]
@@ -61,8 +62,13 @@ def build_command(python: Path, program: str) -> list[str]:
 
 # A worker would spend a minute on the kernels of all aggregates of pipelines, in case a later run needs one.
 IMPORT_MAIN = """
+from fluvial import __version__
 from fluvial.cli import main
-from fluvial.stream_apps import warm_up
+
+if __version__ < "0.6":
+    from fluvial.stream_apps import warm_up
+else:
+    from fluvial.pipelines.tasks import warm_up
 
 warm_up.compile_built_in_aggregates = lambda: None
 """

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 from support.commands import Commands
-from support.old_releases import OldRelease
 
 _GUIDE = Path(__file__).parents[2] / "docs" / "upgrading.md"
 _STEP = re.compile(r"^\d+\. .*(?:\n(?:   .*)?$)*", re.M)
@@ -15,20 +14,11 @@ _COMMAND = re.compile(r"^ +\$ fluvial (.+)$", re.M)
 def follow_upgrade_steps(commands: Commands, replace_services: Callable[[], object]) -> list[str]:
     """Return what each step has printed. The step without a command is the one that replaces the services."""
     outputs = []
-    for step in _read_steps("Upgrade from 0.4 or 0.5"):
+    for step in _read_steps("Upgrade a deployment"):
         if not step:
             replace_services()
         outputs.append("".join(commands.run(*arguments).out for arguments in step))
     return outputs
-
-
-def follow_steps_back(commands: Commands, release: OldRelease, replace_services: Callable[[], object]) -> list[str]:
-    """Like `follow_upgrade_steps`. Once the services are replaced, the commands are those of the old release."""
-    steps = _read_steps("Go back to 0.5")
-    replacement = steps.index([])
-    outputs = ["".join(commands.run(*arguments).out for arguments in step) for step in steps[:replacement]]
-    replace_services()
-    return outputs + ["".join(release.run(commands, *arguments) for arguments in step) for step in steps[replacement:]]
 
 
 def _read_steps(heading: str) -> list[list[list[str]]]:

@@ -112,7 +112,6 @@ def plan(
             "running_command": running_command.as_json() if running_command else None,
             "unfinished_command": unfinished.command if unfinished else None,
             "steps": steps,
-            "ends_way_back": bool(changes.unreadable_names),
         }
         typer.echo(json.dumps(shown, indent=2))
         return
@@ -238,7 +237,6 @@ def _describe_left_out_tables(changes: "ChangePlan") -> list[str]:
 
 
 def _print_plan(changes: "ChangePlan") -> None:
-    from fluvial.deployment.upgrade.way_back import describe_end
     from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
 
     for change in changes.changes:
@@ -262,8 +260,6 @@ def _print_plan(changes: "ChangePlan") -> None:
         typer.echo("No changes: the deployment matches the declarations.")
     elif changes.unchanged:
         typer.echo(f"Unchanged: {', '.join(changes.unchanged)}.")
-    if changes.unreadable_names:
-        typer.secho(describe_end(changes.unreadable_names), fg="yellow", bold=True)
 
 
 def show_result(changes: "ChangePlan", options: "PlanOptions", applied: "Applied") -> None:

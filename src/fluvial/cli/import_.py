@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 PREVIEWED_FILES = 5
 SHOWN_ROWS = 20
 # The options that also apply to the files of `fluvial archive`.
-_ARCHIVE_OPTIONS = ("--wait", "--show", "--rejected", "--dry-run", "--keep-accents", "--backfill")
+_ARCHIVE_OPTIONS = ("--wait", "--show", "--rejected", "--dry-run", "--keep-accents")
 
 
 def register(app: typer.Typer) -> None:
@@ -144,7 +144,6 @@ def import_(
             help="Afterwards advance the watermark, so that all windows with imported events become final.",
         ),
     ] = False,
-    backfill: Annotated[bool, typer.Option("--backfill/--no-backfill", hidden=True)] = True,
     rejected: Annotated[
         Path | None,
         typer.Option(
@@ -195,7 +194,6 @@ def import_(
 
     if drop_flags and decimal == ",":
         raise typer.BadParameter("it would remove the decimals of --decimal ,", param_hint="--drop-flags")
-    warn_without_effect({"--no-backfill": not backfill}, "because workers repair the windows of late events")
     settings = merge_settings()
     catalog = load_catalog(settings)
     resume_collections()

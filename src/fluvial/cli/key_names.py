@@ -3,20 +3,30 @@
 from collections.abc import Collection, Iterator, Sequence
 from difflib import get_close_matches
 
-from fluvial.base.web.keys import (
-    ALL_RAW_TABLES,
-    ALL_TABLES,
-    RAW_PREFIX,
-    STATUS_PERMISSION,
-    format_permission,
-    raw_permission,
-)
+from fluvial.base.web.keys import ALL_TABLES, ALL_VIEWS, STATUS_PERMISSION, TABLE_PREFIX, ApiKeyError
 from fluvial.errors import FluvialError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 
-_OTHER_PERMISSIONS = (ALL_TABLES, ALL_RAW_TABLES, "alerts", STATUS_PERMISSION)
+_OTHER_PERMISSIONS = (ALL_VIEWS, ALL_TABLES, "alerts", STATUS_PERMISSION)
 _PUBLISHED_ROLES = ("events", "lookup")
+# These look like permissions, so a key with one would be useless unless a view has that name.
+_MISLEADING_NAMES = ("all", "pipeline")
+
+
+def require_permissions(settings: Settings, permissions: Sequence[str]) -> None:
+    """Raise an `ApiKeyError` for a value of ``--read`` that is evidently no permission."""
+    for permission in permissions:
+        is_malformed = ":" in permission.removeprefix(TABLE_PREFIX)
+        if is_malformed or (permission in _MISLEADING_NAMES and not _is_declared_view(settings, permission)):
+            raise ApiKeyError(
+                f"--read {permission}: there is no such permission",
+                hint=f"use the name of a view, {TABLE_PREFIX}NAME, or one of {', '.join(_OTHER_PERMISSIONS)}",
+            )
+
+
+def _is_declared_view(settings: Settings, name: str) -> bool:
+    return bool(settings.worker.declarations) and name in load_undeployed_catalog(settings).results
 
 
 def describe_unknown_names(settings: Settings, topics: Sequence[str], tables: Sequence[str]) -> Iterator[str]:
@@ -38,17 +48,16 @@ def describe_unknown_names(settings: Settings, topics: Sequence[str], tables: Se
         if topic.removeprefix(prefix) not in known_topics:
             yield f"--publish {topic}: no such table or topic is declared{_suggest(topic, known_topics)}"
     readable = {*_OTHER_PERMISSIONS, *(name for one in catalogs for name in one.results)}
-    readable |= {raw_permission(name) for one in catalogs for name in one.tables}
+    readable |= {TABLE_PREFIX + name.lower() for one in catalogs for name in one.tables}
     for table in tables:
-        name = table.lower() if table.startswith(RAW_PREFIX) else table
+        name = table.lower() if table.startswith(TABLE_PREFIX) else table
         if name in readable:
             continue
-        if raw_permission(table) in readable:
-            yield f"--read {table}: this is a table, which needs --read {format_permission(raw_permission(table))}"
+        if (permission := TABLE_PREFIX + table.lower()) in readable:
+            yield f"--read {table}: this is a table, which needs --read {permission}"
         else:
-            kind = "table" if table.startswith(RAW_PREFIX) else "view or pipeline"
-            suggestion = _suggest(format_permission(name), [format_permission(known) for known in readable])
-            yield f"--read {format_permission(table)}: no such {kind} is declared{suggestion}"
+            kind = "table" if table.startswith(TABLE_PREFIX) else "view or pipeline"
+            yield f"--read {table}: no such {kind} is declared{_suggest(name, readable)}"
 
 
 def _with_only_shipped(settings: Settings) -> Settings:

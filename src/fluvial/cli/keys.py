@@ -29,9 +29,7 @@ def add(
     name: Annotated[str, typer.Argument(help="The key's name, e.g. plant-7.")],
     topic: Annotated[
         list[str] | None,
-        typer.Option(
-            "--publish", "--topic", metavar="TABLE", help="A table or topic to which it may publish; can be repeated."
-        ),
+        typer.Option("--publish", metavar="TABLE", help="A table or topic to which it may publish; can be repeated."),
     ] = None,
     prefix: Annotated[str, typer.Option(help="Restrict it to sensor or author ids with this prefix.")] = "",
     rate: Annotated[float, typer.Option(min=0, help="Events per second; 0 is the gateway's setting.")] = 0.0,
@@ -64,12 +62,12 @@ def add(
     Example: fluvial keys add visitors --read building_day --expires 90d
     """
 
-    from fluvial.base.web.keys import format_permission, parse_permission
-    from fluvial.cli.key_names import describe_unknown_names
+    from fluvial.cli.key_names import describe_unknown_names, require_permissions
 
     until = _expiry(expires) if expires else None
     settings = settings_for({})
-    topics, tables = tuple(topic or ()), tuple(map(parse_permission, read or ()))
+    topics, tables = tuple(topic or ()), tuple(read or ())
+    require_permissions(settings, tables)
     readable = _by_id(settings, tables) if prefix and tables else tables
     key = _file(settings).add(name, topics, prefix, rate, tables=tables, requests_per_second=requests, expires=until)
     for warning in describe_unknown_names(settings, topics, tables):
@@ -79,7 +77,7 @@ def add(
         return
     typer.echo(f"{key}\n")
     publishing = f"publish to {', '.join(topics)}"
-    reading = f"read {', '.join(_DESCRIPTIONS.get(name, name) for name in map(format_permission, readable))}"
+    reading = f"read {', '.join(_DESCRIPTIONS.get(name, name) for name in readable)}"
     may = " and ".join(what for what, named in ((publishing, topics), (reading, tables)) if named)
     may += f", only for ids that begin with {prefix!r}" if prefix else ""
     may += f", until {iso(until)}" if until else ""
@@ -101,15 +99,13 @@ def list_() -> None:
     Example: fluvial keys list
     """
 
-    from fluvial.base.web.keys import format_permission
-
     stored = _file().all()
     if not stored:
         typer.echo("No keys yet. Create one: fluvial keys add NAME --publish TABLE")
         return
     rows = [
         (
-            k.name, k.id, ", ".join(k.topics) or "-", ", ".join(map(format_permission, k.tables)) or "-",
+            k.name, k.id, ", ".join(k.topics) or "-", ", ".join(k.tables) or "-",
             k.prefix or "any",
             f"{k.events_per_second:g}/s" if k.events_per_second else "-",
             k.created[:10], _state(k),
@@ -143,35 +139,36 @@ def _file(settings: "Settings | None" = None) -> "KeyFile":
 
 
 def _by_id(settings: "Settings", tables: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the tables that a key with a prefix may read; ``all`` means all suitable declared tables.
+    """Return the permissions that a key with a prefix can use, with the suitable declared names in the place of wildcards.
 
     Raises:
         ApiKeyError: a table cannot be restricted by a prefix.
     """
     from fluvial.base.web.keys import (
-        ALL_RAW_TABLES,
         ALL_TABLES,
-        RAW_PREFIX,
+        ALL_VIEWS,
         STATUS_PERMISSION,
+        TABLE_PREFIX,
         ApiKeyError,
-        format_permission,
-        raw_permission,
+        name_permission,
+        raw_name,
     )
     from fluvial.serving.api.access import series_by_id
     from fluvial.stream_apps.plan.loading import load_catalog
 
     catalog = load_catalog(settings)
-    by_id = series_by_id(catalog, settings.gateway.pseudonyms).tables
-    raw_by_id = {name for name in by_id if name.startswith(RAW_PREFIX)}
-    wildcards = {ALL_TABLES: (*sorted(by_id - raw_by_id), "alerts"), ALL_RAW_TABLES: sorted(raw_by_id)}
-    if ALL_TABLES in tables:
-        tables = (ALL_TABLES, *(name for name in tables if name.startswith(RAW_PREFIX)))
-    declared = {*(pipeline.name for pipeline in catalog.engine.pipelines), *map(raw_permission, catalog.tables)}
+    by_id = set(map(name_permission, series_by_id(catalog, settings.gateway.pseudonyms).tables))
+    tables_by_id = {name for name in by_id if name.startswith(TABLE_PREFIX)}
+    wildcards = {ALL_VIEWS: (*sorted(by_id - tables_by_id), "alerts"), ALL_TABLES: sorted(tables_by_id)}
+    if ALL_VIEWS in tables:
+        tables = (ALL_VIEWS, *(name for name in tables if name == ALL_TABLES or name.startswith(TABLE_PREFIX)))
+    declared = {pipeline.name for pipeline in catalog.engine.pipelines}
+    declared |= {name_permission(raw_name(table)) for table in catalog.tables}
     # Tables that are not declared here are checked by the API.
-    whole = [format_permission(t) for t in tables if t == STATUS_PERMISSION or (t not in by_id and t in declared)]
+    whole = [name for name in tables if name == STATUS_PERMISSION or (name not in by_id and name in declared)]
     if whole:
         raise ApiKeyError(
             f"a prefix cannot restrict {', '.join(whole)}: their rows are not kept by id",
-            hint=f"remove --prefix, or use --read with {', '.join(map(format_permission, sorted(by_id)))}",
+            hint=f"remove --prefix, or use --read with {', '.join(sorted(by_id))}",
         )
     return tuple(name for table in tables for name in wildcards.get(table, [table]))

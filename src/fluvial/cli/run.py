@@ -21,9 +21,7 @@ EXIT_INTERRUPTED = 130
 
 PipelinesOption = Annotated[
     str | None,
-    typer.Option(
-        "--only", "--pipelines", help="Run only these views or pipelines, and those that feed them, comma separated."
-    ),
+    typer.Option("--only", help="Run only these views or pipelines, and those that feed them, comma separated."),
 ]
 FromAvailableOption = Annotated[
     list[str] | None,
@@ -226,7 +224,7 @@ def _run_worker(settings: "Settings", catalog: "Catalog", accepted: "AcceptedGap
 def sink(
     pipelines: Annotated[
         str | None,
-        typer.Option("--only", "--pipelines", help="Write only the rows of these views or pipelines, comma separated."),
+        typer.Option("--only", help="Write only the rows of these views or pipelines, comma separated."),
     ] = None,
     raw_readings: Annotated[
         bool | None, typer.Option("--raw-readings/--no-raw-readings", help="Also write all raw readings.")
@@ -291,9 +289,7 @@ def ticker(
 def copier(
     pipelines: Annotated[
         str | None,
-        typer.Option(
-            "--only", "--pipelines", help="Copy only the topics that these views or pipelines read, comma separated."
-        ),
+        typer.Option("--only", help="Copy only the topics that these views or pipelines read, comma separated."),
     ] = None,
     from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,

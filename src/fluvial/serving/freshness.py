@@ -1,6 +1,6 @@
 """Reads the freshness of views and external tables from Kafka, and waits for it.
 
-A stored table goes by its `raw_permission` here, because a view may have its name. It is read from its own topic, so only the
+A stored table goes by its `raw_name` here, because a view may have its name. It is read from its own topic, so only the
 copier of an external one can be behind.
 """
 
@@ -16,7 +16,7 @@ from fluvial.base.transport.deployment import DeploymentRecord, deployment_topic
 from fluvial.base.transport.groups import GroupPosition, GroupProgress
 from fluvial.base.transport.pause_watch import PATIENCE_SECONDS, PauseWatch
 from fluvial.base.transport.polling import growing_pauses
-from fluvial.base.web.keys import RAW_PREFIX, raw_permission
+from fluvial.base.web.keys import RAW_PREFIX, raw_name
 from fluvial.errors import FluvialError, PipelineError, StaleViewError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.copy_names import copier_id
@@ -198,7 +198,7 @@ def now_ms() -> int:
 def list_copies(catalog: Catalog) -> dict[str, str]:
     """Return the topic of each external table's copy."""
     copied_topics = {copy.name for copy in catalog.external_topics()}
-    return {raw_permission(name): table.topic for name, table in catalog.tables.items() if table.topic in copied_topics}
+    return {raw_name(name): table.topic for name, table in catalog.tables.items() if table.topic in copied_topics}
 
 
 def find_awaited_views(catalog: Catalog, names: Iterable[str]) -> list[PlannedView]:

@@ -264,7 +264,7 @@ class OperatedViews(SqlDeployment):
         return absent_views
 
     def _restart(self, file: SqlFile, pipelines: str = "") -> None:
-        """Stop workers and sinks. They start again with this file and this value of `--pipelines`."""
+        """Stop workers and sinks. They start again with this file and this value of `--only`."""
         self.trace.note(f"restart with {file} {pipelines}")
         self._install(declare(write_sql(file)))
         self.settings = configured(self.settings, worker={"pipelines": pipelines})

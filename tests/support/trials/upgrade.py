@@ -72,7 +72,6 @@ class UpgradeTrial(ConvergenceTrial):
         self._had_views = not self._is_version_0_1 and " 0.2." not in version
         self._had_copies_of_tables = " 0.3." in version
         self._is_version_0_4 = " 0.4." in version
-        self._is_version_0_5 = " 0.5." in version
         self._rides_file = self._write_declaration(
             "rides.sql", TABLES + (VIEWS + tolls.VIEWS if self._had_views else "")
         )
@@ -89,7 +88,7 @@ class UpgradeTrial(ConvergenceTrial):
         self._separate(stack)
         old_traffic = self._run_old_version(stack)
         self._end_phase("old version at work")
-        if self._is_version_0_4 or self._is_version_0_5:
+        if self._had_views and not self._had_copies_of_tables:
             self._follow_guide()
 
         self._declare([*EXAMPLES, self._visits_file, self._rides_file])
@@ -126,7 +125,7 @@ class UpgradeTrial(ConvergenceTrial):
         self.commands = Commands(environment(self._old_settings), self.folder)
         self._wait_for_empty_plan()
         first_check, *_, last_check = follow_upgrade_steps(self.commands, self._replace_all_services)
-        # The services of 0.5 understand all records of this version.
+        # Later services announce the same format of marks as this version.
         old_services = ("workers of an earlier release", "sinks of an earlier release") if self._is_version_0_4 else ()
         for finding in ("No changes", *old_services):
             if finding not in first_check:

@@ -34,9 +34,9 @@ def test_key_with_an_unknown_name_is_added_with_a_warning(commands, option, name
 
 
 def test_key_with_known_names_has_no_warning(commands):
-    readable = ["all", "raw:all", "alerts", "pipeline", "building_day", "raw:Meters", "sensor_hour"]
+    readable = ["all-views", "all-tables", "alerts", "deployment-status", "building_day", "table:Meters", "sensor_hour"]
     options = [f"--read={name}" for name in readable]
-    assert commands.run("keys", "add", "school", "--topic=readings", "--topic=iot.readings", *options).err == ""
+    assert commands.run("keys", "add", "school", "--publish=readings", "--publish=iot.readings", *options).err == ""
 
 
 def test_key_for_the_versions_of_a_lookup_has_no_warning(tmp_path):
@@ -46,19 +46,23 @@ def test_key_for_the_versions_of_a_lookup_has_no_warning(tmp_path):
     assert "did you mean" in commands.run("keys", "add", "other", "--publish=fluvial.lookup.room").err
 
 
-def test_both_names_of_a_permission_are_stored_as_all_releases_read_them(commands):
-    names = ["all-views", "all-tables", "deployment-status", "table:meters"]
-    stored_names = ["all", "raw:all", "pipeline", "raw:meters"]
-    commands.run("keys", "add", "current", "--publish=readings", *(f"--read={name}" for name in names))
-    commands.run("keys", "add", "former", "--topic=readings", *(f"--read={name}" for name in stored_names))
-    keys = KeyFile(commands.folder / "fluvial-keys.json").all()
-    assert [(key.topics, key.tables) for key in keys] == [(("readings",), tuple(stored_names))] * 2
-    assert commands.run("keys", "list").out.count(", ".join(names)) == 2
+@pytest.mark.parametrize("name", ["all", "raw:all", "raw:meters", "pipeline", "Table:meters"])
+def test_key_with_a_name_that_is_no_permission_is_refused(commands, name):
+    assert "all-views, all-tables" in commands.run("keys", "add", "school", "--read", name, code=1).err
+    assert KeyFile(commands.folder / "fluvial-keys.json").all() == []
+
+
+def test_permission_for_a_view_named_all_allows_only_that_view(commands):
+    with (commands.folder / "views.sql").open("a") as file:
+        file.write('CREATE MATERIALIZED VIEW "all" AS SELECT count(*) AS n FROM meters;')
+    commands.run("keys", "add", "school", "--read", "all", "--read", "table:all")
+    [key] = KeyFile(commands.folder / "fluvial-keys.json").all()
+    assert list(filter(key.grant.may_read, ["all", "building_day", "raw:all", "raw:meters"])) == ["all", "raw:all"]
 
 
 def test_key_is_added_where_the_declarations_are_missing(commands):
     (commands.folder / "views.sql").unlink()
-    assert commands.run("keys", "add", "school", "--topic", "readings").err == ""
+    assert commands.run("keys", "add", "school", "--publish", "readings").err == ""
 
 
 @pytest.mark.parametrize(

@@ -158,11 +158,11 @@ def test_key_with_prefix_requires_tables_that_it_can_restrict(
         captured = capsys.readouterr()
         return int(e.value.code or 0), captured.out + captured.err
 
-    code, output = add("screen", "--read", "sensor_hour", "--read", "site_day", "--read", "pipeline")
+    code, output = add("screen", "--read", "sensor_hour", "--read", "site_day", "--read", "deployment-status")
     assert code == 1
     assert "a prefix cannot restrict site_day, deployment-status" in output
     assert not (tmp_path / "fluvial-keys.json").exists()
-    code, output = add("screen", "--read", "all")
+    code, output = add("screen", "--read", "all-views")
     assert code == 0
     assert (
         "read sensor_hour, sensor_latest, sensor_minute, sensor_readings, alerts, only for ids that begin with 'p7/'"

@@ -17,8 +17,6 @@ FOLDERS = ("docs", "docker", "examples", "tests")
 PAGES = sorted([*ROOT.glob("*.md"), *(page for folder in FOLDERS for page in (ROOT / folder).rglob("*.md"))])
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
 _CODE = re.compile(r"^```.*?^```$", re.M | re.S)
-# The reference lists former names of an option after the current one. They still work, but examples should not teach them.
-_FORMER_NAME = re.compile(r"(?<=`), `--(?!no-)[a-z-]+`(?= \|)")
 
 
 def _generate() -> ModuleType:
@@ -68,7 +66,7 @@ def test_links_to_files_are_valid(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda p: str(p.relative_to(ROOT)))
 def test_commands_and_options_in_the_docs_exist(page: Path) -> None:
-    reference = _FORMER_NAME.sub("", (DOCS / "reference" / "cli.md").read_text(encoding="utf-8"))
+    reference = (DOCS / "reference" / "cli.md").read_text(encoding="utf-8")
     sections = {name: reference.partition(f"## fluvial {name}\n")[2].partition("\n## ")[0] for name in COMMANDS}
     text = re.sub(r" *\\\n *", " ", page.read_text(encoding="utf-8"))
     wrong = []

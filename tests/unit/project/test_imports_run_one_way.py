@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 import fluvial
-from fluvial.upgrade.import_paths import find_current_name
 from support.sources import list_import_statements
 
 PIPELINES = "pipelines"
@@ -91,10 +90,6 @@ def test_no_imports_form_a_cycle() -> None:
 def test_no_module_is_imported_by_the_name_of_its_top_folder() -> None:
     for path in modules().values():
         assert not {m for m in imports(path) if m.split(".")[0] in FOLDERS}, path
-
-
-def test_the_package_uses_no_released_path() -> None:
-    assert [name for path in modules().values() for name in imports(path) if find_current_name(name)] == []
 
 
 @pytest.mark.parametrize(

@@ -90,5 +90,5 @@ VIEW_LAYOUT = StoredFormat("view layout", 1)
 SINK_PROGRESS = StoredFormat("sink mark", 1)
 
 # On local disks.
-KEY_FILE = StoredFormat("key file", 1, "version")
+KEY_FILE = StoredFormat("key file", 2, "version")
 MQTT_STATE = StoredFormat("MQTT state", 1)

@@ -26,37 +26,28 @@ from fluvial.errors import FluvialError
 KEY_FORMAT = re.compile(r"flv_([0-9a-f]{8})_([A-Za-z0-9_-]{43})")
 NAME_FORMAT = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
-ALL_TABLES = "all"
-# Begins the permission for the rows of a stored table. They have columns that no result shows, so `ALL_TABLES` excludes them.
+# Permissions to read, besides the name of one view or pipeline. No view can have one of these names.
+ALL_VIEWS = "all-views"
+# Tables have columns that no view shows, so `ALL_VIEWS` does not include them.
+ALL_TABLES = "all-tables"
+STATUS_PERMISSION = "deployment-status"
+TABLE_PREFIX = "table:"
+
+# Begins the `raw_name` of a table.
 RAW_PREFIX = "raw:"
-ALL_RAW_TABLES = RAW_PREFIX + ALL_TABLES
-STATUS_PERMISSION = "pipeline"
 
-# Users write permissions in these forms, which no view can have as its name. Key files keep the forms that all releases read.
-_STORED_PERMISSIONS = {"all-views": ALL_TABLES, "all-tables": ALL_RAW_TABLES, "deployment-status": STATUS_PERMISSION}
-_TABLE_PREFIX = "table:"
+_PERMISSIONS_OF_VERSION_1 = {"all": ALL_VIEWS, "raw:all": ALL_TABLES, "pipeline": STATUS_PERMISSION}
+_VOID_PREFIX = "void:"
 
 
-def parse_permission(name: str) -> str:
-    """Return the stored form of a permission to read. The stored form itself is accepted too."""
-    if name.startswith(_TABLE_PREFIX):
-        return RAW_PREFIX + name.removeprefix(_TABLE_PREFIX)
-    return _STORED_PERMISSIONS.get(name, name)
-
-
-def format_permission(permission: str) -> str:
-    """Return a stored permission to read as users write it."""
-    for name, stored in _STORED_PERMISSIONS.items():
-        if permission == stored:
-            return name
-    if permission.startswith(RAW_PREFIX):
-        return _TABLE_PREFIX + permission.removeprefix(RAW_PREFIX)
-    return permission
-
-
-def raw_permission(table: str) -> str:
-    """Return the name under which a key must include a stored table."""
+def raw_name(table: str) -> str:
+    """Return the name by which readers refer to the rows of a table, even if a view has the same name."""
     return RAW_PREFIX + table.lower()
+
+
+def name_permission(name: str) -> str:
+    """Return the permission to read a view, or a table that is given by its `raw_name`."""
+    return TABLE_PREFIX + name.removeprefix(RAW_PREFIX) if name.startswith(RAW_PREFIX) else name
 
 
 class ApiKeyError(FluvialError):
@@ -67,8 +58,7 @@ class ApiKeyError(FluvialError):
 class Grant:
     """Permissions of a caller. Empty ``topics`` mean all topics; but with ``tables`` and no topics, the caller can only read.
 
-    ``prefix``: required beginning of each event's record key. ``tables``: readable tables; `ALL_TABLES` stands for all
-    results, and `ALL_RAW_TABLES` for all stored tables.
+    ``prefix``: required beginning of each event's record key. ``tables``: the permissions to read.
     """
 
     name: str
@@ -83,14 +73,14 @@ class Grant:
         return topic in self.topics or not (self.topics or self.tables)
 
     def may_read(self, table: str) -> bool:
-        """Whether a table may be read. A stored table goes by its `raw_permission`."""
+        """Whether a view may be read, or a table that is given by its `raw_name`."""
         if table.startswith(RAW_PREFIX):
-            return any(name.lower() in (table, ALL_RAW_TABLES) for name in self.tables)
-        return table in self.tables or ALL_TABLES in self.tables
+            return ALL_TABLES in self.tables or name_permission(table) in map(str.lower, self.tables)
+        return table in self.tables or ALL_VIEWS in self.tables
 
 
 ANONYMOUS = Grant("anyone")
-ANONYMOUS_READER = Grant("anyone", tables=(ALL_TABLES, ALL_RAW_TABLES))
+ANONYMOUS_READER = Grant("anyone", tables=(ALL_VIEWS, ALL_TABLES))
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,10 +113,6 @@ class StoredKey:
     def valid(self) -> bool:
         """Whether the key is neither revoked nor expired."""
         return self.revoked is None and not self.expired
-
-    def stored(self) -> dict[str, Any]:
-        """Return the key as JSON data. Releases without expiry dates can read all keys that have none."""
-        return {name: value for name, value in asdict(self).items() if name != "expires" or value is not None}
 
 
 class KeyFile:
@@ -232,7 +218,7 @@ class KeyFile:
         with open(os.open(new, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600), "w") as file:
             with suppress(OSError):  # root may create keys for a gateway of another user
                 os.fchown(file.fileno(), self._path.stat().st_uid, self._path.stat().st_gid)
-            json.dump({"version": 1, "keys": [k.stored() for k in keys.values()]}, file, indent=1)
+            json.dump({"version": KEY_FILE.newest, "keys": list(map(asdict, keys.values()))}, file, indent=1)
             file.flush()
             os.fsync(file.fileno())
         new.replace(self._path)
@@ -260,11 +246,24 @@ def _parsed(path: Path) -> dict[str, StoredKey]:
         keys = [
             StoredKey(**{**k, "topics": tuple(k["topics"]), "tables": tuple(k.get("tables", ()))}) for k in data["keys"]
         ]
+        if int(data.get("version", 1)) == 1:
+            keys = [replace(key, tables=tuple(map(_convert_permission, key.tables))) for key in keys]
     except OSError as e:
         raise ApiKeyError(f"cannot read {path}: {e}", hint="run this as the owner of the file") from None
     except (ValueError, KeyError, TypeError) as e:
         raise ApiKeyError(f"{path} is not a valid key file: {e}", hint="restore or delete it") from None
     return {k.id: k for k in keys}
+
+
+def _convert_permission(permission: str) -> str:
+    """Return the present name of a permission in a file of version 1. It never allows more than it did there."""
+    lower_case = permission.lower()
+    if lower_case.startswith(RAW_PREFIX):
+        return _PERMISSIONS_OF_VERSION_1.get(lower_case, name_permission(lower_case))
+    if permission in _PERMISSIONS_OF_VERSION_1.values() or lower_case.startswith(TABLE_PREFIX):
+        # This name allowed nothing. It stays in the list, because a key without any permission may publish anything.
+        return _VOID_PREFIX + permission
+    return _PERMISSIONS_OF_VERSION_1.get(permission, permission)
 
 
 def generate_key() -> str:

@@ -18,7 +18,6 @@ from fluvial.base.transport.fencing import CURRENT_LEASE
 from fluvial.base.transport.lease_topic import name_lease_topic
 from fluvial.base.transport.registry_outages import wait_out_registry_outages
 from fluvial.deployment.provision.topics import ensure_topics, topic_spec
-from fluvial.deployment.upgrade.way_back import note_way_back
 from fluvial.errors import FluvialError, ProvisioningError
 from fluvial.settings import Settings
 
@@ -86,7 +85,6 @@ def _create_topic(settings: Settings) -> None:
     if admin.find_partition_counts([name]):
         return
     admin.topic_shapes([name])  # fails if the user may not see it
-    note_way_back(settings)
     # With the broker's timestamps, no writer's clock decides when a record is deleted.
     config = {"cleanup.policy": "delete", "retention.ms": str(DAY_MS), "message.timestamp.type": "LogAppendTime"}
     ensure_topics(admin.client, [replace(topic_spec(name, settings.kafka, config), partitions=1)])

@@ -23,7 +23,7 @@ from fluvial.operations.doctor.kafka import check_kafka
 from fluvial.operations.doctor.machine import check_disk, check_keys, check_packages
 from fluvial.operations.doctor.profiles import check_profiles
 from fluvial.operations.doctor.registry import check_registry
-from fluvial.operations.doctor.state import check_functions, check_saved_rows, check_storage, check_way_back
+from fluvial.operations.doctor.state import check_functions, check_saved_rows, check_storage
 from fluvial.operations.overview import observe_deployment
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -52,7 +52,6 @@ def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -
     if not missing:
         found += _check_server("stores", lambda: list(check_saved_rows(settings, catalog)))
         found += _check_server("functions", lambda: list(check_functions(settings, catalog)))
-        found += _check_server("upgrade", lambda: list(check_way_back(settings)))
     if (catalog.tables or catalog.views) and "kafka" not in {m.server for m in missing}:
         found += _check_server("storage", lambda: list(check_storage(settings)))
     return found

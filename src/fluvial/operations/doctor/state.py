@@ -8,7 +8,6 @@ from fluvial.deployment.monitoring.servers import (
     TIMEOUT_SECONDS,
 )
 from fluvial.deployment.snapshots.records import read_last_backup
-from fluvial.deployment.upgrade.way_back import OPEN_WAY_BACK, has_way_back
 from fluvial.errors import FluvialError
 from fluvial.operations.doctor.advice import Advice
 from fluvial.operations.doctor.kafka import count_workers
@@ -47,12 +46,6 @@ def check_functions(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
             "edit nothing until workers of this release have run. If you made such an edit before, "
             "then raise the function's `version`, or rebuild the pipeline",
         )
-
-
-def check_way_back(settings: Settings) -> Iterator[Advice]:
-    """Return whether the previous release can still take over. Blocking."""
-    if has_way_back(settings):
-        yield Advice("ok", "upgrade", OPEN_WAY_BACK)
 
 
 def check_storage(settings: Settings) -> Iterator[Advice]:

@@ -18,7 +18,7 @@ from fluvial.base.formats.avro.sql_types import TOMBSTONE, SqlType, parse_sql_ty
 from fluvial.base.formats.duckdb_connections import connect_duckdb
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.quoting import quote_name, quote_text
-from fluvial.base.web.keys import raw_permission
+from fluvial.base.web.keys import raw_name
 from fluvial.operations.writing.scripts import Delete, Insert
 from fluvial.producers.convert.unknown_fields import describe_unknown_table_fields
 from fluvial.producers.event_topics import EventField
@@ -101,12 +101,12 @@ def find_deleted_events(
     delete: Delete, source: DeletableEventsSource, database: Database, options: Options
 ) -> pa.Table:
     """Return the `ID` and `POSITION` of each selected event. It raises the same errors."""
-    options = replace(options, sources={raw_permission(delete.table.name): source})
+    options = replace(options, sources={raw_name(delete.table.name): source})
     return _select_deleted(delete, [f"{delete.alias}.{name}" for name in (ID, POSITION)], database, options)
 
 
 def _select_deleted(delete: Delete, columns: list[str], database: Database, options: Options) -> pa.Table:
-    source = f"{quote_name(raw_permission(delete.table.name))} AS {delete.alias} {delete.selection}"
+    source = f"{quote_name(raw_name(delete.table.name))} AS {delete.alias} {delete.selection}"
     selected = f"DISTINCT {', '.join(columns)}"
     query = f"{delete.common_tables} SELECT {selected} FROM {source}"  # noqa: S608 (the user's own statement)
     return _run_query(query, database, options)[0]

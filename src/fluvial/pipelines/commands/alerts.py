@@ -18,9 +18,7 @@ def check(
     rules: Rules = None,
     since: Since = "-7d",
     until: Until = None,
-    correct: Annotated[
-        bool, typer.Option("--correct", "--mend", help="Let the workers correct the alerts that differ.")
-    ] = False,
+    correct: Annotated[bool, typer.Option("--correct", help="Let the workers correct the alerts that differ.")] = False,
     fmt: Format = "table",
 ) -> None:
     """Verify stored alerts against the final rows in Cassandra.

@@ -8,7 +8,7 @@ from typing import Any
 
 from fluvial.base.query import key_text
 from fluvial.base.web.access_log import log_user
-from fluvial.base.web.keys import Grant, RateLimiter, format_permission, raw_permission
+from fluvial.base.web.keys import Grant, RateLimiter, name_permission, raw_name
 from fluvial.serving.alerts.stored import TABLE as ALERTS
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.sql import Permissions
@@ -62,13 +62,13 @@ class ReadAccess:
             ApiError: the API key does not include the table, or has a prefix that cannot restrict it.
         """
         if not self.grant.may_read(table):
-            name = format_permission(table)
+            name = name_permission(table)
             raise ApiError(
                 "forbidden", f"the API key has no read access to {name}", where="table",
                 hint=f"`fluvial keys add NAME --read {name}` creates one that has",
             )  # fmt: skip
         if not self.may_read(table):
-            name = format_permission(table)
+            name = name_permission(table)
             raise ApiError(
                 "forbidden", f"the API key is restricted to ids that begin with {self.grant.prefix!r}, but {name} has none",
                 where="table", hint="use an API key without a prefix",
@@ -265,9 +265,7 @@ def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
     tables.append((ids.get(catalog.kafka.topic(READINGS_TOPIC)), readings_target(0).table))
     views = {view.name for view in catalog.views if _is_by_id(view, ids)}
     stored = {
-        raw_permission(name)
-        for name, table in catalog.tables.items()
-        if table.key and ids.get(table.topic) == (table.key,)
+        raw_name(name) for name, table in catalog.tables.items() if table.key and ids.get(table.topic) == (table.key,)
     }
     return SeriesById(
         tables=frozenset(table.name for own, table in tables if own == table.partition_key[:1]) | views | stored,

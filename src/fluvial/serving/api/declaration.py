@@ -3,7 +3,7 @@
 from pydantic import BaseModel, Field
 
 from fluvial.base.query.read_statement import format_read_statement
-from fluvial.base.web.keys import STATUS_PERMISSION, raw_permission
+from fluvial.base.web.keys import STATUS_PERMISSION, raw_name
 from fluvial.serving.api.access import ReadAccess, series_by_id
 from fluvial.serving.api.declared_graph import describe_graph
 from fluvial.serving.api.declared_tables import RAW_READINGS, DeclaredTable
@@ -68,7 +68,7 @@ class DeclarationAnswer(BaseModel):
                 for view in self.views
                 if access.may_read(view.name)
             ],
-            stored_tables=[table for table in self.stored_tables if access.may_read(raw_permission(table.name))],
+            stored_tables=[table for table in self.stored_tables if access.may_read(raw_name(table.name))],
             graph=self.graph if access.may_read(STATUS_PERMISSION) else None,
             rules=self.rules if access.grant.may_read("alerts") else [],
         )

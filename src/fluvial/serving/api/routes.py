@@ -268,7 +268,6 @@ async def live(
         return _Live(api, parameters.table, events, KeyCheck(access), stack.pop_all())
 
 
-@live_router.get("/v1/pipeline", summary="Another name of /v1/status", response_model=dict[str, Any], deprecated=True)
 @live_router.get("/v1/status", summary="Status of the deployment", response_model=dict[str, Any])
 async def status(parameters: Annotated[NoParameters, Query()], api: CurrentApi, access: Caller) -> Response:
     """Problems, servers, the freshness of views, the rates of topics, the lag of consumer groups, and the ledger."""

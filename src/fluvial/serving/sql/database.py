@@ -22,7 +22,7 @@ from fluvial.base.query.key_lookups.statements import BlockingSession, LoopSessi
 from fluvial.base.query.key_lookups.views import KeyLookups
 from fluvial.base.query.plan import DroppedColumnError
 from fluvial.base.query.tables import reload_tables
-from fluvial.base.web.keys import RAW_PREFIX, format_permission, raw_permission
+from fluvial.base.web.keys import RAW_PREFIX, name_permission, raw_name
 from fluvial.errors import LostFileError
 from fluvial.serving.sql.demands import LOCAL_TIME_MACROS, Demand, find_demands
 from fluvial.serving.sql.errors import (
@@ -379,8 +379,8 @@ class Database:
         for name in sorted((references.required_tables - sources.keys()) | filled):
             if name not in readable:
                 raise self._missing(name, readable, find_position(statement, references.table_offsets.get(name)))
-            if (raw_name := raw_permission(name)) in readable and readable[name].permission != raw_name:
-                options.warn(f"{name} is not the declared table of that name, which is {quote_name(raw_name)} here")
+            if (table_name := raw_name(name)) in readable and readable[name].permission != table_name:
+                options.warn(f"{name} is not the declared table of that name, which is {quote_name(table_name)} here")
         for name, table in readable.items():
             if name in references.tables or (references.lists_tables and table.is_listed()):
                 sources.setdefault(name, options.sources.get(name) or table.source())
@@ -402,9 +402,7 @@ class Database:
         hint = f"you can read {', '.join(other for other in readable if not other.startswith(RAW_PREFIX))}"
         if name in self._tables[1]:
             if (permission := self._tables[1][name].permission or "").startswith(RAW_PREFIX):
-                hint = (
-                    f"a table needs its own permission: `fluvial keys add NAME --read {format_permission(permission)}`"
-                )
+                hint = f"a table needs its own permission: `fluvial keys add NAME --read {name_permission(permission)}`"
             return ForbiddenTableError(f"the API key has no read access to {name}", hint=hint, position=position)
         if similar := difflib.get_close_matches(name, [*readable, *self._saved.view_names], n=1, cutoff=0.8):
             hint = f"did you mean {similar[0]}? SHOW TABLES lists all"

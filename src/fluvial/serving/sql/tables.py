@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from fluvial.base.query import QueryTable
 from fluvial.base.query.view_table import ViewQueryTable
-from fluvial.base.web.keys import raw_permission
+from fluvial.base.web.keys import raw_name
 from fluvial.serving.sql.archives import ArchivedEvents, ArchivedResults, may_be_archived
 from fluvial.serving.sql.engine import SqlFacet
 from fluvial.serving.sql.results import ResultSource
@@ -43,8 +43,8 @@ class StoredTables:
 
     Attributes:
         tables: by name in lower case. As in views, the name of a topic stands for its table too. So does its
-            `raw_permission`, which no other table can hide.
-        external_names: the `raw_permission` of each external table.
+            `raw_name`, which no other table can hide.
+        external_names: the `raw_name` of each external table.
     """
 
     def __init__(self, settings: Settings, catalog: Catalog) -> None:
@@ -53,13 +53,13 @@ class StoredTables:
         self._sources: dict[str, StoredTableSource] = {}
         self._lock = threading.Lock()
         self.tables: dict[str, QueryableTable] = {}
-        self.external_names = {raw_permission(name) for name, table in catalog.tables.items() if table.source}
+        self.external_names = {raw_name(name) for name, table in catalog.tables.items() if table.source}
         for name, table in catalog.tables.items():
             source = partial(self._open, name)
-            self.tables[name.lower()] = QueryableTable(source, raw_permission(name))
+            self.tables[name.lower()] = QueryableTable(source, raw_name(name))
             topic = table.topic.removeprefix(settings.kafka.topic_prefix).lower()
-            for alias in (topic, raw_permission(name)):
-                self.tables.setdefault(alias, QueryableTable(source, raw_permission(name), is_listed=lambda: False))
+            for alias in (topic, raw_name(name)):
+                self.tables.setdefault(alias, QueryableTable(source, raw_name(name), is_listed=lambda: False))
 
     def close(self) -> None:
         """Close the connections of all sources."""

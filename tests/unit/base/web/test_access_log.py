@@ -22,7 +22,7 @@ from support.gateway_ingest import HeldPublisher, ingest_service
 
 async def test_requests_are_logged_with_the_name_of_the_key_and_without_secrets(tmp_path: Path) -> None:
     keys, failures = KeyFile(tmp_path / "keys.json"), list[int]()
-    key = keys.add("analysts", (), tables=("all",))
+    key = keys.add("analysts", (), tables=("all-views",))
     login = observed_logins(keys.grant, lambda: failures.append(1))
 
     async def answer(request: Request) -> PlainTextResponse:

@@ -61,8 +61,6 @@ def test_wrong_key_is_rejected(tmp_path: Path, wrong: str) -> None:
 def test_key_expires_and_can_then_be_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     keys, soon = KeyFile(tmp_path / "keys.json"), datetime.now(UTC) + timedelta(seconds=60)
     forever = keys.add("other", ("readings",))
-    # Releases without expiry dates can read the file as long as no key has one.
-    assert "expires" not in (tmp_path / "keys.json").read_text()
     key = keys.add("plant", ("readings",), expires=soon)
     assert keys.grant(key) == Grant("plant", ("readings",))
 

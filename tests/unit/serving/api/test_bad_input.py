@@ -120,7 +120,7 @@ async def test_invalid_parameter_is_reported(
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("path", [ROWS, "/v1/series", "/v1/alerts", "/v1/tables", "/v1/live", "/v1/pipeline"])
+@pytest.mark.parametrize("path", [ROWS, "/v1/series", "/v1/alerts", "/v1/tables", "/v1/live", "/v1/status"])
 @pytest.mark.parametrize("name", ["table", "key", "from", "to", "columns", "order", "limit", "cursor", "max_points",
                                   "consistency", "format", "prefix", "rule", "unheard_of"])  # fmt: skip
 async def test_hostile_values_are_rejected_or_match_nothing(http: httpx.AsyncClient, path: str, name: str) -> None:
@@ -206,10 +206,10 @@ async def test_too_many_queries_are_503(reader: FakeReader) -> None:
 
 
 GRANTS = {
-    "good": Grant("good", tables=("all",)),
+    "good": Grant("good", tables=("all-views",)),
     "hours": Grant("hours", tables=("sensor_hour",)),
     "alerts": Grant("alerts", tables=("alerts",)),
-    "slow": Grant("slow", tables=("all",), requests_per_second=0.01),
+    "slow": Grant("slow", tables=("all-views",), requests_per_second=0.01),
     "gateway": Grant("gateway", topics=("iot.readings",)),
 }
 
@@ -282,7 +282,7 @@ async def test_unexpected_error_is_500_without_details(reader: FakeReader, caplo
         raise RuntimeError("password=hunter2")
 
     async with served(reader, pipeline=broken) as http:
-        answer = await http.get("/v1/pipeline")
+        answer = await http.get("/v1/status")
     assert answer.status_code == 500
     assert "hunter2" not in answer.text
     assert answer.json()["type"] == "urn:fluvial:problem:failed"

@@ -16,7 +16,7 @@ from fluvial.serving.api.problems import ApiError
 from support.api import Client, FakeReader, api_client, asked, create_api, minute
 from support.transport import eventually
 
-GRANTS = {name: Grant(name, tables=("all",)) for name in ("analyst", "application")}
+GRANTS = {name: Grant(name, tables=("all-views",)) for name in ("analyst", "application")}
 THREADS = 8
 
 

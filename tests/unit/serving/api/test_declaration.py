@@ -142,7 +142,7 @@ def test_the_graph_has_the_views_that_a_view_names_and_all_tables():
 
 async def test_a_key_learns_nothing_about_tables_that_it_may_not_read():
     grants = {
-        "all": Grant("all", (), tables=("all",)),
+        "all": Grant("all", (), tables=("all-views",)),
         "one": Grant("one", (), tables=("sensor_hour", "trending_hour")),
     }
     with ThreadPoolExecutor(1) as pool:

@@ -445,7 +445,7 @@ async def test_stream_is_aborted_after_an_error(served: Callable[..., Any]) -> N
 
 
 async def test_one_key_cannot_have_all_live_streams(served: Callable[..., Any]) -> None:
-    grants = {name: Grant(name, tables=("all",)) for name in "ab"}
+    grants = {name: Grant(name, tables=("all-views",)) for name in "ab"}
     api, app = served(FakeReader(), live=hub(FakeLog(), max_subscribers=4), grants=grants.get)
     clients = []
     for key in "aaaab":
@@ -465,7 +465,7 @@ async def test_live_stream_ends_when_its_key_is_revoked(
     served: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, after: str | None
 ) -> None:
     monkeypatch.setattr(access, "RECHECK_SECONDS", 0)
-    log, grants = FakeLog(), {"key": Grant("screen", tables=("all",))}
+    log, grants = FakeLog(), {"key": Grant("screen", tables=("all-views",))}
     log.add(0, "s1/1")
     api, app = served(FakeReader(), live=hub(log, heartbeat_seconds=0.02), grants=grants.get)
     headers = {"Authorization": "Bearer key"} | ({"Last-Event-ID": after} if after else {})
@@ -491,7 +491,7 @@ async def test_download_is_aborted_when_its_key_is_revoked(
     served: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, form: str
 ) -> None:
     monkeypatch.setattr(access, "RECHECK_SECONDS", 0)
-    grants = {"key": Grant("analyst", tables=("all",))}
+    grants = {"key": Grant("analyst", tables=("all-views",))}
     reader = FakeReader({"sensor_minute": [minute("s1", i) for i in range(9_000)]}, batch_rows=1_000)
     api, app = served(reader, grants=grants.get)
     client = Client(app, "/v1/query", asked(end=9_000, format=form), {"Authorization": "Bearer key"})

@@ -49,7 +49,6 @@ async def test_all_routes_and_problems_are_documented() -> None:
         "/v1/sql",
         "/v1/live",
         "/v1/status",
-        "/v1/pipeline",
         "/v1/alerts",
     }
     for operation in (operation for path in found["paths"].values() for operation in path.values()):

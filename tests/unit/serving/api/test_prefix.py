@@ -20,9 +20,9 @@ from fluvial.stream_apps.plan.graph import Catalog
 from support.api import ROWS, FakeReader, asked, minute, rfc, served
 
 GRANTS = {
-    "plant-7": Grant("plant-7", tables=("all",), prefix="p7/"),
-    "odd": Grant("odd", tables=("all",), prefix="a,b%"),
-    "all": Grant("all", tables=("all",)),
+    "plant-7": Grant("plant-7", tables=("all-views",), prefix="p7/"),
+    "odd": Grant("odd", tables=("all-views",), prefix="a,b%"),
+    "all": Grant("all", tables=("all-views",)),
 }
 BY_ID = series_by_id(Catalog([DECLARATION]), "social.posts:author_id")
 SENSORS = ("p7/a", "p7/b", "p70", "p8/a", "a,b%c", "a,bc")
@@ -133,7 +133,7 @@ async def test_series_are_restricted_to_the_prefix(
         ("/v1/series", {"table": "hashtag_minute"}),
         ("/v1/series", {"table": "alerts"}),
         ("/v1/live", {"table": "hashtag_minute"}),
-        ("/v1/pipeline", {}),
+        ("/v1/status", {}),
     ],
 )
 async def test_tables_without_ids_are_rejected(http: httpx.AsyncClient, path: str, params: dict[str, Any]) -> None:

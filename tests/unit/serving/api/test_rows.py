@@ -329,7 +329,7 @@ async def test_metrics_are_available_while_all_threads_are_busy(reader: FakeRead
                 async with asyncio.timeout(30):
                     assert (await http.get("/metrics")).status_code == 200
                     assert (await http.get("/v1/status")).json() == {"ok": True}
-                    assert (await http.get("/v1/pipeline")).json() == {"ok": True}
+                    assert (await http.get("/v1/status")).json() == {"ok": True}
         finally:
             free.set()
 

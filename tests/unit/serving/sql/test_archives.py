@@ -102,7 +102,7 @@ def test_files_outside_of_the_conditions_do_not_count_as_read(database):
 
 
 def test_a_prefix_restricts_results_and_excludes_events_and_lookups(database):
-    grant = Grant("tenant", prefix="b/", tables=("all",))
+    grant = Grant("tenant", prefix="b/", tables=("all-views",))
     options = Options(permissions=ReadAccess(grant, series_by_id(energy_catalog(), ""), lambda: grant).permissions)
     assert database.collect("SELECT mean FROM archived_sensor_hour", options)[0].to_pylist() == [{"mean": 4}]
     for table in ("events_meter_readings", "archived_site_day", "meters"):

@@ -191,7 +191,7 @@ def options_of(grant: Grant) -> Options:
     return Options(permissions=ReadAccess(grant, series_by_id(energy_catalog(), ""), lambda: grant).permissions)
 
 
-PREFIXED = options_of(Grant("tenant", prefix="a/", tables=("all",)))
+PREFIXED = options_of(Grant("tenant", prefix="a/", tables=("all-views",)))
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from support.api import api_client
 from support.commands import Commands, environment
 from support.sql_tables import sql_api
 
-GRANTS = {"all": Grant("analysts", tables=("all",)), "a": Grant("tenant", prefix="a/", tables=("all",))}
+GRANTS = {"all": Grant("analysts", tables=("all-views",)), "a": Grant("tenant", prefix="a/", tables=("all-views",))}
 TYPES = """SELECT 'a"b' AS "t""ext", sum(2::BIGINT) AS n, 1.5 AS n, 'nan'::DOUBLE AS nan, true AS b, DATE '2026-03-01' AS d,
     TIMESTAMPTZ '2026-03-01 12:00Z' AS t, TIMESTAMP '2026-03-01 12:00:00.000001' AS local, ['x'] AS l, INTERVAL 1 DAY AS i"""
 PLAIN = [

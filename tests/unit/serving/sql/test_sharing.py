@@ -60,7 +60,7 @@ async def test_a_key_has_a_share_of_the_slots_a_limited_wait_and_a_ceiling(store
 
 @pytest.mark.extended
 def test_unsent_results_have_one_budget(store):
-    grants = {name: Grant(name, tables=("all",)) for name in "abc"}
+    grants = {name: Grant(name, tables=("all-views",)) for name in "abc"}
     with (
         memory_database(store, memory_mb=64) as database,
         serving(database, store, grants) as port,
@@ -89,7 +89,7 @@ def test_unsent_results_have_one_budget(store):
 
 
 def test_a_key_with_a_low_rate_can_connect(database, store):
-    grants = {KEY: Grant("slow", tables=("all",), requests_per_second=2)}
+    grants = {KEY: Grant("slow", tables=("all-views",), requests_per_second=2)}
     with serving(database, store, grants) as port, connect(port) as client:
         assert fetch(client, "SELECT 1") == [(1,)]
 

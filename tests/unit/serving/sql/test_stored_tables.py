@@ -218,10 +218,10 @@ def test_catalogues_need_no_kafka_and_archives_keep_their_names(database, caplog
 @pytest.mark.parametrize(
     ("grant", "readable", "rows"),
     [
-        (Grant("former", tables=("all", "readings", "parts", "pipeline")), set(), None),
-        (Grant("other", tables=("raw:Parts",)), {"parts"}, None),
-        (Grant("any", tables=("raw:all",)), {"readings", "parts"}, len(READINGS)),
-        (Grant("tenant", prefix="a/", tables=("raw:all",)), {"readings"}, len(READINGS) // 2),
+        (Grant("views", tables=("all-views", "readings", "parts", "deployment-status")), set(), None),
+        (Grant("other", tables=("table:Parts",)), {"parts"}, None),
+        (Grant("any", tables=("all-tables",)), {"readings", "parts"}, len(READINGS)),
+        (Grant("tenant", prefix="a/", tables=("all-tables",)), {"readings"}, len(READINGS) // 2),
     ],
 )
 def test_raw_rows_need_their_own_grant(database, catalog, tables, grant, readable, rows):
@@ -242,9 +242,9 @@ def test_saved_queries_and_macros_read_with_the_grants_of_their_caller(database,
     def options_for(grant):
         return Options(permissions=ReadAccess(grant, series_by_id(catalog, ""), lambda: grant).permissions)
 
-    tenant = options_for(Grant("tenant", prefix="a/", tables=("raw:all",)))
+    tenant = options_for(Grant("tenant", prefix="a/", tables=("all-tables",)))
     assert len(database.collect("FROM old", tenant)[0]) == len(DEVICES) // 2
-    other = options_for(Grant("other", tables=("all", "old", "doubled")))
+    other = options_for(Grant("other", tables=("all-views", "old", "doubled")))
     for statement in ("FROM old", "DESCRIBE old", "FROM of_meter('a/1')", "SELECT price_of(1)"):
         with pytest.raises(ForbiddenTableError, match="--read table:"):
             database.collect(statement, other)
@@ -264,7 +264,7 @@ def test_saved_queries_are_listed_and_described_unless_they_fail(database, store
         database.query("FROM broken")
     with pytest.raises(StatementError, match="did you mean doubled"):
         database.query("FROM doubld")
-    grants = {mysql.KEY: Grant("engineers", tables=("raw:all",))}
+    grants = {mysql.KEY: Grant("engineers", tables=("all-tables",))}
     with mysql.serving(database, store, grants) as port, mysql.connect(port) as connection:
         assert ("old",) in mysql.fetch(connection, "SHOW TABLES")
         columns = [column[:2] for column in mysql.fetch(connection, "SHOW COLUMNS FROM old")]
@@ -279,12 +279,12 @@ def test_a_key_with_a_prefix_gets_only_the_raw_tables_that_it_names(tmp_path):
     add = ("keys", "add", "--prefix", "a/", "--read")
     assert "table:" not in commands.run(*add, "all-views", "results").out
     assert "table:readings" in commands.run(*add, "all-tables", "rows").out
-    assert "cannot restrict table:parts" in commands.run(*add, "raw:parts", "parts", code=1).err
+    assert "cannot restrict table:parts" in commands.run(*add, "table:parts", "parts", code=1).err
 
 
 def test_money_is_a_decimal_over_the_mysql_protocol(database, store, tables):
     store_rows(tables["invoices"][0], [{"id": 1, "total": Decimal("19.90"), "serial": 10**30, "items": 3}])
-    grants = {mysql.KEY: Grant("accountants", tables=("raw:all",))}
+    grants = {mysql.KEY: Grant("accountants", tables=("all-tables",))}
     digits = (
         "SELECT data_type, numeric_precision, numeric_scale FROM information_schema.columns WHERE column_name = 'total'"
     )
@@ -305,7 +305,7 @@ async def test_an_incomplete_column_is_a_warning(database, store, tables, caplog
     [warning] = caplog.messages
     assert "readings.note, which is complete after 1970" in warning
 
-    grants = {mysql.KEY: Grant("engineers", tables=("raw:all",))}
+    grants = {mysql.KEY: Grant("engineers", tables=("all-tables",))}
     with ThreadPoolExecutor(2) as pool:
         async with api_client(api_app(sql_api(database, store, grants, pool))) as http:
             headers = {"Authorization": f"Bearer {mysql.KEY}"}

@@ -382,7 +382,7 @@ def test_the_prompt_writes_again_after_kafka_has_failed(commands, kafka, monkeyp
 @pytest.mark.extended
 @pytest.mark.parametrize("statement", [VALID, "DELETE FROM readings", "WITH a AS (SELECT 1) INSERT INTO series FROM a"])
 async def test_the_api_and_the_mysql_protocol_only_read(database, store, kafka, statement):
-    grant = Grant("admins", tables=("raw:all",))
+    grant = Grant("admins", tables=("all-tables",))
     with (
         mysql.serving(database, store, {mysql.KEY: grant}) as port,
         mysql.connect(port) as connection,

@@ -5,15 +5,12 @@ a partition that has lost its checkpoint computes the same rows again.
 """
 
 import logging
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 from functools import partial
 
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.deployment import DeploymentRecord, deployment_topic
-from fluvial.deployment.changes.compare import has_state
 from fluvial.deployment.changes.deployed import Deployed, read_deployed
-from fluvial.deployment.changes.views.new_views import find_incomplete_log
-from fluvial.deployment.upgrade.way_back import describe_end, end_way_back, has_unreadable_plan, has_way_back
 from fluvial.settings.services import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.faults import MINOR_FAULTS
@@ -38,23 +35,11 @@ def settle_versions(settings: Settings, catalog: Catalog, deployment: Deployment
         partition_counts(settings.kafka, {settings.kafka.topic(deployment_topic(settings.worker.group))})  # or fail
         deployed = read_deployed(settings, ())
         versions = [view if deployed.is_generation_raised else _find_version(view, deployed) for view in unrecorded]
-        _announce_new_plans(settings, [view.with_division(deployment.division) for view in versions])
         record_digests(settings, versions)
         digests |= {view.name: view.digest for view in versions}
     for view in views:
         advise_rebuild(view, digests[view.name])
     return catalog.with_division(deployment.division).with_versions(digests)
-
-
-def _announce_new_plans(settings: Settings, views: Sequence[PlannedView]) -> None:
-    """Warn if a worker ends the way back by beginning views. It begins none that needs `fluvial apply`."""
-    views = list(filter(has_unreadable_plan, views))
-    if not views or not has_way_back(settings):
-        return
-    deployed = read_deployed(settings, {topic for view in views for topic in view.table_topics.values()})
-    if names := [view.name for view in views if not (has_state(view, deployed) or find_incomplete_log(view, deployed))]:
-        log.warning("%s", describe_end(names))
-        end_way_back(settings)
 
 
 def choose_sharing_version(view: PlannedView, digests: Collection[str]) -> PlannedView:

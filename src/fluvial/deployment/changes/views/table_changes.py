@@ -52,7 +52,6 @@ class TableSeeds:
         alters_rows: whether the plan has shown that its conversion removes or alters some rows.
         kept_until_ms: later events are dropped, because a new copy has them.
         replayed: its partitions at the ends of a snapshot's in-flight records; see `FormerTable.prefer_replayed`.
-        reuses_names: whether the edit that is recorded with them gives a column the name of another one.
         keeps_ids: whether views continue with its events, so that these must not be renumbered for another log.
     """
 
@@ -62,5 +61,4 @@ class TableSeeds:
     alters_rows: bool
     kept_until_ms: int | None
     replayed: Sequence[ReplayedPartition]
-    reuses_names: bool = False
     keeps_ids: bool = False

@@ -207,7 +207,6 @@ class ChangePlan:
         incomplete_tables: what each stored table lacks afterwards, if anything.
         left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
         deployment: the record with the rebuilds, in the current revision. It lacks their offsets until the seeds are made.
-        unreadable_names: the rebuilds with which it ends the way back to the previous release, if it does.
     """
 
     changes: tuple[Change, ...] = ()
@@ -220,7 +219,6 @@ class ChangePlan:
     alterations: Alterations = field(default_factory=Alterations)
     rows: KeptRows = field(default_factory=KeptRows)
     steps: "tuple[Step[Run], ...]" = ()
-    unreadable_names: tuple[str, ...] = ()
 
     @property
     def has_losses(self) -> bool:

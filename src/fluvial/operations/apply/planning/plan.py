@@ -23,7 +23,6 @@ from fluvial.deployment.changes.views.removals import (
     refuse_to_discard_rows,
 )
 from fluvial.deployment.changes.views.table_changes import TableSeeds
-from fluvial.deployment.upgrade.way_back import has_way_back, list_unreadable_rebuilds
 from fluvial.operations.apply.engine import ApplyFacet
 from fluvial.operations.apply.loading.snapshots import load_own_snapshot
 from fluvial.operations.apply.planning.changes import Alterations, ChangePlan, KeptRows, PlanOptions, SeedPlan
@@ -97,17 +96,7 @@ def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -
     if highest := max(new_rows, key=lambda change: change.generation, default=None):
         require_writable_generation(settings.cassandra, highest.generation, highest.name)
     plan = replace(plan, changes=(*plan.changes, *resolutions))
-    steps = list_steps(settings, catalog, plan, options)
-    return replace(plan, steps=steps, unreadable_names=_find_end_of_way_back(settings, catalog, plan))
-
-
-def _find_end_of_way_back(settings: Settings, catalog: Catalog, plan: ChangePlan) -> tuple[str, ...]:
-    """Return `ChangePlan.unreadable_names`."""
-    names = set(list_unreadable_rebuilds(plan.deployment, catalog.newest.views))
-    # The record only gets these edits when the seeds are made.
-    names |= {seeds.recipe.step.name for seeds in plan.seeds.tables if seeds.reuses_names}
-    names &= {change.name for change in plan.changes}
-    return tuple(sorted(names)) if names and has_way_back(settings) else ()
+    return replace(plan, steps=list_steps(settings, catalog, plan, options))
 
 
 def _plan_with_readers(make_plan: Callable[[Collection[str]], ChangePlan], readers: set[str]) -> ChangePlan:

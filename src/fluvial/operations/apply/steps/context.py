@@ -14,7 +14,6 @@ from fluvial.base.transport.deployment import DeploymentRecord, Status, store_de
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.journal import Journal
-from fluvial.deployment.upgrade.way_back import end_way_back
 from fluvial.operations.apply.engine import ApplyFacet, UnitRebuilds
 from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import ChangePlan
@@ -95,7 +94,6 @@ class Run:
         self.restarting_members: Mapping[str, str] = {}
         self.views_without_old_rows: set[str] = set()
         self.resources = ExitStack()
-        self._ends_way_back = bool(plan.unreadable_names)
 
     @cached_property
     def unit_rebuilds(self) -> UnitRebuilds:
@@ -112,9 +110,6 @@ class Run:
         """Store the deployment record."""
         reloads = self.deployment.reloads + revisions if self.can_reload else 0
         self.deployment = replace(self.deployment, revision=self.deployment.revision + revisions, reloads=reloads)
-        if self._ends_way_back:  # not earlier, so that a command which is stopped before this says it again
-            end_way_back(self.settings)
-            self._ends_way_back = False
         store_deployment(self.settings, self.deployment)
 
     def announce(self) -> None:

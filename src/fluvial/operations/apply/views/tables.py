@@ -220,7 +220,6 @@ class TablePlanner:
             alters_rows=self._counts.changes_rows or self._has_lost_files,
             kept_until_ms=cut.deleted_until if cut and not self._last.keeps_below else None,
             replayed=self._replayed,
-            reuses_names=bool(self._edit.reused_names) and self._inputs.recipe.converts and self._fate == "same",
         )
 
     def plan_input(self) -> RebuildInput:

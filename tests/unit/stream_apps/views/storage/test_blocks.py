@@ -1,7 +1,6 @@
 """Lookups read blocks instead of files, and return the same rows and counts as with decoded files."""
 
 import re
-import subprocess
 import sys
 from pathlib import Path
 from unittest.mock import Mock
@@ -22,7 +21,6 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.checkpoint_owners import Bucket
 from support.file_reads import count_reads, open_directory, upload_state
-from support.old_releases import RELEASE_0_4, build_command, install_release
 
 LARGE = 1 << 30
 # The rows of `make_rows` hardly compress.
@@ -271,21 +269,6 @@ def test_file_with_an_index_is_ordinary_parquet(tmp_path):
     assert pa.table(duckdb.read_parquet(str(tmp_path / "rows.parquet")).select(*declared)) == pa.table(declared)
     file = OpenFile.of_buffer(content)
     assert read_index(file).read_blocks(file, np.array([1])) == rows[128:256]
-
-
-UNPACK = """
-import pyarrow as pa
-from fluvial.stream_apps.views.storage.file_format import serialize_rows, unpack_rows
-sys.stdout.buffer.write(serialize_rows(unpack_rows(pa.py_buffer(sys.stdin.buffer.read()))))
-"""
-
-
-@pytest.mark.extended
-def test_release_0_4_reads_a_file_with_an_index():
-    rows = make_rows(3_000).sort_by(SCOPE)
-    command = build_command(install_release(RELEASE_0_4), UNPACK)
-    stream = subprocess.check_output(command, input=compress_with_index(rows, 128).to_pybytes())
-    assert pa.ipc.open_stream(stream).read_all() == rows
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,8 @@
 
 import { apiKey, useApiKey } from "./api.js";
 import { entitle, h, refresh, replace } from "./dom.js";
-import { formerAddress } from "./former-addresses.js";
 import { askForKey } from "./key-dialog.js";
-import { FIRST_VIEW, here, link, settle, startRouter } from "./router.js";
+import { FIRST_VIEW, here, link, startRouter } from "./router.js";
 import { empty } from "./states.js";
 import { declaration } from "./tables.js";
 import { startTheme } from "./theme.js";
@@ -23,11 +22,6 @@ const root = document.getElementById("view");
 let current = null;
 
 function show({ view, params }) {
-  const former = formerAddress(view, params);
-  if (former) {
-    settle(link("tables", former));
-    return;
-  }
   if (current?.name === view) {
     current.mounted.update(params);
     return;
