@@ -23,7 +23,7 @@ from support.view_recordings import (
 )
 
 RELEASES = sorted(path.name.partition(".")[0] for path in RECORDINGS.glob("*.cbor.xz"))
-NEWEST_RELEASE = "bdf3b885"
+NEWEST_RELEASE = "5b494b0b"
 
 
 def choose_mark(release, name):
