@@ -14,8 +14,10 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from fluvial.base.cassandra import CassandraError, connected
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.monitoring.servers import KafkaStatus, NotAnswering, kafka_status, read_status
+from fluvial.deployment.provision.topics import delete_topics, ensure_topics, topic_spec
 from fluvial.operations.cluster import ClusterSpec, LocalCluster, artifacts
 from fluvial.operations.cluster.java import ClassArchive, find_java
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
@@ -104,6 +106,23 @@ def test_failure_of_one_of_three_brokers(clusters: Clusters) -> None:
 
     (topic,) = [t for t in kafka_status(kafka).topics if t.name == "t"]
     assert (topic.replicas, topic.records) == (3, 90)
+
+
+@pytest.mark.trial
+def test_first_topic_gets_three_replicas_while_a_broker_is_down(clusters: Clusters) -> None:
+    cluster = clusters(ClusterSpec(ports="any", brokers=3, nodes=0, registry=False, broker_heap_mb=384))
+    cluster.start()
+    kafka = KafkaSettings(brokers=cluster.settings.kafka.brokers)
+    admin = KafkaAdmin.connect(kafka)
+    delete_topics(admin.client, list(admin.metadata().topics))
+    cluster.kill("kafka-2")
+    until(lambda: len(admin.metadata().brokers) == 2, 60)
+
+    ensure_topics(admin.client, [topic_spec("t", kafka, {})])
+
+    assert {len(partition.replicas) for partition in admin.metadata().topics["t"].partitions.values()} == {3}
+    assert admin.topic_config("t")["min.insync.replicas"] == "2"
+    _produce(kafka, "t", 30)
 
 
 def test_status_reports_unreachable_servers() -> None:

@@ -24,7 +24,7 @@ from fluvial.deployment.changes.views.edits.unapplied import UnappliedEdits
 from fluvial.deployment.changes.views.plan_versions import settle_versions
 from fluvial.deployment.monitoring.health import monitored
 from fluvial.deployment.monitoring.servers import require
-from fluvial.deployment.provision.retention import raise_retentions
+from fluvial.deployment.provision.topic_settings import find_short_retentions, raise_settings
 from fluvial.deployment.provision.topics import required_retentions
 from fluvial.errors import FluvialError
 from fluvial.services.encoders import topic_encoders
@@ -134,7 +134,8 @@ def building_worker(
     with ThreadPoolExecutor(1, "fluvial-warm-up") as pool:
         warming_up = pool.submit(warm_up, catalog, plans, settings.worker)
         retentions = required_retentions(catalog, settings.kafka, settings.worker.group)
-        raise_retentions(KafkaAdmin.connect(settings.kafka), retentions)
+        admin = KafkaAdmin.connect(settings.kafka)
+        raise_settings(admin, find_short_retentions(admin, retentions))
         guard = _new_guard(settings, set(partitions))
         writers = topic_encoders(plans, rekeyed, catalog, registry)
         generation = settings.worker.generation

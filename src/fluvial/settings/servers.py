@@ -119,8 +119,15 @@ class KafkaSettings(ServerSection):
         "",
         description="topics with another number of partitions; the first match applies: iot.readings=64, *.late=1",
     )
-    replication_factor: int = Field(1, ge=1, description="number of replicas of the topics that `fluvial init` creates")
-    min_insync_replicas: int = Field(1, ge=1, description="replicas that must store a record before it is acknowledged")
+    replication_factor: int | None = Field(
+        None, ge=1, description="replicas of new topics. Unless it is set, they get one for each broker, up to three"
+    )
+    min_insync_replicas: int | None = Field(
+        None,
+        ge=1,
+        description="replicas that must store a record before it is acknowledged. Unless it is set, that is two in a "
+        "topic with at least three replicas, and otherwise one",
+    )
     session_seconds: float = Field(
         15.0,
         ge=6,
@@ -200,7 +207,12 @@ class CassandraSettings(ServerSection):
     port: int = 9042
     keyspace: str = Field("fluvial", pattern=r"^[a-z][a-z0-9_]{0,47}$")
     local_datacenter: str = "datacenter1"
-    replication_factor: int = Field(1, ge=1)
+    replication_factor: int | None = Field(
+        None,
+        ge=1,
+        description="replicas of a new keyspace in the local data centre. Unless it is set, it gets one for each node "
+        "there, up to three",
+    )
     username: str | None = None
     password: SecretStr | None = None
     password_file: Path | None = Field(

@@ -287,7 +287,7 @@ class SimulatedSession:
         tables = {name: _table_metadata(t) for name, t in cassandra.tables.items()}
         metadata = SimpleNamespace(
             keyspaces={keyspace: SimpleNamespace(tables=tables)},
-            all_hosts=lambda: names,
+            all_hosts=lambda: [SimpleNamespace(datacenter="datacenter1") for _ in names],
             get_replicas=lambda keyspace, key: [SimpleNamespace(endpoint=name) for name in names],
         )
         self.cluster = SimpleNamespace(metadata=metadata, shutdown=lambda: None)

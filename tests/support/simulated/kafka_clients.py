@@ -121,8 +121,10 @@ class SimulatedAdmin:
     def describe_topics(self, topics, **options):
         return self._answer_each(topics.topic_names, self._describe)
 
-    def create_topics(self, topics, **options):
+    def create_topics(self, topics, validate_only=False, **options):
         by_name = {topic.topic: topic for topic in topics}
+        if validate_only:
+            return dict.fromkeys(by_name, SimpleNamespace(result=lambda: None))
         return self._answer_each(
             by_name, lambda name: self._brokers.create(name, by_name[name].num_partitions, by_name[name].config)
         )

@@ -36,10 +36,8 @@ def settings(**sections: dict[str, Any]) -> Settings:
     return Settings.model_validate(sections)
 
 
-def test_default_settings_give_notes_but_no_warnings() -> None:
-    found = check_settings(Settings())
-    assert advice(found, "error") == advice(found, "warning") == []
-    assert len(advice(found, "note")) == 2
+def test_default_settings_give_no_warnings() -> None:
+    assert [one.level for one in check_settings(Settings())] == ["ok"]
 
 
 def test_hosts_of_old_workers_are_named() -> None:
@@ -69,12 +67,16 @@ def test_missing_permission_is_not_a_missing_worker() -> None:
     [
         ({"kafka": {"min_insync_replicas": 3, "replication_factor": 2}}, "error", "min_insync_replicas is 3"),
         ({"kafka": {"min_insync_replicas": 3, "replication_factor": 3}}, "warning", "are both 3"),
-        ({"kafka": {"replication_factor": 3}}, "warning", "min_insync_replicas is 1"),
-        ({"kafka": {"brokers": "kafka-1:9092"}}, "warning", "kafka.replication_factor is 1"),
+        ({"kafka": {"replication_factor": 3, "min_insync_replicas": 1}}, "warning", "min_insync_replicas is 1"),
+        ({"kafka": {"brokers": "kafka-1:9092", "replication_factor": 1}}, "warning", "kafka.replication_factor is 1"),
         ({"kafka": {"brokers": "kafka-1:9092"}}, "warning", "plain text"),
         ({"kafka": {"sasl_username": "me"}}, "error", "sasl_username is set"),
         ({"kafka": {"retention_hours": 2}}, "warning", "retention_hours is 2"),
-        ({"cassandra": {"contact_points": "c1,c2"}}, "warning", "cassandra.replication_factor is 1"),
+        (
+            {"cassandra": {"contact_points": "c1,c2", "replication_factor": 1}},
+            "warning",
+            "cassandra.replication_factor is 1",
+        ),
         ({"cassandra": {"contact_points": "c1"}}, "warning", "cassandra.username is unset"),
         ({"sink": {"group": "fluvial-worker"}}, "error", "are both fluvial-worker"),
         ({"worker": {"checkpoint_seconds": 3600}}, "warning", "checkpoint_seconds is 3600"),

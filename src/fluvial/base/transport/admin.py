@@ -219,6 +219,16 @@ class KafkaAdmin:
             entries = self.client.describe_configs([resource], request_timeout=self.timeout_seconds)[resource].result()
         return {name: entry.value for name, entry in entries.items()}
 
+    def find_topic_configs(self, topics: Collection[str]) -> dict[str, dict[str, str]]:
+        """Return the `topic_config` of those topics that exist, and whose settings the user may read. It takes one request."""
+        resources = [ConfigResource(ConfigResource.Type.TOPIC, topic) for topic in sorted(topics)]
+        answers = self.client.describe_configs(resources, request_timeout=self.timeout_seconds) if resources else {}
+        configs = {}
+        for resource, answer in answers.items():
+            with kafka_errors(f"read the configuration of topic {resource.name}", *_NOT_LISTED):
+                configs[resource.name] = {name: entry.value for name, entry in answer.result().items()}
+        return configs
+
     def alter_topic_config(self, topic: str, config: Mapping[str, str]) -> None:
         """Change some settings of a topic at once. Its other settings stay."""
         entries = [

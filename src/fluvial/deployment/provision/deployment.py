@@ -9,7 +9,6 @@ from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.registry import COMPATIBILITY, Registry, open_registry
 from fluvial.deployment.provision import Finding, ProvisioningReport, SettingDifference, compared_finding
-from fluvial.deployment.provision.retention import raise_retentions
 from fluvial.deployment.provision.table_subjects import list_endangered_columns, list_reused_columns
 from fluvial.deployment.provision.tables import (
     CqlSession,
@@ -22,7 +21,8 @@ from fluvial.deployment.provision.tables import (
     migrations_in,
     verify_table,
 )
-from fluvial.deployment.provision.topics import ensure_topics, required_retentions, topic_specs
+from fluvial.deployment.provision.topic_settings import find_unsafe_topics, raise_settings
+from fluvial.deployment.provision.topics import ensure_topics, topic_specs
 from fluvial.errors import SchemaError, TransportError
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
 from fluvial.stream_apps.declare.topics import SHIPPED_TABLES, Topic
@@ -42,7 +42,7 @@ def provision(
 ) -> ProvisioningReport:
     """Create everything that the declared pipelines need; report what was created, is correct or differs.
 
-    Repeatable; existing objects are not changed, except by `raise_retentions` and `ensure_table`. Hold the command lease,
+    Repeatable; existing objects are not changed, except by `raise_settings` and `ensure_table`. Hold the command lease,
     because Cassandra does not order concurrent schema changes.
 
     The declared schemas of ``settled_topics`` are known to have been registered. Their subjects only have to exist.
@@ -55,11 +55,11 @@ def provision(
     """
     admin = KafkaAdmin.connect(kafka)
     sources = [_source(admin, topic, catalog) for topic in catalog.external_topics()]
-    retentions = required_retentions(catalog, kafka, worker_group)
-    alterations = {finding.name: finding for finding in raise_retentions(admin, retentions)}
+    specs = topic_specs(catalog, kafka, worker_group)
+    alterations = {finding.name: finding for finding in raise_settings(admin, find_unsafe_topics(admin, specs))}
     findings = [
         alterations.get(finding.name, finding) if finding.state == "verified" else finding
-        for finding in ensure_topics(admin.client, topic_specs(catalog, kafka, worker_group))
+        for finding in ensure_topics(admin.client, specs)
     ]
     findings += sources
     with open_registry(registry) as client:

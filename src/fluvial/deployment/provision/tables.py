@@ -16,11 +16,11 @@ from cassandra.metadata import protect_value
 from cassandra.protocol import ConfigurationException
 
 from fluvial.base.cassandra.names import protect_name
-from fluvial.base.formats.quoting import quote_text
 from fluvial.base.results.layout import ViewLayout
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.fencing import require_lease
 from fluvial.deployment.provision import Finding, SettingDifference, compared_finding
+from fluvial.deployment.provision.replication import choose_replicas, count_nodes, format_replication, read_replication
 from fluvial.errors import FluvialError, ProvisioningError
 from fluvial.settings import CassandraSettings
 from fluvial.stream_apps.plan.results import TableSpec
@@ -198,22 +198,18 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
 def ensure_keyspace(session: CqlSession, cassandra: CassandraSettings) -> Finding:
     """Create the keyspace if it is missing; otherwise compare its replication."""
     name, datacenter = cassandra.keyspace, cassandra.local_datacenter
-    declared = {datacenter: str(cassandra.replication_factor)}
-    query = "SELECT replication FROM system_schema.keyspaces WHERE keyspace_name = %s"
-    row = session.execute(query, (name,), timeout=DDL_SECONDS).one()
-    if row is None:
+    found = read_replication(session, name)
+    if found is None:
         if not _NAME.fullmatch(name):
             raise ProvisioningError(
                 f"{name!r} is not a valid keyspace name", hint="use letters, digits and underscores"
             )
         # Neither names nor options can be bound; the name has been checked and the data centre is quoted.
-        session.execute(
-            f"CREATE KEYSPACE IF NOT EXISTS {name} WITH replication = "
-            f"{{'class': 'NetworkTopologyStrategy', {quote_text(datacenter)}: {cassandra.replication_factor}}}",
-            timeout=DDL_SECONDS,
-        )
+        replicas = cassandra.replication_factor or choose_replicas(count_nodes(session)[datacenter])
+        replication = format_replication({datacenter: replicas})
+        session.execute(f"CREATE KEYSPACE IF NOT EXISTS {name} WITH replication = {replication}", timeout=DDL_SECONDS)
         return Finding("keyspace", name, "created")
-    found = dict(row.replication)
+    declared = {datacenter: str(cassandra.replication_factor or found.get(datacenter, "at least 1"))}
     strategy = found.pop("class", "").rsplit(".", 1)[-1]
     differences = []
     if strategy != "NetworkTopologyStrategy":

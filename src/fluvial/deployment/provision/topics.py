@@ -4,11 +4,12 @@ import math
 import time
 from collections.abc import Iterable, Mapping, Sequence, Set
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException
-from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
+from confluent_kafka.admin import AdminClient, ClusterMetadata, ConfigResource, NewTopic
 
 from fluvial.base.formats.division import MAX_PACK_BYTES, Division
 from fluvial.base.formats.durations import HOUR_MS
@@ -18,6 +19,13 @@ from fluvial.base.transport.deployment import deployment_topic
 from fluvial.base.transport.erased import ERASED_TOPIC
 from fluvial.base.transport.fencing import require_lease
 from fluvial.deployment.provision import Finding, SettingDifference, compared_finding
+from fluvial.deployment.provision.replication import (
+    MAX_DEFAULT_REPLICAS,
+    MIN_INSYNC,
+    choose_min_insync,
+    choose_replicas,
+    list_brokers,
+)
 from fluvial.errors import ProvisioningError, SettingsError
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.settings import KafkaSettings
@@ -34,8 +42,6 @@ TOMBSTONE_RETENTION = "delete.retention.ms"
 SIZE_RETENTION = "retention.bytes"
 # They make recoveries quicker and remove old checkpoints sooner. Managed services such as Confluent Cloud reject some of them.
 OPTIONAL = frozenset({"min.cleanable.dirty.ratio", "segment.bytes", TOMBSTONE_RETENTION, "max.compaction.lag.ms"})
-# MSK Serverless has a fixed value for it. It protects data, so it is the last setting to be omitted.
-MIN_INSYNC = "min.insync.replicas"
 UNSET = "unset"
 _REJECTED = (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION)
 # Which dead letters were handled, and how: one small record each, kept as long as the dead letters may be.
@@ -44,7 +50,7 @@ HANDLED_DEAD_LETTERS_TOPIC = "fluvial.dead-letters.handled"
 
 @dataclass(frozen=True, slots=True)
 class RequiredRetention:
-    """Settings that existing topics get too (`fluvial.deployment.provision.retention`), and what happens without them."""
+    """Settings that existing topics get too (`fluvial.deployment.provision.topic_settings`), and what happens without them."""
 
     config: Mapping[str, str]
     risk: str
@@ -67,12 +73,13 @@ KEEP_TOMBSTONES = RequiredRetention(
 class TopicSpec:
     """A declared topic; ``config`` has Kafka's own names and values.
 
-    With ``accepts_any_partitions``, ``partitions`` only applies when it is created.
+    With ``accepts_any_partitions``, ``partitions`` only applies when it is created. Without a ``replication_factor`` or
+    ``min.insync.replicas``, these follow the size of the cluster.
     """
 
     name: str
     partitions: int
-    replication_factor: int
+    replication_factor: int | None
     config: Mapping[str, str]
     required_retention: RequiredRetention | None = None
     accepts_any_partitions: bool = False
@@ -188,8 +195,9 @@ def ensure_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_second
     Raises:
         ProvisioningError: Kafka is unavailable, or rejects a topic.
     """
-    existing = _existing(admin, set(), timeout_seconds)
-    missing = [s for s in specs if s.name not in existing]
+    metadata = _read_metadata(admin, timeout_seconds)
+    existing = metadata.topics
+    missing = _settle_replicas(admin, metadata, [s for s in specs if s.name not in existing], timeout_seconds)
     created: dict[str, TopicSpec] = {}
     for request in _requests(missing):
         created |= _create(admin, request, timeout_seconds)
@@ -235,7 +243,7 @@ def delete_topics(admin: AdminClient, names: Sequence[str], timeout_seconds: flo
 
 def topic_spec(name: str, kafka: KafkaSettings, config: Mapping[str, str]) -> TopicSpec:
     """Return a topic with the number of partitions and replicas from the settings."""
-    insync = {MIN_INSYNC: str(kafka.min_insync_replicas)}
+    insync = {MIN_INSYNC: str(kafka.min_insync_replicas)} if kafka.min_insync_replicas else {}
     return TopicSpec(name, kafka.partitions_of(name), kafka.replication_factor, {**config, **insync})
 
 
@@ -258,17 +266,48 @@ def _config(role: Role, kafka: KafkaSettings, added_hours: int) -> dict[str, str
     return config
 
 
+def _read_metadata(admin: AdminClient, timeout_seconds: float) -> ClusterMetadata:
+    try:
+        return admin.list_topics(timeout=timeout_seconds)
+    except KafkaException as e:
+        raise ProvisioningError(
+            f"cannot list Kafka's topics: {_reason(e)}", hint="check that it is running, and the setting kafka.brokers"
+        ) from e
+
+
+def _settle_replicas(
+    admin: AdminClient, metadata: ClusterMetadata, specs: Sequence[TopicSpec], timeout_seconds: float
+) -> list[TopicSpec]:
+    """Return new topics with a replication factor and ``min.insync.replicas``."""
+    default = 0
+    settled = []
+    for spec in specs:
+        if spec.replication_factor is None and not default:
+            default = _find_default_replicas(admin, metadata, spec.name, timeout_seconds)
+        replicas = spec.replication_factor or max(default, int(spec.config.get(MIN_INSYNC, 1)))
+        config = {MIN_INSYNC: str(choose_min_insync(replicas)), **spec.config}
+        settled.append(replace(spec, replication_factor=replicas, config=config))
+    return settled
+
+
+def _find_default_replicas(
+    admin: AdminClient, metadata: ClusterMetadata, new_topic: str, timeout_seconds: float
+) -> int:
+    """A broker that is down is not in the metadata unless it has replicas. The controller still accepts it for new ones."""
+    known_replicas = choose_replicas(len(list_brokers(metadata)))
+    for replicas in range(MAX_DEFAULT_REPLICAS, known_replicas, -1):
+        request = [NewTopic(new_topic, num_partitions=1, replication_factor=replicas)]
+        with suppress(KafkaException):
+            admin.create_topics(request, validate_only=True, request_timeout=timeout_seconds)[new_topic].result()
+            return replicas
+    return known_replicas
+
+
 def _existing(admin: AdminClient, certain: Set[str], timeout_seconds: float) -> Mapping[str, Any]:
     """Return all topics. Wait for the ``certain`` ones, because a broker learns of a new topic after the controller."""
     deadline = time.monotonic() + timeout_seconds
     while True:
-        try:
-            found: Mapping[str, Any] = admin.list_topics(timeout=timeout_seconds).topics
-        except KafkaException as e:
-            raise ProvisioningError(
-                f"cannot list Kafka's topics: {_reason(e)}",
-                hint="check that it is running, and the setting kafka.brokers",
-            ) from e
+        found: Mapping[str, Any] = _read_metadata(admin, timeout_seconds).topics
         if not (unheard := certain - found.keys()):
             return found
         if time.monotonic() > deadline:
@@ -297,7 +336,9 @@ def _create(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: flo
     If the server rejects the settings of a topic, it is created and returned with fewer.
     """
     new = [
-        NewTopic(s.name, num_partitions=s.partitions, replication_factor=s.replication_factor, config=dict(s.config))
+        NewTopic(
+            s.name, num_partitions=s.partitions, replication_factor=s.replication_factor or -1, config=dict(s.config)
+        )
         for s in specs
     ]
     created: dict[str, TopicSpec] = {}
@@ -320,7 +361,7 @@ def _create(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: flo
                 continue
             raise ProvisioningError(
                 f"cannot create topic {name}: {_reason(e)}",
-                hint="check kafka.partitions, kafka.replication_factor and the user's permissions",
+                hint="check that all brokers run, kafka.partitions, kafka.replication_factor and the user's permissions",
             ) from e
         created[name] = by_name[name]
     return created | _create(admin, again, timeout_seconds) if again else created
@@ -329,6 +370,7 @@ def _create(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: flo
 def _settings_to_omit(spec: TopicSpec, reason: str) -> Set[str]:
     """Return the settings to try without: those that the server names, else the optional ones, else `MIN_INSYNC`."""
     optional = {*OPTIONAL, SIZE_RETENTION} & spec.config.keys()
+    # MSK Serverless has a fixed value for it. It protects data, so it is the last setting to be omitted.
     insync = {MIN_INSYNC} & spec.config.keys()
     return {name for name in optional | insync if name in reason} or optional or insync
 
@@ -370,7 +412,7 @@ def _compared(spec: TopicSpec, actual: Any, config: Mapping[str, str]) -> Findin
         )
         differences.append(SettingDifference("partitions", str(partitions), str(spec.partitions), hint))
     replicas = min((len(p.replicas) for p in actual.partitions.values()), default=0)
-    if replicas != spec.replication_factor:
+    if spec.replication_factor not in (None, replicas):
         hint = "kafka-reassign-partitions changes the replicas of a topic"
         differences.append(SettingDifference("replication factor", str(replicas), str(spec.replication_factor), hint))
     notes = []

@@ -10,8 +10,10 @@ from fluvial.base.query import describe_table, describe_tables, known_keys
 from fluvial.base.query.tables import KNOWN_PARTITIONS, TOMBSTONES_HINT
 from fluvial.deployment.monitoring.readability import find_read_failure
 from fluvial.deployment.monitoring.servers import table_sizes
+from fluvial.deployment.provision.replication import count_nodes, read_replication
 from fluvial.deployment.provision.tables import TableDefinitions, ensure_keyspace, verify_table
 from fluvial.operations.doctor.advice import Advice, check_skew, convert_findings
+from fluvial.operations.doctor.configuration import loopback
 from fluvial.producers.convert.privacy import PSEUDONYM, pseudonym_keys
 from fluvial.settings import Settings
 from fluvial.sinks.scans import table_lifetimes
@@ -46,15 +48,19 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
             "cassandra", server_time - after if server_time > after else min(0.0, server_time - before + 0.001)
         )
         keyspace = settings.cassandra.keyspace
-        query = "SELECT replication FROM system_schema.keyspaces WHERE keyspace_name = %s"
-        row = session.execute(query, (keyspace,)).one()
-        if row is None:
+        if (options := read_replication(session, keyspace)) is None:
             return  # the list of problems has its tables
-        replication = int(dict(row.replication).get(settings.cassandra.local_datacenter, 0) or 0)
+        replication = int(options.get(settings.cassandra.local_datacenter) or 0)
         yield from check_consistency(
             settings.cassandra.write_consistency, settings.cassandra.read_consistency, max(replication, 1)
         )
-        nodes = sum(h.datacenter == settings.cassandra.local_datacenter for h in hosts)
+        nodes = count_nodes(session)[settings.cassandra.local_datacenter]
+        if settings.cassandra.replication_factor is None and nodes == 1:
+            yield Advice(
+                "note" if loopback(settings.cassandra.contact_points) else "warning", "cassandra",
+                "the data centre has only one node", "if its disk is lost, so are its rows, until they are written again",
+                "in production, use three",
+            )  # fmt: skip
         if replication > nodes:
             yield Advice(
                 "error", "cassandra", f"keyspace {keyspace} needs {replication} replicas, there are {nodes} nodes",

@@ -23,17 +23,17 @@ def loopback(addresses: str) -> bool:
 def _check_kafka_settings(settings: Settings) -> Iterator[Advice]:
     kafka = settings.kafka
     replicas, insync, here = kafka.replication_factor, kafka.min_insync_replicas, loopback(kafka.brokers)
-    if insync > replicas:
+    if insync and replicas and insync > replicas:
         yield Advice(
             "error", "settings", f"kafka.min_insync_replicas is {insync}, kafka.replication_factor {replicas}",
             "no record can be acknowledged", "raise kafka.replication_factor, or lower kafka.min_insync_replicas",
         )  # fmt: skip
-    elif insync == replicas > 1:
+    elif insync and insync > 1 and insync == replicas:
         yield Advice(
             "warning", "settings", f"kafka.min_insync_replicas and kafka.replication_factor are both {replicas}",
             "one unavailable broker stops all writes", f"set kafka.min_insync_replicas to {replicas - 1}",
         )  # fmt: skip
-    elif replicas > 2 and insync == 1:
+    elif replicas and replicas > 2 and insync == 1:
         yield Advice(
             "warning", "settings", "kafka.min_insync_replicas is 1",
             "an acknowledged record may exist on one broker only", "set kafka.min_insync_replicas to 2",
@@ -41,7 +41,7 @@ def _check_kafka_settings(settings: Settings) -> Iterator[Advice]:
     if replicas == 1:
         yield Advice(
             "note" if here else "warning", "settings", "kafka.replication_factor is 1",
-            "if a broker is lost, so are its events", "in production, use 3 and min_insync_replicas 2",
+            "if a broker is lost, so are its events", "in production, use three brokers, and unset it",
         )  # fmt: skip
     if kafka.security_protocol == "PLAINTEXT" and not here:
         yield Advice(
@@ -66,7 +66,7 @@ def _check_cassandra_settings(settings: Settings) -> Iterator[Advice]:
     if cassandra.replication_factor == 1:
         yield Advice(
             "note" if here else "warning", "settings", "cassandra.replication_factor is 1",
-            "if a node is lost, so are its rows, until a replay recomputes them", "in production, use 3",
+            "if a node is lost, so are its rows, until a replay recomputes them", "in production, use three nodes, and unset it",
         )  # fmt: skip
     if not here and cassandra.username is None:
         yield Advice(

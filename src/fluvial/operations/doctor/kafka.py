@@ -11,8 +11,8 @@ from fluvial.base.transport.group_members import MISSING_GROUP, GroupDescription
 from fluvial.deployment.monitoring.servers import (
     TIMEOUT_SECONDS,
 )
-from fluvial.deployment.provision.retention import find_short_retentions
-from fluvial.deployment.provision.topics import ensure_topics, required_retentions, topic_specs
+from fluvial.deployment.provision.replication import list_brokers
+from fluvial.deployment.provision.topics import ensure_topics, topic_specs
 from fluvial.operations.doctor.advice import (
     SKEW_ERROR_SECONDS,
     SKEW_SECONDS,
@@ -20,6 +20,7 @@ from fluvial.operations.doctor.advice import (
     convert_findings,
     list_names,
 )
+from fluvial.operations.doctor.configuration import loopback
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
@@ -30,19 +31,22 @@ def check_kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     admin = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS)
     known = admin.metadata()
     yield Advice("ok", "kafka", f"{count_of(len(known.brokers), 'broker')} at {settings.kafka.brokers}")
-    replicas = max(settings.kafka.replication_factor, settings.kafka.min_insync_replicas)
+    replicas = max(settings.kafka.replication_factor or 1, settings.kafka.min_insync_replicas or 1)
     if replicas > len(known.brokers):
         yield Advice(
             "error", "kafka", f"{count_of(len(known.brokers), 'broker')} up, {replicas} replicas configured",
             "topics cannot be created, or writes fail", "start the missing brokers (see `fluvial status --all`)",
+        )  # fmt: skip
+    if settings.kafka.replication_factor is None and len(list_brokers(known)) == 1:
+        yield Advice(
+            "note" if loopback(settings.kafka.brokers) else "warning", "kafka", "the cluster has only one broker",
+            "if its disk is lost, so are its events", "in production, use three",
         )  # fmt: skip
     yield from check_permissions(settings, catalog, admin)
     catalog = read_deployed_catalog(settings, catalog)
     specs = topic_specs(catalog, settings.kafka, settings.worker.group)
     present = [s for s in specs if s.name in known.topics]
     yield from convert_findings("topics", ensure_topics(admin.client, present, TIMEOUT_SECONDS))
-    for short in find_short_retentions(admin, required_retentions(catalog, settings.kafka, settings.worker.group)):
-        yield Advice("warning", "topics", f"topic {short.topic}: {short.problem}", short.risk, short.hint)
     yield from check_groups(settings, admin)
     if catalog.tables and len(present) == len(specs):
         counts = {spec.name: len(known.topics[spec.name].partitions) for spec in specs}

@@ -71,7 +71,7 @@ def test_topics_are_created_without_settings_that_the_service_rejects() -> None:
     service = ManagedService()
     spec = TopicSpec("checkpoints", 1, 1, {"cleanup.policy": "compact", "segment.bytes": "67108864"})
     assert [f.state for f in ensure_topics(service, [spec])] == ["created"]  # type: ignore[arg-type]
-    assert service.created == {"checkpoints": {"cleanup.policy": "compact"}}
+    assert service.created == {"checkpoints": {"cleanup.policy": "compact", "min.insync.replicas": "1"}}
     assert [f.state for f in ensure_topics(service, [spec])] == ["verified"]  # type: ignore[arg-type]
 
 
@@ -123,7 +123,7 @@ def test_all_topics_are_created_and_verified_on_msk_serverless(reason: str) -> N
     service: Any = RestrictedService(MSK_SERVERLESS, reason)
     findings = ensure_topics(service, SHIPPED)
     assert {f.state for f in findings} == {"created"}
-    assert findings[0].notes == ("the server rejects min.insync.replicas=1; its own value applies",)
+    assert findings[0].notes == ("the server rejects min.insync.replicas=2; its own value applies",)
     assert {f.state for f in ensure_topics(service, SHIPPED)} == {"verified"}
 
 

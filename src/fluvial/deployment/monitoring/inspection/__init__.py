@@ -9,6 +9,11 @@ from dataclasses import replace
 from fluvial.base.cassandra import DRIVER_ERRORS
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.dead_letters.counting import OpenLetterCounter
+from fluvial.deployment.monitoring.inspection.durability import (
+    check_keyspace_replicas,
+    check_topic_replicas,
+    check_topic_settings,
+)
 from fluvial.deployment.monitoring.inspection.fields import check_copied_fields, check_written_fields
 from fluvial.deployment.monitoring.inspection.parts import check_schemas, check_tables, check_topics, find_lost_registry
 from fluvial.deployment.monitoring.inspection.state import check_changes, check_keys, check_notifier, check_stores
@@ -83,10 +88,13 @@ class Inspector:
             run(problems, "fields", lambda: check_written_fields(settings, catalog, manifests))
         if "cassandra" not in down:
             run(missing_parts, "tables", lambda: check_tables(settings, catalog))
+            run(problems, "keyspace", lambda: check_keyspace_replicas(settings))
         if has_registry and "cassandra" not in down:
             run(problems, "stores", lambda: check_stores(settings, catalog, max_sampled_tables))
         if has_registry and has_topics:
             run(problems, "partitions", lambda: check_keys(settings, catalog))
+        run(problems, "topics", lambda: check_topic_settings(settings, catalog))
+        run(problems, "replicas", lambda: check_topic_replicas(settings, catalog))
         run(problems, "views", lambda: check_changes(settings, catalog, manifests))
         run(problems, "fields", lambda: check_copied_fields(settings, catalog))
         run(problems, "groups", lambda: check_notifier(settings, catalog))

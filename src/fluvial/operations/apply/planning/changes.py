@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
 # "copy": the declaration of an external topic has changed.
 # "alter": the columns of a table that is declared in SQL have changed.
-# "configure": a topic needs a longer retention.
+# "configure": topics need a longer retention, or more replicas in sync.
 # "restore": the table of a view gets the rows back that Cassandra has lost.
 # "resize": the state of all tables and views moves into other tasks.
 # "resolve": a rule that is no longer declared has alerts that fire.

@@ -37,7 +37,7 @@ from fluvial.operations.apply.views.plan import (
     ViewPlanner,
     find_altered_tables,
     forget_repaired_losses,
-    plan_retentions,
+    plan_topic_settings,
 )
 from fluvial.operations.apply.views.renamed_views import Renames
 from fluvial.operations.apply.views.running_views import RunningViews
@@ -145,7 +145,7 @@ class _ChangePlanner:
         """Return the plan. It also rebuilds those of some ``readers`` that the workers run."""
         findings = self._findings
         changes = [
-            *plan_retentions(findings.sources),
+            *plan_topic_settings(findings.sources),
             *findings.plan_copies(),
             *findings.sink_gaps.plan(self._options),
             *find_altered_tables(findings.sources, self._options),

@@ -5,6 +5,7 @@ It begins with the stored tables. If these lack something, that
 needs the user's consent, also for a new view, and the rebuild records it.
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
@@ -18,15 +19,16 @@ from fluvial.deployment.changes.rebuilds import plan_view_rebuild
 from fluvial.deployment.changes.views.plan_versions import choose_sharing_version
 from fluvial.deployment.changes.views.removals import list_components
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views, read_copier_gaps
+from fluvial.deployment.monitoring.problems import join_names
 from fluvial.deployment.provision.alterations import TableChange
-from fluvial.deployment.provision.retention import find_short_retentions
 from fluvial.deployment.provision.table_subjects import (
     compare_table_schema,
     is_latest,
     list_later_versions,
     list_unreadable_columns,
 )
-from fluvial.deployment.provision.topics import required_retentions
+from fluvial.deployment.provision.topic_settings import find_unsafe_topics
+from fluvial.deployment.provision.topics import topic_specs
 from fluvial.operations.apply.loading.states import UNFINISHED
 from fluvial.operations.apply.planning.changes import Change, PlanOptions, table_effects
 from fluvial.operations.apply.planning.copies import NewCopy, PlanSources
@@ -615,12 +617,15 @@ def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[
         yield change
 
 
-def plan_retentions(sources: PlanSources) -> Iterator[Change]:
-    """Yield a change for each topic from which Kafka would delete what views need."""
+def plan_topic_settings(sources: PlanSources) -> Iterator[Change]:
+    """Yield a change for each group of topics that could lose records for the same reason."""
     kafka = sources.settings.kafka
-    retentions = required_retentions(sources.catalog, kafka, sources.settings.worker.group)
-    for short in find_short_retentions(KafkaAdmin.connect(kafka), retentions):
-        yield Change(short.topic, "configure", 0, (f"{short.problem}, so {short.risk}",), (f"set {short.assignments}",))
+    specs = topic_specs(sources.catalog, kafka, sources.settings.worker.group)
+    groups = defaultdict[tuple[str, str], list[str]](list)
+    for unsafe in find_unsafe_topics(KafkaAdmin.connect(kafka), specs):
+        groups[f"{unsafe.problem}, so {unsafe.risk}", f"set {unsafe.assignments}"].append(unsafe.topic)
+    for (reason, effect), topics in groups.items():
+        yield Change(join_names(topics), "configure", 0, (reason,), (effect,))
 
 
 def _describe_table(schema: Mapping[str, Any]) -> dict[str, str]:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from fluvial.deployment.provision.retention import raise_retentions
+from fluvial.deployment.provision.topic_settings import find_short_retentions, raise_settings
 from fluvial.deployment.provision.topics import KEEP_ROWS, KEEP_TOMBSTONES, topic_specs
 from fluvial.errors import TransportError
 from fluvial.settings import Settings
@@ -27,15 +27,17 @@ class OneTopic:
     def find_partition_counts(self, topics):
         return {"topic": 1} if "topic" in topics else {}
 
-    def topic_config(self, topic):
-        if self.denied == "DescribeConfigs":
-            raise TransportError("not authorized", hint="grant it")
-        return self.config
+    def find_topic_configs(self, topics):
+        return {} if self.denied == "DescribeConfigs" else dict.fromkeys(topics, self.config)
 
     def alter_topic_config(self, topic, config):
         if self.denied:
             raise TransportError("not authorized", hint="grant it")
         self.config = self.config | config
+
+
+def raise_retentions(admin, requirements):
+    return raise_settings(admin, find_short_retentions(admin, requirements))
 
 
 def test_all_kinds_of_changing_tables_are_created_without_limits(tmp_path):
