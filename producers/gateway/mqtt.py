@@ -2,20 +2,16 @@
 
 A session at the broker keeps its subscriptions when the settings change, and MQTT has no request to list them: so they
 are kept in a file. No broker keeps messages at QoS 0 for a bridge that is away, so they are counted and logged.
-
-paho makes three system calls per message and one per acknowledgement. Here its client has a buffered socket: complete PUBLISH
-packets (MQTT 5 and 3.1.1, 3.3) are parsed many at a time. paho handles everything else, and incomplete packets.
-tests/contract/test_paho_internals.py verifies the private parts of paho that this needs.
 """
 
 import asyncio
 import json
 import logging
+import sys
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 from threading import Lock
@@ -35,155 +31,11 @@ from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.device_times import Receipt
 from fluvial.producers.gateway.ingest import IngestService, log_error
 from fluvial.producers.gateway.metrics import BridgeCounts
+from fluvial.producers.gateway.mqtt_client import BufferedClient, PublishPacket
 from fluvial.producers.gateway.mqtt_delivery import INTERNAL_ERROR, KeepRejected, MqttDelivery, MqttMessage
 from fluvial.producers.gateway.mqtt_routes import SPARKPLUG, MqttRoute, read_message
 from fluvial.producers.gateway.notices import HourlyWarnings
 from fluvial.producers.gateway.sparkplug import BirthFile, Events, SparkplugDecoder, rebirth_payload, state_payload
-
-READ_BYTES = 1 << 18
-PUBLISH, HIGHEST_QOS = 0x30, 1
-
-
-@dataclass(frozen=True, slots=True)
-class PublishPacket:
-    """A received message; ``topic`` is None if it is not UTF-8.
-
-    A ``retained`` message was published before the subscription.
-    """
-
-    topic: str | None
-    payload: bytes
-    mid: int
-    qos: int
-    repeated: bool
-    retained: bool = False
-
-
-class BufferedSocket:
-    """A socket that reads ahead. With ``pending``, paho's loop finds buffered data without a system call."""
-
-    def __init__(self, sock: Any, protocol: int = paho.MQTTv5) -> None:
-        self._sock = sock
-        self._protocol = protocol
-        self._read = b""
-        self._at = 0
-
-    def recv(self, size: int) -> bytes:
-        """Return up to ``size`` bytes from the buffer, or from the socket if the buffer is empty.
-
-        Raises:
-            BlockingIOError: no data is available.
-        """
-        if self._at == len(self._read):
-            self._read, self._at = self._sock.recv(READ_BYTES), 0
-        found = self._read[self._at : self._at + size]
-        self._at += len(found)
-        return found
-
-    def pending(self) -> int:
-        """Return how many bytes can be read without waiting."""
-        more = self._sock.pending() if hasattr(self._sock, "pending") else 0
-        return len(self._read) - self._at + int(more)
-
-    def publishes(self) -> list[PublishPacket]:
-        """Return the next complete PUBLISH packets; none if the next packet is incomplete or of another type."""
-        if self._at == len(self._read):
-            self._read, self._at = self._sock.recv(READ_BYTES), 0
-        found, self._at = parse_publishes(self._read, self._at, self._protocol)
-        return found
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._sock, name)
-
-
-def parse_publishes(data: bytes, at: int, protocol: int = paho.MQTTv5) -> tuple[list[PublishPacket], int]:
-    """Return the complete PUBLISH packets of QoS 0 and 1 from position ``at``, and the position after them.
-
-    Only packets of MQTT 5 have properties.
-    """
-    found: list[PublishPacket] = []
-    try:
-        while at < len(data) and data[at] & 0xF0 == PUBLISH and (qos := data[at] >> 1 & 3) <= HIGHEST_QOS:
-            size, body = _number(data, at + 1)
-            end = body + size
-            topic_end = body + 2 + (data[body] << 8 | data[body + 1])
-            head_end = topic_end + 2 * qos
-            properties, payload = _number(data, head_end) if protocol == paho.MQTTv5 else (0, head_end)
-            if max(payload + properties, topic_end) > end or end > len(data):
-                break
-            mid = data[topic_end] << 8 | data[topic_end + 1] if qos else 0
-            name = data[body + 2 : topic_end]
-            content = data[payload + properties : end]
-            found.append(PublishPacket(_text(name), content, mid, qos, bool(data[at] & 8), bool(data[at] & 1)))
-            at = end
-    except IndexError:
-        pass  # the last packet is incomplete
-    return found, at
-
-
-class BufferedClient(paho.Client):
-    """paho's client with one callback for all messages that are available. TLS is below the buffer."""
-
-    on_publishes: Callable[[Sequence[PublishPacket]], None] = staticmethod(lambda messages: None)
-    on_end: Callable[[], None] = staticmethod(lambda: None)
-
-    def ack_all(self, mids: Sequence[int]) -> None:
-        """Acknowledge messages of QoS 1, in one write."""
-        if mids:
-            packets = b"".join(b"\x40\x02" + mid.to_bytes(2, "big") for mid in mids)
-            self._packet_queue(paho.PUBACK, packets, mids[-1], 1)
-
-    def end(self) -> None:
-        """Wait for the thread to end, and close all sockets, including those that paho leaves to garbage collection."""
-        self.loop_stop()
-        self._reset_sockets()
-
-    def loop_read(self, max_packets: int = 1) -> Any:
-        """Read the available packets."""
-        sock: Any = self._sock
-        if sock is not None and not self._in_packet["command"]:
-            try:
-                found = sock.publishes()
-            except OSError:
-                found = []  # paho gets the same error and handles it
-            if found:
-                with self._msgtime_mutex:
-                    self._last_bytes_received = time.monotonic()
-                self.on_publishes(found)
-                return paho.MQTT_ERR_SUCCESS
-        return super().loop_read(max_packets)
-
-    def _thread_main(self) -> None:
-        """Run the loop, and call `on_end` when it has ended for any reason: no more messages are received."""
-        try:
-            super()._thread_main()
-        finally:
-            self.on_end()
-
-    def _create_socket(self) -> Any:
-        return BufferedSocket(super()._create_socket(), self._protocol)
-
-
-def _number(data: bytes, at: int) -> tuple[int, int]:
-    """Return a variable byte integer (1.5.5) and its end. Raises IndexError if it is incomplete or invalid."""
-    value = shift = 0
-    while True:
-        byte = data[at]
-        value |= (byte & 0x7F) << shift
-        at += 1
-        if byte < 0x80:
-            return value, at
-        shift += 7
-        if shift > 21:
-            raise IndexError
-
-
-def _text(name: bytes) -> str | None:
-    try:
-        return name.decode()
-    except UnicodeDecodeError:
-        return None
-
 
 MATCHED_TOPICS = 20_000
 # Events and the message of each, by event topic.
@@ -403,6 +255,7 @@ class MqttBridge:
             reconnect_on_failure=True,
         )
         self._client.on_connect = self._on_connect
+        self._client.on_connect_fail = self._on_connect_fail
         self._client.on_disconnect = self._on_disconnect
         self._client.on_subscribe = self._on_subscribe
         self._client.on_message = self._on_message
@@ -579,11 +432,25 @@ class MqttBridge:
         with suppress(RuntimeError):  # the loop has ended as well
             self._loop.call_soon_threadsafe(self._has_messages.set)
 
+    def _on_connect_fail(self, client: paho.Client, userdata: Any) -> None:
+        # paho calls this while it handles the error, but does not pass it.
+        problem = f"cannot connect to the MQTT broker {self._url.hostname}: {sys.exception()}"
+        if problem != self._counts.problem:
+            log.warning("mqtt: %s; retrying", problem)
+        self._counts.problem = problem
+
     def _on_disconnect(self, client: paho.Client, userdata: Any, flags: Any, reason: Any, properties: Any) -> None:
         self._counts.connected = False
-        self._counts.problem = self._counts.problem or "the connection to the MQTT broker is lost"
-        if reason.is_failure:
-            log.warning("mqtt: connection lost (%s); reconnecting", reason)
+        if self._stopping:
+            return
+        if flags.is_disconnect_packet_from_server:
+            cause = f"the broker has ended it: {reason}"
+        elif reason == "Unspecified error":
+            cause = str(self._client.read_error or "the broker or the network has closed it")
+        else:
+            cause = str(reason)
+        self._counts.problem = self._counts.problem or f"the connection to the MQTT broker is lost: {cause}"
+        log.warning("mqtt: connection lost (%s); reconnecting", cause)
 
     def _on_subscribe(self, client: paho.Client, userdata: Any, mid: int, reasons: Any, properties: Any) -> None:
         self._counts.problem = None
@@ -619,9 +486,10 @@ class MqttBridge:
         if states:
             self._client.ack_all([p.mid for p in states if p.qos])
             publishes = [p for p in publishes if p not in states]
-            # The last will of an earlier connection may arrive after the new state.
+            # The last will of an earlier connection may arrive after the new state. The answer has the time of this
+            # connection's will: nodes would ignore that will if they had seen a later state.
             if not self._stopping and b"false" in states[-1].payload and not states[-1].retained:
-                self._publish_state(now_ms, online=True)
+                self._publish_state(self._connecting_ms, online=True)
         unwanted = [p for p in publishes if _is_unwanted(p)]
         if unwanted:
             self._client.ack_all([p.mid for p in unwanted if p.qos])

@@ -8,7 +8,7 @@ import paho.mqtt.client as paho
 import pytest
 from paho.mqtt.enums import CallbackAPIVersion
 
-from fluvial.producers.gateway.mqtt import BufferedClient, BufferedSocket, PublishPacket
+from fluvial.producers.gateway.mqtt_client import BufferedClient, BufferedSocket, PublishPacket
 
 CONNACK = b"\x20\x02\x00\x00"
 PUBLISH = b"\x32\x06\x00\x01t\x00\x07x"

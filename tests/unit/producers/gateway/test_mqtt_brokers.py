@@ -1,9 +1,10 @@
 """Brokers without MQTT 5 or shared subscriptions, brokers that require client certificates, and readiness."""
 
 import asyncio
+import os
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -12,16 +13,20 @@ import pytest
 
 from fluvial.errors import SettingsError
 from fluvial.producers.gateway.metrics import BridgeCounts
-from fluvial.producers.gateway.mqtt import MqttBridge, PublishPacket, parse_publishes
+from fluvial.producers.gateway.mqtt import MqttBridge
+from fluvial.producers.gateway.mqtt_client import PublishPacket, parse_publishes
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
 from fluvial.services.gateway import _run_bridge
+from fluvial.services.lifecycle import raise_open_file_limit
 from fluvial.settings import GatewaySettings
 from support.gateway_endpoints import Authority
 from support.gateway_ingest import READINGS, HeldPublisher, ingest_service, published_readings
 from support.mosquitto import Mosquitto
+from support.proxy import Proxy
 from support.transport import eventually
 
 PLANTS = MqttRoute("plants/{sensor_id}/{metric}", READINGS)
+SELECT_LIMIT = 1024
 
 
 @pytest.fixture
@@ -91,13 +96,40 @@ async def test_client_certificate(tmp_path: Path) -> None:
             pass
 
 
-async def test_unavailable_broker_is_a_problem(broker: Mosquitto) -> None:
-    async with bridged(broker.url) as (_, counts):
-        await eventually(lambda: counts.problem is None)
-        broker.stop()
-        await eventually(lambda: counts.problem is not None)
-        broker.start()
-        await eventually(lambda: counts.problem is None)
+def occupy_low_descriptors(files: ExitStack) -> None:
+    """Open files until each new descriptor is too high for select(), as in a gateway with many connections."""
+    while files.enter_context(open(os.devnull)).fileno() < SELECT_LIMIT:  # noqa: SIM115 – the stack closes it
+        pass
+
+
+async def test_bridge_names_the_cause_of_an_outage_and_reconnects_with_many_open_files(
+    broker: Mosquitto, caplog: pytest.LogCaptureFixture
+) -> None:
+    raise_open_file_limit(4 * SELECT_LIMIT)
+    with ExitStack() as files:
+        async with bridged(broker.url) as (publisher, counts):
+            await eventually(lambda: counts.problem is None)
+            broker.stop()
+            await eventually(lambda: "Connection refused" in (counts.problem or ""))
+            occupy_low_descriptors(files)
+            broker.start()
+            await eventually(lambda: counts.problem is None)
+            with broker.client() as client:
+                client.publish("plants/s/t", "2", qos=1).wait_for_publish(30)
+            await eventually(lambda: len(publisher.records) == 1)
+    assert "connection lost (the broker " in caplog.text
+    assert caplog.text.count("cannot connect to the MQTT broker 127.0.0.1") == 1
+
+
+async def test_log_names_the_error_that_has_ended_a_connection(
+    broker: Mosquitto, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Proxy(("127.0.0.1", broker.port)) as proxy:
+        async with bridged(f"mqtt://127.0.0.1:{proxy.port}") as (_, counts):
+            await eventually(lambda: counts.problem is None)
+            proxy.reset()
+            await eventually(lambda: "connection lost" in caplog.text)
+    assert "Connection reset by peer" in caplog.text
 
 
 async def test_primary_host_needs_a_sparkplug_route() -> None:

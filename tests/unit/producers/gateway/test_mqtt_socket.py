@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.producers.gateway.mqtt import BufferedSocket, PublishPacket, parse_publishes
+from fluvial.producers.gateway.mqtt_client import BufferedSocket, PublishPacket, parse_publishes
 
 PINGRESP = b"\xd0\x00"
 MESSAGES = st.builds(

@@ -190,11 +190,12 @@ async def test_nodes_learn_whether_their_primary_host_is_online(broker: Mosquitt
         client.subscribe("spBv1.0/STATE/fluvial", qos=1)
         gateway = Gateway(tmp_path)
         async with gateway.bridging(broker.url, sparkplug_host="fluvial"):
-            await eventually(lambda: bool(states))
+            await eventually(lambda: bool(states) and time.time() * 1000 > states[0]["timestamp"] + 1)
             # As the last will of an earlier connection.
             client.publish("spBv1.0/STATE/fluvial", b'{"online": false, "timestamp": 1}', qos=1, retain=True)
             await eventually(lambda: len(states) >= 3)
         await eventually(lambda: len(states) >= 4)
     assert [s["online"] for s in states] == [True, False, True, False]
-    assert states[0]["timestamp"] <= states[2]["timestamp"] <= states[3]["timestamp"]
+    # A later time would make nodes ignore the last will of this connection.
+    assert states[0]["timestamp"] == states[2]["timestamp"] <= states[3]["timestamp"]
     assert gateway.rejected == []
