@@ -98,7 +98,6 @@ x-fluvial: &fluvial
     FLUVIAL_GATEWAY__GRPC_TARGET: 0.0.0.0:8071
     FLUVIAL_GATEWAY__KEYS_FILE: keys/gateway.json
     FLUVIAL_GATEWAY__PSEUDONYM_KEYS: keys/pseudonyms.keys
-    FLUVIAL_GATEWAY__MQTT_REJECTED: mqtt/rejected.ndjson
     FLUVIAL_GATEWAY__MQTT_BIRTHS: mqtt/births.ndjson
     FLUVIAL_GATEWAY__MQTT_SUBSCRIPTIONS: mqtt/subscriptions.json
     FLUVIAL_API__URL: http://0.0.0.0:8080

@@ -41,19 +41,6 @@ def read_measure(value: Any) -> Any:
     return value if isinstance(value, int | float | Decimal) else None
 
 
-def keep_measures(readings: Iterable[Any], drop: ReportDropped) -> list[Any]:
-    """Return the readings that have a number, and the invalid ones."""
-    kept: list[Any] = []
-    for reading in readings:
-        if isinstance(reading, UnparsedEvent):
-            kept.append(reading)
-        elif (number := read_measure(reading[VALUE])) is not None:
-            kept.append({**reading, VALUE: number})
-        else:
-            drop([reading[METRIC]])
-    return kept
-
-
 class RowBuilder:
     """Builds the events of a topic with these fields. Thread-safe.
 

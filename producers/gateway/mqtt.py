@@ -1,4 +1,4 @@
-"""The bridge to an MQTT broker: a message is acknowledged when Kafka has acknowledged its events, and not before.
+"""The bridge to an MQTT broker: a message is acknowledged when Kafka has acknowledged its events or its dead letter.
 
 A session at the broker keeps its subscriptions when the settings change, and MQTT has no request to list them: so they
 are kept in a file. No broker keeps messages at QoS 0 for a bridge that is away, so they are counted and logged.
@@ -26,16 +26,17 @@ from paho.mqtt.properties import Properties
 from fluvial.base.formats.versions import MQTT_STATE
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.producers.convert.mapping import DeviceMessage
-from fluvial.producers.convert.named_fields import keep_measures
 from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.device_times import Receipt
 from fluvial.producers.gateway.ingest import IngestService, log_error
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt_client import BufferedClient, PublishPacket
-from fluvial.producers.gateway.mqtt_delivery import INTERNAL_ERROR, KeepRejected, MqttDelivery, MqttMessage
+from fluvial.producers.gateway.mqtt_dead_letters import KeepRejected
+from fluvial.producers.gateway.mqtt_delivery import INTERNAL_ERROR, MqttDelivery, MqttMessage
 from fluvial.producers.gateway.mqtt_routes import SPARKPLUG, MqttRoute, read_message
 from fluvial.producers.gateway.notices import HourlyWarnings
 from fluvial.producers.gateway.sparkplug import BirthFile, Events, SparkplugDecoder, rebirth_payload, state_payload
+from fluvial.producers.gateway.sparkplug_metrics import split_readings
 
 MATCHED_TOPICS = 20_000
 # Events and the message of each, by event topic.
@@ -87,6 +88,12 @@ class MqttMessageParser:
         self._counts.waiting = self._nodes.waiting.messages
         return found
 
+    def give_up_waiting(self) -> EventsByTopic:
+        """Return the events of all Sparkplug messages that still wait for a birth."""
+        found: EventsByTopic = {}
+        self._add(found, self._nodes.reject_pending())
+        return found
+
     def _parse(self, route: MqttRoute, levels: dict[str, str], m: MqttMessage) -> list[Any]:
         validator = self._ingest.topics[route.topic]
         message = DeviceMessage(m.topic, levels, m.payload, m.received_ms)
@@ -110,7 +117,7 @@ class MqttMessageParser:
             route = self._route_of(m.topic)[0] or self._routes[0]
             validator = self._ingest.topics[route.topic]
             drop = validator.dropped_fields.add
-            readings = keep_measures(readings, drop) if validator.rows.takes_readings else readings
+            readings = split_readings(readings) if validator.rows.takes_readings else readings
             of_message = [event for _, event in validator.rows.fit_readings(readings, drop)]
             self._ingest.live_messages.complete(
                 of_message, validator, Receipt(m.received_ms, route.pattern, m.repeated)
@@ -212,7 +219,7 @@ class MqttBridge:
         subscriptions: SubscriptionFile | None = None,
         sparkplug_host: str = "",
     ) -> None:
-        """``reject`` stores messages that are not events, with the reasons. ``certificate`` and its key identify this client.
+        """``reject`` stores the messages that have invalid events. ``certificate`` and its key identify this client.
 
         ``births`` keeps Sparkplug births across restarts. ``subscriptions`` are those of earlier settings, which are
         ended. ``sparkplug_host`` is the id under which nodes know this bridge as their primary host.
@@ -289,28 +296,34 @@ class MqttBridge:
                 ) from None
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Run until ``stop`` is set; then finish the current batch and disconnect."""
+        """Run until ``stop`` is set; then finish the current batch, disconnect, and deliver what the broker does not keep."""
         self._loop = asyncio.get_running_loop()
         port = self._url.port or (8883 if self._url.scheme == "mqtts" else 1883)
         self._client.connect_async(self._url.hostname or "", port, 30, **self._session_options())
         self._client.loop_start()
         try:
-            while not stop.is_set():
-                batch = await self._next_batch(stop)
-                if stop.is_set() and not batch:
-                    break
-                fresh = [m for m in batch if not self._was_delivered(m)]
-                if await self._deliver(fresh, stop):
-                    self._acknowledge(batch)
-                with self._lock:
-                    self._queued_messages -= len(batch)
-                    self._queued_bytes -= sum(len(m.payload) for m in batch)
+            try:
+                await self._deliver_until(stop)
+            finally:
+                await asyncio.to_thread(self._go_offline)
+                self._client.disconnect()
+                await asyncio.to_thread(self._client.end)
+            if not self._current_batch:  # otherwise Kafka is unavailable
+                await self._deliver_rest(stop)
         finally:
-            await asyncio.to_thread(self._go_offline)
-            self._client.disconnect()
-            await asyncio.to_thread(self._client.end)
-            await asyncio.to_thread(self._reject_pending)
             self._report_lost()
+
+    async def _deliver_until(self, stop: asyncio.Event) -> None:
+        while not stop.is_set():
+            batch = await self._next_batch(stop)
+            if stop.is_set() and not batch:
+                break
+            fresh = [m for m in batch if not self._was_delivered(m)]
+            if await self._deliver(fresh, stop):
+                self._acknowledge(batch)
+            with self._lock:
+                self._queued_messages -= len(batch)
+                self._queued_bytes -= sum(len(m.payload) for m in batch)
 
     def _publish_state(self, timestamp_ms: int, *, online: bool) -> paho.MQTTMessageInfo:
         assert self._state_topic is not None
@@ -352,7 +365,10 @@ class MqttBridge:
 
     async def _deliver(self, batch: list[MqttMessage], stop: asyncio.Event) -> bool:
         """Return true when Kafka has the events of all messages, false if the bridge is to stop before."""
-        found = self._current_batch = self._reader.events_of(batch, self._session, self._clock_ms())
+        return await self._deliver_events(self._reader.events_of(batch, self._session, self._clock_ms()), stop)
+
+    async def _deliver_events(self, found: EventsByTopic, stop: asyncio.Event) -> bool:
+        self._current_batch = found
         if not all([await self._deliveries.deliver(t, events, origin, stop) for t, (events, origin) in found.items()]):
             return False
         self._current_batch = {}
@@ -361,20 +377,17 @@ class MqttBridge:
     def _request_rebirth(self, command_topic: str) -> None:
         self._client.publish(command_topic, rebirth_payload(self._clock_ms()), qos=0)
 
-    def _reject_pending(self) -> None:
-        """Store Sparkplug data that still waits for a birth with the rejected messages."""
-        waiting = self._nodes.reject_pending()
-        try:
-            if waiting:
-                self._deliveries.reject(waiting)
-        except OSError as e:
-            log.error("mqtt: %s; %d Sparkplug values that waited for a birth are lost", e, len(waiting))
+    async def _deliver_rest(self, stop: asyncio.Event) -> None:
+        """Deliver the queued messages at QoS 0, which the broker does not send again, and data that waits for a birth."""
+        rest = [m for m in self._received if not m.qos]
+        self._received.clear()
+        if await self._deliver(rest, stop):
+            await self._deliver_events(self._reader.give_up_waiting(), stop)
 
     def _report_lost(self) -> None:
         """Count messages at QoS 0 that are not in Kafka when the bridge ends: the broker does not send them again."""
-        messages = {
-            id(m): m for m in (*self._received, *(m for _, origin in self._current_batch.values() for m in origin))
-        }
+        unacknowledged = (m for _, origin in self._current_batch.values() for m in origin)
+        messages = {id(m): m for m in (*self._received, *unacknowledged, *self._nodes.waiting.take_all())}
         if lost := sum(not m.qos for m in messages.values()):
             self._counts.messages.add(lost, "dropped")
             log.warning(

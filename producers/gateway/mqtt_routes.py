@@ -30,7 +30,7 @@ from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.event_topics import EventField, EventTopic
 from fluvial.producers.gateway.device_times import LiveMessages, Receipt
 from fluvial.producers.gateway.envelopes import EVENTS, is_plain_envelope, report_envelope_fields
-from fluvial.producers.gateway.notices import HourlyWarnings
+from fluvial.producers.gateway.notices import HourlyWarnings, shorten
 from fluvial.producers.gateway.senml import parse_senml
 from fluvial.producers.gateway.validation import EventValidator, RejectedEvent
 
@@ -167,7 +167,13 @@ def read_message(
     """
     if route.mapping is None:
         return parse_events(message, validator)
-    return route.mapping.map_message(message, validator.rows, validator.dropped_fields.add, warn)
+    dropped: list[str] = []
+    events = route.mapping.map_message(message, validator.rows, dropped.extend, warn)
+    if dropped and not events and not validator.ignores_unknown_fields:
+        return [UnparsedEvent(f'no column takes its values: "{shorten(", ".join(dropped))}"')]
+    if dropped:
+        validator.dropped_fields.add(dropped)
+    return events
 
 
 def parse_events(message: DeviceMessage, validator: EventValidator) -> list[Any]:

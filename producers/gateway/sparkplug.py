@@ -2,7 +2,7 @@
 
 Nodes publish births and data at QoS 0 (Sparkplug 3.0, 6.4), which no broker keeps for a bridge that is away. So an
 alias is valid only while no birth can have been missed; after a reconnect or a gap, data that use aliases wait for the
-next birth, within limits. So do integers that may be negative: only the birth has to state their type. Births are also
+next birth, within limits. So do bytes and integers that may be negative: only the birth has to state their type. Births are also
 stored in a file, for data at QoS 1 that the broker keeps while the gateway restarts.
 """
 
@@ -17,15 +17,20 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from fluvial.base.formats.versions import MQTT_STATE
-from fluvial.producers.convert.written_values import EpochMs, UnparsedEvent
+from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.mqtt_delivery import MqttMessage
+from fluvial.producers.gateway.sparkplug_metrics import (
+    NO_DEFINITIONS,
+    Definitions,
+    Names,
+    list_names,
+    name_sensor,
+    read_metrics,
+)
 from fluvial.schemas import sparkplug_pb2 as pb
 
-# Sparkplug 3.0, 6.4.16: signed integers travel as unsigned ones of 32 or 64 bits.
-SIGNED = {1: 8, 2: 16, 3: 32, 4: 64}
-INTEGER_FIELD_BITS = {"int_value": 32, "long_value": 64}
-UNKNOWN_TYPE = 0
 BIRTHS, DATA, DEATHS = {"NBIRTH", "DBIRTH"}, {"NDATA", "DDATA"}, {"NDEATH", "DDEATH"}
+COMMANDS = {"NCMD", "DCMD"}
 SEQUENCE = 256
 # The minimum time between two rebirth requests to a node: births are large messages.
 REBIRTH_MS = 10_000
@@ -36,8 +41,6 @@ Events = list[tuple[MqttMessage, Any]]
 
 log = logging.getLogger(__name__)
 
-# The name and type of each metric of a birth, by alias. Metrics without an alias have negative numbers instead.
-Names = dict[int, tuple[str, int]]
 Device = tuple[str, str, str]
 
 MAX_PENDING_MESSAGES, MAX_PENDING_BYTES = 20_000, 32 << 20
@@ -52,30 +55,11 @@ class SparkplugEvents:
     rebirth: str | None = None
 
 
-class _Definitions:
-    """The metrics that a birth defines."""
-
-    def __init__(self, names: Names) -> None:
-        self._by_alias = names
-        self._by_name = {name: (name, datatype) for name, datatype in names.values()}
-
-    def find(self, metric: pb.Payload.Metric) -> tuple[str, int] | None:
-        """Return the name and type that a metric has in the birth."""
-        return self._by_alias.get(metric.alias) if _is_alias(metric) else self._by_name.get(metric.name)
-
-    def lacks(self, metric: pb.Payload.Metric) -> bool:
-        """Return whether a metric cannot be read without another birth."""
-        return (_is_alias(metric) or _needs_type(metric)) and self.find(metric) is None
-
-
-_NO_DEFINITIONS = _Definitions({})
-
-
 @dataclass(frozen=True, slots=True)
 class _Birth:
     """A birth: its metrics, the connection and QoS of its message, and its ``bdSeq``."""
 
-    definitions: _Definitions
+    definitions: Definitions
     connection: int
     qos: int
     bd_seq: int | None = None
@@ -147,19 +131,20 @@ class SparkplugDecoder:
         self._nodes: dict[tuple[str, str], _Node] = {}
         self._births = births
         for (group, name, device), names in births.known.items() if births else ():
-            self._nodes.setdefault((group, name), _Node()).births[device] = _Birth(_Definitions(names), 0, 1)
+            self._nodes.setdefault((group, name), _Node()).births[device] = _Birth(Definitions(names), 0, 1)
         self.waiting = PendingData()
         self.gaps = 0
 
     def decode(self, m: MqttMessage, session: int = 0) -> SparkplugEvents:
         """Return the readings of a message, and after a birth also those of the messages that waited for it.
 
-        ``sensor_id`` is ``group/node`` or ``group/node/device``, ``metric`` is the metric's name. Values keep their types;
-        nulls are ignored. ``session`` is the number of the first connection of the broker's session.
+        ``sensor_id`` is ``group/node`` or ``group/node/device``, and `read_metrics` describes the other fields.
+        ``session`` is the number of the first connection of the broker's session.
         """
         levels = m.topic.split("/")
         if len(levels) not in (4, 5) or levels[2] not in BIRTHS | DATA | DEATHS:
-            return SparkplugEvents([])  # STATE and commands
+            is_from_host = levels[1:2] == ["STATE"] or not COMMANDS.isdisjoint(levels[2:3])
+            return SparkplugEvents([] if is_from_host else [(m, UnparsedEvent("not a topic of Sparkplug B"))])
         _, group, kind, name, *rest = levels
         device = (group, name, rest[0] if rest else "")
         node = self._nodes.setdefault((group, name), _Node())
@@ -180,7 +165,7 @@ class SparkplugDecoder:
         elif kind in BIRTHS:
             events += self._handle_birth(node, kind, device, m, message)
         birth = node.births.get(device[2])
-        definitions = birth.definitions if birth and birth.covers(m, session) else _NO_DEFINITIONS
+        definitions = birth.definitions if birth and birth.covers(m, session) else NO_DEFINITIONS
         unknown = [x for x in message.metrics if definitions.lacks(x)] if kind in DATA else []
         if unknown and m.qos == 0:  # others would have to be acknowledged while they are only in memory
             known = [x for x in message.metrics if not definitions.lacks(x)]
@@ -188,6 +173,8 @@ class SparkplugDecoder:
         else:
             known = message.metrics
         events += [(m, e) for e in _readings(m, message, known, definitions)]
+        if message.body:
+            events.append((m, UnparsedEvent("a payload with a body, whose format only its vendor knows")))
         if not (missed or unknown) or not _may_request_rebirth(node, m):
             return SparkplugEvents(events)
         node.last_rebirth_request = m.connection, m.received_ms
@@ -214,11 +201,8 @@ class SparkplugDecoder:
     def _handle_birth(self, node: _Node, kind: str, device: Device, m: MqttMessage, message: pb.Payload) -> Events:
         if kind == "NBIRTH":
             node.births.clear()
-        names = {
-            metric.alias if metric.HasField("alias") else -number: (metric.name, metric.datatype)
-            for number, metric in enumerate(message.metrics, 1)
-        }
-        definitions = _Definitions(names)
+        names = list_names(message.metrics)
+        definitions = Definitions(names)
         node.births[device[2]] = _Birth(definitions, m.connection, m.qos, _bd_seq(message))
         if self._births is not None:
             self._births.save(
@@ -271,22 +255,6 @@ def _may_request_rebirth(node: _Node, m: MqttMessage) -> bool:
     )
 
 
-def _is_alias(metric: pb.Payload.Metric) -> bool:
-    return metric.HasField("alias") and not metric.name
-
-
-def _is_control(name: str | bytes) -> bool:
-    return isinstance(name, str) and name.startswith(("Node Control/", "bdSeq"))
-
-
-def _needs_type(metric: pb.Payload.Metric) -> bool:
-    """Return whether a metric has no type, and an integer whose highest bit is the sign of some signed type."""
-    kind = metric.WhichOneof("value")
-    if metric.datatype != UNKNOWN_TYPE or kind not in INTEGER_FIELD_BITS or metric.is_null or _is_control(metric.name):
-        return False
-    return getattr(metric, kind).bit_length() in SIGNED.values()
-
-
 def _bd_seq(message: pb.Payload) -> int | None:
     for m in message.metrics:
         if m.name == "bdSeq" and (kind := m.WhichOneof("value")) in ("int_value", "long_value"):
@@ -305,43 +273,14 @@ def _with_metrics(m: MqttMessage, message: pb.Payload, metrics: Sequence[pb.Payl
 def _unnamed_events(messages: Iterable[MqttMessage]) -> Events:
     """Return the events of messages whose aliases or types remain unknown."""
     each = ((m, pb.Payload.FromString(m.payload)) for m in messages)
-    return [(m, e) for m, data in each for e in _readings(m, data, data.metrics, _NO_DEFINITIONS)]
+    return [(m, e) for m, data in each for e in _readings(m, data, data.metrics, NO_DEFINITIONS)]
 
 
 def _readings(
-    m: MqttMessage, message: pb.Payload, metrics: Iterable[pb.Payload.Metric], definitions: _Definitions
+    m: MqttMessage, message: pb.Payload, metrics: Iterable[pb.Payload.Metric], definitions: Definitions
 ) -> Iterable[Any]:
-    _, group, _, *device = m.topic.split("/")
-    sensor = "/".join((group, *device))
-    for x in metrics:
-        definition = definitions.find(x)
-        if definition is None and _is_alias(x):
-            yield UnparsedEvent(f"unknown alias {x.alias}: no birth has named it")
-            continue
-        name, announced_type = definition or (x.name, UNKNOWN_TYPE)
-        datatype = x.datatype or announced_type
-        if not isinstance(name, str):  # proto2 does not check that strings are UTF-8
-            yield UnparsedEvent("a metric whose name is not UTF-8")
-            continue
-        kind = x.WhichOneof("value")
-        if x.is_null or kind is None or _is_control(name):
-            continue
-        if datatype == UNKNOWN_TYPE and _needs_type(x):
-            yield UnparsedEvent("an integer that may be negative: no birth has stated its datatype")
-            continue
-        value = getattr(x, kind)
-        if kind in INTEGER_FIELD_BITS and datatype in SIGNED:
-            bits = min(SIGNED[datatype], INTEGER_FIELD_BITS[kind])
-            value &= (1 << bits) - 1
-            value -= (1 << bits) if value >> (bits - 1) else 0
-        at = (
-            x.timestamp
-            if x.HasField("timestamp")
-            else message.timestamp
-            if message.HasField("timestamp")
-            else m.received_ms
-        )
-        yield {"sensor_id": sensor, "metric": name, "event_time": EpochMs(at), "value": value}
+    time_ms = message.timestamp if message.HasField("timestamp") else m.received_ms
+    return read_metrics(metrics, definitions, name_sensor(m.topic), time_ms)
 
 
 def _birth_line(device: Device, names: Names) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from fluvial.producers.gateway.mqtt_delivery import RejectedMessage
+    from fluvial.producers.gateway.mqtt_dead_letters import RejectedMessage
 
 EVENT = "fluvial.iot.SensorReading"
 SCHEMA_ID = 1
@@ -34,7 +34,7 @@ async def bridge(settings_json: str, topic: str, url: str) -> None:
     )  # fmt: skip
     validator.warm_up()
 
-    def exit_on_rejection(messages: "Sequence[RejectedMessage]") -> None:
+    async def exit_on_rejection(table: str, messages: "Sequence[RejectedMessage]") -> None:
         sys.exit(str(messages[0]))
 
     async with Publisher(settings.kafka) as publisher:

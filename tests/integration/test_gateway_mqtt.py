@@ -4,6 +4,9 @@ import json
 import time
 import uuid
 from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
 
 import paho.mqtt.client as paho
 import pytest
@@ -15,9 +18,15 @@ from fluvial.stream_apps.plan.loading import load_catalog
 from support.gateway_process import GatewayProcess
 from support.logged_sensors import LoggedSensors
 from support.mosquitto import Mosquitto
+from support.settings import configured
+from support.view_deployments import deployed_views
 from support.waiting import until
 
 pytestmark = pytest.mark.integration
+
+ROOMS = """CREATE TABLE rooms (room VARCHAR NOT NULL, seen TIMESTAMPTZ NOT NULL, celsius DOUBLE, tenant VARCHAR)
+WITH (key = 'room', time = 'seen');
+CREATE MATERIALIZED VIEW warmest AS SELECT room, max(celsius) AS celsius FROM rooms GROUP BY room;"""
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +84,6 @@ def test_messages_accepted_by_the_broker_reach_kafka_despite_a_killed_gateway(
     gateway.kill()
     for i in range(200, 400):
         send(publisher, f"plants/p7/{sensor}/temp", reading(i))
-    send(publisher, f"plants/p7/{sensor}/temp", b"rubbish \xff")
     gateway.start()
     for i in range(400, 600):
         send(publisher, f"plants/p7/{sensor}/temp", reading(i))
@@ -84,11 +92,41 @@ def test_messages_accepted_by_the_broker_reach_kafka_despite_a_killed_gateway(
     assert {(e["site"], e["metric"]) for e in events} == {("p7", "temp")}
     unique = list(dict.fromkeys(e["sequence"] for e in events))
     assert unique == list(range(600))
-    rejected_file = gateway.folder / "mqtt.rejected.ndjson"
-    # The file is written after Kafka has acknowledged the valid events.
-    until(lambda: rejected_file.exists() and rejected_file.read_text().endswith("\n"), 120)
-    (rejected,) = rejected_file.read_text().splitlines()
-    assert json.loads(rejected)["reason"] == "not JSON"
+
+
+def test_invalid_messages_are_dead_letters(cluster_settings: Settings, broker: Mosquitto, tmp_path: Path) -> None:
+    def list_letters() -> list[dict[str, Any]]:
+        return list(map(json.loads, run("dead-letters", "list", "rooms", "--format", "json").out.splitlines()))
+
+    bridge = {"mqtt_url": broker.url, "mqtt_routes": "rooms/{room}=rooms", "mqtt_client_id": "rooms"}
+    with (
+        deployed_views(configured(cluster_settings, gateway=bridge), tmp_path, ROOMS) as views,
+        closing(GatewayProcess(views.settings, tmp_path)) as gateway,
+        broker.client() as client,
+    ):
+        run = views.commands.run
+        gateway.start()
+        send(client, "rooms/hall", '[{"celsius": 20}, {"celsius": "warm"}]')
+        send(client, "rooms/attic", '{"celsius": "warm", "tenant": "ada"}')
+        for payload in (b"rubbish \xff", b"rubbish \xff", b"x" * (3 << 20)):
+            send(client, "rooms/cellar", payload)
+        until(lambda: len(list_letters()) == 5, 120)
+        assert gateway.terminate() == 0
+        run("run", "--until-caught-up")
+        assert run("sql", "SELECT room, celsius FROM rooms", "--format", "csv").out.split()[1:] == ['"hall",20']
+        assert "5 open dead letters of rooms" in run("status", code=None).out
+        run("audit")
+
+        (letter,) = (one for one in list_letters() if one["key"] == "hall")
+        assert letter["headers"] == [{"name": "mqtt-topic", "value": "rooms/hall"}]
+        shown = json.loads(run("dead-letters", "show", "rooms", f"0:{letter['offset']}", "--format", "json").out)
+        assert bytes.fromhex(shown["payload"]) == b'[{"celsius": 20}, {"celsius": "warm"}]'
+        assert "it is an MQTT message" in run("dead-letters", "redrive", "rooms", "--unchecked", "--yes", code=1).err
+
+        run("erase", "--key", "tenant=ada", "--yes")
+        assert sorted(one["key"] for one in list_letters()) == ["cellar"] * 3 + ["hall"]
+        run("dead-letters", "discard", "--stage", "receive", "--reason", "tested", "--yes")
+        assert "open dead letter" not in run("status", code=None).out
 
 
 def test_sparkplug_births_and_data_become_readings(

@@ -12,6 +12,8 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.dead_letters.letters import DeadLetterLog, StoredDeadLetter
 from fluvial.deployment.provision.deployment import provision
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
@@ -73,12 +75,19 @@ def posts_from(kafka: KafkaSettings, begin: list[int]) -> list[tuple[bytes, byte
     return [(key, value) for key, value in found if NETWORK.encode() in value]
 
 
+def list_rejected_messages(settings: Settings, since_ms: int) -> list[StoredDeadLetter]:
+    with open_registry(settings.registry) as registry:
+        log = DeadLetterLog(settings.kafka, registry)
+        letters = log.letters(log.topics([POSTS]))
+        return [letter for letter in letters if letter.stage == "receive" and letter.rejected_ms >= since_ms]
+
+
 @pytest.mark.extended
 def test_author_is_stored_nowhere_in_plain_text(
     gateway: GatewayProcess, broker: Mosquitto | None, cluster_settings: Settings
 ) -> None:
     author, kafka = f"alice-{uuid.uuid4().hex}", cluster_settings.kafka
-    begin = ends(kafka, POSTS, kafka.partitions)
+    begin, started_ms = ends(kafka, POSTS, kafka.partitions), time.time_ns() // 1_000_000
     key = gateway.keys.add("people", (POSTS,))
     headers = {"Authorization": f"Bearer {key}"}
     url = f"{gateway.http_url}/v1/topics/{POSTS}/events"
@@ -103,12 +112,11 @@ def test_author_is_stored_nowhere_in_plain_text(
             valid_post = {k: v for k, v in post(author).items() if k not in ("author_id", "network")}
             for payload in (valid_post, {**valid_post, "text": [5]}, f"rubbish of {author}"):
                 client.publish(f"posts/{NETWORK}/{author}", json.dumps(payload), qos=1).wait_for_publish(30)
-            rejected = gateway.folder / "mqtt.rejected.ndjson"
-            until(lambda: rejected.exists() and len(rejected.read_text().splitlines()) == 2, 300)
+        until(lambda: len(list_rejected_messages(cluster_settings, started_ms)) == 2, 300)
         expected = 3
-        for line in map(json.loads, rejected.read_text().splitlines()):
-            assert line["topic"] == "posts/{network}/{author_id}"
-            assert "payload" not in line
+        for letter in list_rejected_messages(cluster_settings, started_ms):
+            assert (letter.headers, letter.payload) == ((("mqtt-topic", b"posts/{network}/{author_id}"),), None)
+            assert author not in repr(letter)
     until(lambda: len(posts_from(kafka, begin)) >= expected, 300)
     records = posts_from(kafka, begin)
     pseudonyms = {k for k, _ in records}

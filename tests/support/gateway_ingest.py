@@ -21,6 +21,7 @@ from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.gateway.device_times import LiveMessages, Receipt
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.ingest import IngestService
+from fluvial.producers.gateway.mqtt_dead_letters import RejectedMessage
 from fluvial.producers.gateway.mqtt_routes import MqttRoute, read_message
 from fluvial.producers.gateway.notices import HourlyWarnings
 from fluvial.producers.gateway.validation import EventValidator
@@ -72,6 +73,13 @@ class HeldPublisher:
         held, self._held = self._held or [], []
         for f in [f for f in held if not f.done()]:
             f.set_exception(PublishError("not acknowledged", hint="again"))
+
+
+class RejectedMessages(list[RejectedMessage]):
+    """Takes the place of the dead letters of an MQTT bridge."""
+
+    async def __call__(self, table: str, messages: Sequence[RejectedMessage]) -> None:
+        self.extend(messages)
 
 
 def event_validator(

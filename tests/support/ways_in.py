@@ -51,7 +51,7 @@ from fluvial.producers.gateway.validation import EventValidator
 from fluvial.schemas import ingest_pb2, sparkplug_pb2
 from fluvial.serving.sql import Options
 from fluvial.stream_apps.plan.graph import Catalog
-from support.gateway_ingest import NOW_MS, HeldPublisher
+from support.gateway_ingest import NOW_MS, HeldPublisher, RejectedMessages
 from support.table_rows import decode, records_of, rows_of
 
 TABLE = "t"
@@ -89,7 +89,7 @@ class Destination:
             max_ahead_ms=300_000,
         )
         self.publisher = HeldPublisher()
-        self.rejected_messages = []
+        self.rejected_messages = RejectedMessages()
 
     def declare(self, *more_options: str) -> Catalog:
         columns, options = self._definition
@@ -125,7 +125,7 @@ class Destination:
         routes = parse_routes(route, {TABLE: [field.name for field in self.validator.fields]}, MAPPINGS)
         parser = MqttMessageParser(self.ingest, routes, SparkplugDecoder(), BridgeCounts(), lambda _: None)
         batch = [MqttMessage(topic, payload, 1, 1, 1, NOW_MS) for topic, payload in messages]
-        delivery = MqttDelivery(self.ingest, routes, self.rejected_messages.extend, BridgeCounts())
+        delivery = MqttDelivery(self.ingest, routes, self.rejected_messages, BridgeCounts())
         for topic, (events, origin) in parser.events_of(batch, 0, NOW_MS).items():
             assert await delivery.deliver(topic, events, origin, asyncio.Event())
         return self.take_records()

@@ -36,7 +36,8 @@ At = Annotated[
     typer.Option("--at", metavar="PARTITION:OFFSET", help="Only this record; requires exactly one topic."),
 ]
 Stages = Annotated[
-    list[str] | None, typer.Option("--stage", help="Only this stage: decode, validate, aggregate, process or write.")
+    list[str] | None,
+    typer.Option("--stage", help="Only this stage: receive, decode, validate, aggregate, process or write."),
 ]
 Errors = Annotated[
     list[str] | None, typer.Option("--error", help="Only this error type, or messages that contain this text.")
@@ -332,8 +333,10 @@ def _filter(
     if at and len(topics or []) != 1:
         raise DeadLetterError("--at requires exactly one topic", hint="add it, e.g. iot.readings --at 1:7268")
     for stage in stages or []:
-        if stage not in ("decode", "validate", "aggregate", "process", "write"):
-            raise DeadLetterError(f"unknown stage {stage!r}", hint="use decode, validate, aggregate, process or write")
+        if stage not in ("receive", "decode", "validate", "aggregate", "process", "write"):
+            raise DeadLetterError(
+                f"unknown stage {stage!r}", hint="use receive, decode, validate, aggregate, process or write"
+            )
     return DeadLetterFilter(
         frozenset(partitions or []),
         frozenset(parse_at(a) for a in at or []),

@@ -27,7 +27,7 @@ from fluvial.producers.gateway.idempotency import ResponseStore
 from fluvial.producers.gateway.ingest import IngestService
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt import MqttBridge, SubscriptionFile
-from fluvial.producers.gateway.mqtt_delivery import RejectedMessageFile
+from fluvial.producers.gateway.mqtt_dead_letters import KeepRejected, MqttDeadLetters
 from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_routes
 from fluvial.producers.gateway.sparkplug import BirthFile
 from fluvial.producers.gateway.validation import EventValidator, event_validators
@@ -107,7 +107,9 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
 
             login = observed_logins(authenticate, login_failed)
             kafka_ready = cached(kafka, READY_SECONDS)
-            counts = BridgeCounts()
+            counts, stop_bridge = BridgeCounts(), asyncio.Event()
+            bridged_topics = {name: validator.topic for name, validator in topics.items() if gateway.mqtt_url}
+            letters = await asyncio.to_thread(MqttDeadLetters, publisher, settings.kafka, registry, bridged_topics)
 
             async def ready() -> str | None:
                 return await kafka_ready() or counts.problem
@@ -134,6 +136,9 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
             )
 
             async def close() -> None:
+                if bridging:  # it needs the ingest service for the messages that it has received
+                    stop_bridge.set()
+                    await asyncio.wait({bridging}, timeout=BRIDGE_SECONDS)
                 ingest.close()
                 http.should_exit = True
                 await set_serving(health, False)
@@ -154,7 +159,7 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
 
             async with (
                 following_declarations(settings, catalog, switch),
-                _run_bridge(ingest, topics, counts, gateway) as bridging,
+                _run_bridge(ingest, topics, counts, gateway, letters.publish, stop_bridge) as bridging,
                 collect_garbage_by_time(),
             ):
                 broken = asyncio.create_task(publisher.broken.wait())
@@ -239,9 +244,14 @@ class AccessLogInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
 @contextlib.asynccontextmanager
 async def _run_bridge(
-    ingest: IngestService, topics: dict[str, EventValidator], counts: BridgeCounts, gateway: GatewaySettings
+    ingest: IngestService,
+    topics: dict[str, EventValidator],
+    counts: BridgeCounts,
+    gateway: GatewaySettings,
+    reject: KeepRejected,
+    stop: asyncio.Event,
 ) -> AsyncIterator["asyncio.Task[None] | None"]:
-    """Run the MQTT bridge if a broker is configured; yield its task."""
+    """Run the MQTT bridge if a broker is configured, at most until ``stop`` is set; yield its task."""
     if gateway.mqtt_url is None:
         yield None
         return
@@ -263,7 +273,7 @@ async def _run_bridge(
     bridge = MqttBridge(
         ingest,
         routes,
-        RejectedMessageFile(gateway.mqtt_rejected).append,
+        reject,
         counts,
         url=gateway.mqtt_url,
         client_id=gateway.mqtt_client_id,
@@ -277,7 +287,6 @@ async def _run_bridge(
         subscriptions=SubscriptionFile(gateway.mqtt_subscriptions),
         sparkplug_host=gateway.mqtt_sparkplug_host,
     )
-    stop = asyncio.Event()
     running = asyncio.create_task(bridge.run(stop))
     try:
         yield running

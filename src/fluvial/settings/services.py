@@ -230,9 +230,6 @@ class GatewaySettings(Section):
     mqtt_ca: str | None = Field(None, description="path of the broker's CA certificate (PEM)")
     mqtt_cert: Path | None = Field(None, description="client certificate (PEM) for the broker; requires mqtts://")
     mqtt_key: Path | None = Field(None, description="private key of the client certificate (PEM)")
-    mqtt_rejected: Path = Field(
-        Path("mqtt.rejected.ndjson"), description="file of MQTT messages that could not be converted to events"
-    )
     mqtt_sparkplug_host: str = Field(
         "",
         pattern=r"^[^/+#]*$",

@@ -93,7 +93,7 @@ def test_only_gateway_and_api_can_write_keys() -> None:
 
 def test_gateway_keeps_its_mqtt_files_in_a_volume() -> None:
     settings = re.findall(r"FLUVIAL_GATEWAY__MQTT_\w+: (\S+)", _compose())
-    assert len(settings) == 3
+    assert len(settings) == 2
     assert all(path.startswith("mqtt/") for path in settings)
     assert '"mqtt:/home/fluvial/mqtt"' in _services()["gateway"]
 

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 # The errors of `report_left_out_row`.
 EXPRESSION_ERROR = "ExpressionError"
 ROW_TOO_LARGE = "RowTooLarge"
+# The stage of an MQTT message that the gateway has rejected. Its payload is that message, which never became a record.
+RECEIVE_STAGE = "receive"
 _PIPELINES = re.compile(r" \(pipelines: ([\w:, ]+)\); kept in \S+$")
 
 # A dead letter has the unchanged record and a description of the error.

@@ -14,6 +14,7 @@ from typing import Any
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
 from fluvial.base.transport.admin import partition_counts
+from fluvial.base.transport.dead_letters import RECEIVE_STAGE
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.dead_letters.external import ExternalLetters
 from fluvial.deployment.dead_letters.letters import (
@@ -177,13 +178,14 @@ def _verdict(letter: StoredDeadLetter, check: DeadLetterCheck) -> tuple[str, boo
     return "would succeed", True
 
 
-def _decode_json(letter: StoredDeadLetter) -> tuple[str, PartialDatum] | None:
-    """Return the same as `decode_payload` for a JSON object of an external topic or a report; None for other letters."""
-    if not letter.is_report and not letter.record.topic.endswith(SOURCE_SUFFIX):
+def _decode_json(letter: StoredDeadLetter) -> tuple[str, PartialDatum | None] | None:
+    """Return the same as `decode_payload` for an MQTT message, a report or JSON of an external topic; otherwise None."""
+    is_message = letter.stage == RECEIVE_STAGE
+    if not (is_message or letter.is_report or letter.record.topic.endswith(SOURCE_SUFFIX)):
         return None
     (document,), _ = JsonFormat().decode(records_of([letter], [0]))
     if document is None:
-        return None
+        return ("an MQTT message that is no JSON object", None) if is_message else None
     # Neither control characters in names nor lone surrogates can be printed.
     readable = json.loads(json.dumps(document, ensure_ascii=False).encode(errors="replace"))
     return "JSON", PartialDatum({json.dumps(name, ensure_ascii=False)[1:-1]: value for name, value in readable.items()})

@@ -15,7 +15,7 @@ from fluvial.base.formats.division import remove_division_number
 from fluvial.base.formats.versions import DEAD_LETTER_RESOLUTION
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.control import ControlTopic
-from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE
+from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, RECEIVE_STAGE, ROW_TOO_LARGE
 from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.messages import Offsets, PlainRecord, columns_of
 from fluvial.base.transport.ranges import read_range
@@ -105,6 +105,11 @@ class StoredDeadLetter:
             return RedriveFailure(
                 f"aggregate, {self.error_type}",
                 "it only reports a row that a view leaves out; correct the view, and discard it",
+            )
+        if self.stage == RECEIVE_STAGE:
+            return RedriveFailure(
+                f"{self.stage}, {self.error_type}",
+                "it is an MQTT message; correct the cause, send its rejected values again, and discard it",
             )
         return RedriveFailure(TOO_LARGE_TO_KEEP) if self.left_out else None
 

@@ -220,6 +220,7 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
             "gateway",
             (
                 _topics([*events, *lookups], "Write"),
+                _topics((f"{t}.dead-letter" for t in events), "Write"),
                 # To learn when the workers store a new column.
                 *([_groups([worker], "Describe")] if catalog.tables else []),
             ),

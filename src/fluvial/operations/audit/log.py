@@ -14,7 +14,7 @@ from fluvial.base.diagnostics.progress import ProgressMeter
 from fluvial.base.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
 from fluvial.base.transport.admin import kafka_errors
 from fluvial.base.transport.connection import librdkafka_config
-from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, named_pipelines
+from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, RECEIVE_STAGE, ROW_TOO_LARGE, named_pipelines
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.drivers import open_consumer
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
@@ -168,7 +168,7 @@ class AuditReader:
         """Return the workers' dead letters of a topic, by pipeline and source partition. Repeated ones count once.
 
         Rows that a sink of raw events could not write are excluded, because the worker has counted them as events. So are
-        the rows that views leave out.
+        the rows that views leave out, and MQTT messages, which no worker has seen.
         """
         offsets = SideTopicOffsets(plan.dead_letter_topic, any(p.begin > 0 for p in positions))
         for position in positions:
@@ -181,7 +181,7 @@ class AuditReader:
                     or dead["error_type"] in (EXPRESSION_ERROR, ROW_TOO_LARGE)
                 ):
                     continue
-                if dead["stage"] not in ("process", "write"):
+                if dead["stage"] not in (RECEIVE_STAGE, "process", "write"):
                     for name in named_pipelines(dead["error_message"]) or [step.owner for step in plan.steps]:
                         offsets.offsets[name, dead["partition"]].add(dead["offset"])
         return offsets

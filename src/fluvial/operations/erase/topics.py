@@ -31,6 +31,7 @@ from fluvial.base.formats.columnar.records import (
 from fluvial.base.formats.division import remove_division_number
 from fluvial.base.formats.record_batches import header_values
 from fluvial.base.query import parse_key
+from fluvial.base.transport.dead_letters import RECEIVE_STAGE
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
 from fluvial.operations.erase.engine import EraseFacet
 from fluvial.producers.convert.privacy import DELETIONS
@@ -42,7 +43,7 @@ from fluvial.stream_apps.plan.views.id_columns import id_columns_of_view
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 DELETION = "fluvial.social.PostDeletion"
-REPORT_FIELDS = ("payload", "topic", "partition", "offset", "stage")
+LETTER_FIELDS = ("payload", "topic", "partition", "offset", "stage", "error_message")
 # The types of ids that the decoder of a table leaves encoded.
 _ENCODED_TYPES = ("UBIGINT", "VARCHAR[]")
 
@@ -95,7 +96,7 @@ class Subject:
         """
         try:
             values = json.loads(payload)
-        except ValueError:
+        except ValueError, RecursionError:
             return False
         for label, value in values.items() if isinstance(values, dict) else ():
             is_id_column = self.field in label or label in id_columns
@@ -103,6 +104,11 @@ class Subject:
             if words.occur_in(str(value)):
                 return True
         return False
+
+    def owns_message(self, payload: bytes, reason: bytes) -> bool:
+        """Return whether a rejected MQTT message names an id. Numbers count only in the id's field."""
+        text = (payload + b" " + reason).decode(errors="replace")
+        return self.owns_row(payload) or self._words_without_numbers.occur_in(text)
 
     def owns_alert(self, pipelines: Iterable[ResultTable], pipeline_name: str, key: str) -> bool:
         """Return whether an alert with this pipeline or view and key text is about the subject."""
@@ -173,7 +179,7 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
             wrapped = topics.get(topic.name.removesuffix(suffix)) or _copy_of(topic.name, topics)
             has_reports = topic.name in report_topics
             if wrapped or has_reports:
-                names = REPORT_FIELDS if has_reports else ("payload",)
+                names = LETTER_FIELDS if topic.role == "dead-letter" else ("payload",)
                 schema = {**topic.schema, "fields": [f for f in topic.schema["fields"] if f["name"] in names]}
                 is_keyed_by_id = wrapped is not None and wrapped.is_keyed_by_id
                 topics[topic.name] = SearchedTopic(
@@ -269,6 +275,8 @@ class RecordMatcher:
             matches = np.any([self._in_column(events, name) for name in self._columns], axis=0)
         if self.topic.has_reports:
             matches = matches | self._in_reports(events)
+        if self.topic.name.endswith(DEAD_LETTER_SUFFIX):
+            matches = matches | self._in_messages(events)
         matches = matches & events.ok | self._in_alert_requests(records)
         return matches | has_id(records.key, self._ids) if self.topic.is_keyed_by_id else matches
 
@@ -324,6 +332,13 @@ class RecordMatcher:
                 is_in_partition = letters.longs("partition").values == partition
                 is_in_partition &= has_id(letters.spans("topic"), [topic.encode()])
                 matches |= is_in_partition & np.isin(letters.longs("offset").values, offsets)
+        return matches
+
+    def _in_messages(self, letters: EventColumns) -> Mask:
+        matches = has_id(letters.spans("stage"), [RECEIVE_STAGE.encode()])
+        rows = np.flatnonzero(matches)
+        parts = zip(*(letters.spans(name).take(rows).tolist() for name in ("payload", "error_message")), strict=True)
+        matches[rows] = [self._subject.owns_message(payload or b"", reason or b"") for payload, reason in parts]
         return matches
 
     def _list_rejected_rows(self, letters: RecordColumns, is_valid: Mask) -> Iterator[bytes | None]:

@@ -1,41 +1,50 @@
-"""The bridge without a broker: the way of messages to Kafka or to the file of rejected messages."""
+"""The bridge without a broker: the way of messages to Kafka as events or as dead letters."""
 
 import asyncio
 import json
-import resource
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from fluvial.base.formats.avro.schema import load_schema
+from fluvial.errors import PublishError
+from fluvial.producers.convert.mapping import load_mappings
 from fluvial.producers.convert.privacy import PseudonymKey, privacy_rules
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.gateway import mqtt, mqtt_delivery
 from fluvial.producers.gateway.ingest import BatchRejectedError
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt import MqttBridge
-from fluvial.producers.gateway.mqtt_delivery import MqttMessage, RejectedMessage, RejectedMessageFile
+from fluvial.producers.gateway.mqtt_delivery import MqttMessage
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
-from support.gateway_ingest import NOW_MS, POSTS, READINGS, HeldPublisher, event_validator, ingest_service
+from support.gateway_ingest import (
+    NOW_MS,
+    POSTS,
+    READINGS,
+    HeldPublisher,
+    RejectedMessages,
+    event_validator,
+    ingest_service,
+)
 from support.transport import eventually
 
-ROUTES = (MqttRoute("plants/{sensor_id}/{metric}", READINGS), MqttRoute("posts/{author_id}", POSTS))
+ROUTES = (
+    MqttRoute("plants/{sensor_id}/{metric}", READINGS),
+    MqttRoute("posts/{author_id}", POSTS),
+    MqttRoute("zigbee2mqtt/{sensor_id#}", READINGS, load_mappings(None)["zigbee2mqtt"]),
+)
 
 
 class Bridged:
     """A bridge with a client that is never connected."""
 
     def __init__(self, **options: Any) -> None:
-        self.publisher, self.counts, self.kept = HeldPublisher(), BridgeCounts(), list[RejectedMessage]()
+        self.publisher, self.counts, self.kept = HeldPublisher(), BridgeCounts(), RejectedMessages()
         self.ingest_service = ingest_service(self.publisher, **options)
         self.bridge = MqttBridge(
-            self.ingest_service, ROUTES, self.keep, self.counts, url="mqtt://nowhere:1", client_id="c", group="g"
+            self.ingest_service, ROUTES, self.kept, self.counts, url="mqtt://nowhere:1", client_id="c", group="g"
         )
         self.stop = asyncio.Event()
-
-    def keep(self, messages: Any) -> None:
-        self.kept += messages
 
     async def deliver(self, *messages: tuple[str, bytes]) -> bool:
         batch = [MqttMessage(t, p, n, 1, 0, NOW_MS) for n, (t, p) in enumerate(messages)]
@@ -54,7 +63,7 @@ async def test_valid_messages_are_delivered_and_invalid_ones_stored_once() -> No
 def test_password_is_read_again_for_every_connection() -> None:
     passwords = ["old", "new"]
     bridge = MqttBridge(
-        ingest_service(HeldPublisher()), ROUTES, lambda _: None, BridgeCounts(), url="mqtt://nowhere:1", client_id="c",
+        ingest_service(HeldPublisher()), ROUTES, RejectedMessages(), BridgeCounts(), url="mqtt://nowhere:1", client_id="c",
         group="g", username="u", password=lambda: passwords.pop(0),
     )  # fmt: skip
     assert bridge._client.password == "old"
@@ -109,15 +118,17 @@ async def test_message_that_causes_an_internal_error_is_rejected_alone(
     assert "secret" not in caplog.text
 
 
-async def test_nothing_is_acknowledged_before_kafka_and_the_rejected_file_have_it(
+async def test_nothing_is_acknowledged_before_kafka_has_its_events_and_dead_letters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(mqtt_delivery, "RETRY_SECONDS", (0.01, 0.02))
-    b, full = Bridged(), [True]
+    b, attempts = Bridged(), list[Any]()
 
-    def keep(messages: Any) -> None:
-        if full[0]:
-            raise OSError(28, "No space left on device")
+    async def keep(table: str, messages: Any) -> None:
+        assert not delivering.done()
+        attempts.append(messages)
+        if len(attempts) < 3:
+            raise PublishError("not acknowledged", hint="again")
         b.kept += messages
 
     b.bridge._deliveries._reject = keep
@@ -127,11 +138,9 @@ async def test_nothing_is_acknowledged_before_kafka_and_the_rejected_file_have_i
     b.publisher.fail()
     await eventually(lambda: b.publisher.held == 1)  # it is retried
     b.publisher.release()
-    await asyncio.sleep(0.1)
-    assert not delivering.done()
-    full[0] = False
     assert await delivering
     assert len(b.kept) == 1
+    assert attempts == [b.kept] * 3  # so copies in Kafka count as one dead letter
 
 
 async def test_rate_limit_of_keys_does_not_apply_to_the_broker() -> None:
@@ -152,37 +161,36 @@ async def test_stopping_bridge_leaves_undelivered_messages_with_the_broker(
     assert not await b.deliver(("plants/s/t", b"1"))
 
 
-async def test_rejected_messages_with_private_fields_are_stored_without_content(tmp_path: Path) -> None:
+async def test_rejected_messages_with_private_fields_are_stored_without_content() -> None:
     b = Bridged()
     fields = event_fields(load_schema("fluvial.social.SocialPost"))
     hidden = privacy_rules(POSTS, fields, PseudonymKey("a", b"k" * 32), "social.posts:author_id", "")
     b.ingest_service.topics = {**b.ingest_service.topics, POSTS: event_validator(POSTS, hidden)}
-    assert await b.deliver(("posts/alice", b'"alice was here"'), ("posts/alice", b'{"alice": "was here"}'))
-    RejectedMessageFile(tmp_path / "rejected").append(b.kept)
-    text = (tmp_path / "rejected").read_text()
-    assert "alice" not in text
-    assert [json.loads(line)["topic"] for line in text.splitlines()] == 2 * ["posts/{author_id}"]
-    assert (tmp_path / "rejected").stat().st_mode & 0o077 == 0
+    messages = ("posts/alice", b'"alice was here"'), ("posts/alice", b'{"alice": "was here"}'), ("friends/alice", b"1")
+    assert await b.deliver(*messages)
+    assert "alice" not in repr(b.kept)
+    assert [m.topic for m in b.kept] == ["posts/{author_id}", "posts/{author_id}", ""]
 
 
-async def test_queued_message_without_a_route_is_stored_without_content() -> None:
+async def test_queued_message_without_a_route_is_rejected() -> None:
     b = Bridged()
     assert await b.deliver(("friends/alice", b"1"), ("plants/s/t", b"1"))
-    assert [(m.topic, m.payload, m.size, m.reason) for m in b.kept] == [("", None, 1, "no route matches its topic")]
+    assert [(m.topic, m.payload, m.reason) for m in b.kept] == [("friends/alice", b"1", "no route matches its topic")]
     assert len(b.publisher.records) == 1
 
 
-def test_full_disk_leaves_no_incomplete_lines(tmp_path: Path) -> None:
-    path, message = tmp_path / "rejected", RejectedMessage("t", b"x" * 1_000, 1_000, "odd", 1)
-    RejectedMessageFile(path).append([message])
-    whole, (soft, hard) = path.read_bytes(), resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (len(whole) + 1_500, hard))
-    try:
-        with pytest.raises(OSError, match="File too large"):
-            RejectedMessageFile(path).append([message] * 3)
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
-    assert path.read_bytes() == whole
+async def test_message_of_which_no_value_is_stored_is_rejected() -> None:
+    b = Bridged()
+    messages = [
+        ("zigbee2mqtt/button", b'{"action": "single"}'),
+        ("zigbee2mqtt/button", b'{"action": "single", "battery": 97}'),
+        ("zigbee2mqtt/bridge/state", b'{"state": "online"}'),
+    ]
+    assert await b.deliver(*messages)
+    assert [(m.payload, m.key, m.reason) for m in b.kept] == [
+        (messages[0][1], "button", 'no column takes its values: "action"')
+    ]
+    assert b.counts.messages.counts == {("delivered",): 1, ("rejected",): 1, ("ignored",): 1}
 
 
 async def test_messages_at_qos_0_are_dropped_and_counted_when_the_queue_is_full(

@@ -20,7 +20,7 @@ from fluvial.services.gateway import _run_bridge
 from fluvial.services.lifecycle import raise_open_file_limit
 from fluvial.settings import GatewaySettings
 from support.gateway_endpoints import Authority
-from support.gateway_ingest import READINGS, HeldPublisher, ingest_service, published_readings
+from support.gateway_ingest import READINGS, HeldPublisher, RejectedMessages, ingest_service, published_readings
 from support.mosquitto import Mosquitto
 from support.proxy import Proxy
 from support.transport import eventually
@@ -43,7 +43,7 @@ async def bridged(url: str, **options: Any) -> AsyncIterator[tuple[HeldPublisher
     publisher, counts, stop = HeldPublisher(), BridgeCounts(), asyncio.Event()
     service = ingest_service(publisher, clock_ms=lambda: time.time_ns() // 1_000_000)
     named = {"client_id": "c", "group": "g", **options}
-    bridge = MqttBridge(service, [PLANTS], lambda _: None, counts, url=url, **named)
+    bridge = MqttBridge(service, [PLANTS], RejectedMessages(), counts, url=url, **named)
     running = asyncio.create_task(bridge.run(stop))
     try:
         yield publisher, counts
@@ -136,5 +136,5 @@ async def test_primary_host_needs_a_sparkplug_route() -> None:
     service = ingest_service(HeldPublisher())
     gateway = GatewaySettings(mqtt_url="mqtt://nowhere:1", mqtt_routes="zigbee2mqtt", mqtt_sparkplug_host="fluvial")
     with pytest.raises(SettingsError, match="no route reads Sparkplug data"):
-        async with _run_bridge(service, service.topics, BridgeCounts(), gateway):
+        async with _run_bridge(service, service.topics, BridgeCounts(), gateway, RejectedMessages(), asyncio.Event()):
             pass

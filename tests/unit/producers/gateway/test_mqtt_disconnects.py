@@ -18,7 +18,7 @@ from fluvial.producers.gateway.mqtt import MqttBridge, SubscriptionFile
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
 from fluvial.services import gateway as services
 from fluvial.settings import GatewaySettings
-from support.gateway_ingest import READINGS, HeldPublisher, ingest_service
+from support.gateway_ingest import READINGS, HeldPublisher, RejectedMessages, ingest_service
 from support.mosquitto import Mosquitto
 from support.proxy import Proxy
 from support.transport import eventually
@@ -45,7 +45,7 @@ def bridge_of(
 ) -> MqttBridge:
     ours = ingest_service(publisher, clock_ms=lambda: time.time_ns() // 1_000_000)
     named = {"client_id": "c", "group": "g", **options}
-    return MqttBridge(ours, (MqttRoute(pattern, READINGS),), lambda _: None, BridgeCounts(), url=url, **named)
+    return MqttBridge(ours, (MqttRoute(pattern, READINGS),), RejectedMessages(), BridgeCounts(), url=url, **named)
 
 
 @asynccontextmanager
@@ -185,11 +185,12 @@ async def test_gateway_stops_promptly_while_kafka_does_not_acknowledge(
     ours = GatewaySettings(
         mqtt_url=broker.url,
         mqtt_routes="plants/{sensor_id}/{metric}=iot.readings",
-        mqtt_rejected=tmp_path / "rejected",
         mqtt_subscriptions=tmp_path / "subscriptions",
     )
     async with asyncio.timeout(60):
-        async with services._run_bridge(service, dict(service.topics), counts, ours):
+        async with services._run_bridge(
+            service, dict(service.topics), counts, ours, RejectedMessages(), asyncio.Event()
+        ):
             while not publisher.held:  # not subscribed yet
                 client.publish("plants/s/t", "1", qos=1)
                 await asyncio.sleep(0.1)

@@ -169,7 +169,7 @@ def test_home_assistant() -> None:
     assert short([found]) == [("sensor.attic_temperature", "state", 17.5, None)]
     assert found["event_time"] == NOW_MS
     assert read("homeassistant/switch/fan/state", "on")[0]["value"] == 1
-    assert read(topic, "unavailable") == []
+    assert read(topic, "unavailable") == ['no column takes its values: "state"']
 
 
 def test_home_assistant_discovery_keeps_the_names_of_measures() -> None:

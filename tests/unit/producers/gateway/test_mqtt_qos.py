@@ -10,7 +10,7 @@ import pytest
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt import MqttBridge, QosZeroMonitor
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
-from support.gateway_ingest import READINGS, HeldPublisher, ingest_service
+from support.gateway_ingest import READINGS, HeldPublisher, RejectedMessages, ingest_service
 from support.mosquitto import Mosquitto
 from support.transport import eventually
 
@@ -42,7 +42,7 @@ async def test_lower_of_published_and_granted_qos_counts(
     broker.start()
     try:
         ours = ingest_service(publisher, clock_ms=lambda: time.time_ns() // 1_000_000)
-        bridge = MqttBridge(ours, [PLANTS], lambda _: None, counts, url=broker.url, client_id="c", group="g")
+        bridge = MqttBridge(ours, [PLANTS], RejectedMessages(), counts, url=broker.url, client_id="c", group="g")
         running = asyncio.create_task(bridge.run(stop))
         with broker.client() as client:
             while not publisher.records:  # not subscribed yet
@@ -65,7 +65,7 @@ async def test_undelivered_messages_at_qos_0_are_counted_as_dropped(
     broker.start()
     try:
         ours = ingest_service(publisher, clock_ms=lambda: time.time_ns() // 1_000_000)
-        bridge = MqttBridge(ours, [PLANTS], lambda _: None, counts, url=broker.url, client_id="c", group="g")
+        bridge = MqttBridge(ours, [PLANTS], RejectedMessages(), counts, url=broker.url, client_id="c", group="g")
         publisher.hold()
         running = asyncio.create_task(bridge.run(asyncio.Event()))
         with broker.client() as client:

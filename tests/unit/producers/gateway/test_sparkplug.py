@@ -75,7 +75,8 @@ def test_births_name_the_aliases_of_data() -> None:
     data = payload(2, metric(alias=1, int_value=7, timestamp=NOW_MS - 5), metric(alias=1, is_null=True))
     found = host.receive("DDATA/d", data)
     assert [e for _, e in found.events] == [
-        {"sensor_id": "g/n/d", "metric": "level", "event_time": NOW_MS - 5, "value": 7.0}
+        {"sensor_id": "g/n/d", "metric": "level", "event_time": NOW_MS - 5, "value": 7.0},
+        {"sensor_id": "g/n/d", "metric": "level", "event_time": NOW_MS, "value": None},
     ]
     assert found.rebirth is None
     assert host.nodes.gaps == 0
@@ -131,7 +132,7 @@ def test_metrics_with_names_do_not_wait() -> None:
     ]
 
 
-UNTYPED = "an integer that may be negative: no birth has stated its datatype"
+UNTYPED = 'an integer that may be negative: no birth has stated its datatype: "t"'
 # The datatype, a value as clients encode it, and its meaning.
 INTEGERS = [
     (1, {"int_value": 2**8 - 12}, -12), (1, {"int_value": 2**32 - 12}, -12), (2, {"int_value": 2**16 - 12}, -12),
@@ -355,10 +356,14 @@ def test_redelivered_messages_are_no_gap() -> None:
     assert host.nodes.gaps == 0
 
 
-def test_other_messages_of_the_namespace_are_ignored() -> None:
-    assert SparkplugDecoder().decode(MqttMessage("spBv1.0/STATE/host", b"ONLINE", 0, 1, 1, NOW_MS)) == SparkplugEvents(
-        []
-    )
+def test_messages_of_hosts_are_ignored_and_unknown_ones_rejected() -> None:
+    def read(topic: str, data: bytes) -> list[Any]:
+        return shown(SparkplugDecoder().decode(MqttMessage(topic, data, 0, 1, 1, NOW_MS)).events)
+
+    assert read("spBv1.0/STATE/host", b"ONLINE") == read(ASK, rebirth_payload(NOW_MS)) == []
+    assert read("spBv1.0/g/NRECORD/n", payload(0)) == read("spBv1.0", b"") == ["not a topic of Sparkplug B"]
+    (reason,) = read("spBv1.0/g/NDATA/n", pb.Payload(body=b"\x01").SerializeToString())
+    assert "body" in reason
 
 
 @given(

@@ -16,11 +16,10 @@ from fluvial.base.formats.avro.schema import load_schema, read_datum
 from fluvial.producers.gateway import mqtt, sparkplug
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt import MqttBridge
-from fluvial.producers.gateway.mqtt_delivery import RejectedMessage
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
 from fluvial.producers.gateway.sparkplug import BirthFile
 from fluvial.schemas import sparkplug_pb2 as pb
-from support.gateway_ingest import READINGS, HeldPublisher, ingest_service
+from support.gateway_ingest import READINGS, HeldPublisher, RejectedMessages, ingest_service
 from support.mosquitto import Mosquitto
 from support.proxy import Proxy
 from support.transport import eventually
@@ -79,18 +78,18 @@ class Gateway:
     """Consecutive bridges that share their files."""
 
     def __init__(self, folder: Path) -> None:
-        self.publisher, self.rejected, self._births = HeldPublisher(), list[RejectedMessage](), folder / "births"
+        self.publisher, self.rejected, self._births = HeldPublisher(), RejectedMessages(), folder / "births"
 
     @asynccontextmanager
     async def bridging(self, url: str, **options: Any) -> AsyncIterator[BridgeCounts]:
         """Run a bridge in the background."""
         counts, stop = BridgeCounts(), asyncio.Event()
         ours = ingest_service(self.publisher, clock_ms=lambda: time.time_ns() // 1_000_000)
-        bridge = MqttBridge(
-            ours, [MqttRoute("spBv1.0/#", READINGS)], self.rejected.extend, counts, url=url, client_id="c", group="g",
+        self.bridge = MqttBridge(
+            ours, [MqttRoute("spBv1.0/#", READINGS)], self.rejected, counts, url=url, client_id="c", group="g",
             births=BirthFile(self._births), **options,
         )  # fmt: skip
-        running = asyncio.create_task(bridge.run(stop))
+        running = asyncio.create_task(self.bridge.run(stop))
         try:
             await eventually(lambda: counts.connected)
             yield counts
@@ -164,7 +163,22 @@ async def test_waiting_data_is_stored_with_the_rejected_messages_at_shutdown(bro
     assert {(m.topic, m.reason) for m in gateway.rejected} == {
         ("spBv1.0/g/NDATA/n", "unknown alias 0: no birth has named it")
     }
-    assert counts.messages.counts == {("rejected",): len(gateway.rejected)}
+    assert counts.messages.counts == {("delivered",): 0, ("rejected",): len(gateway.rejected)}
+
+
+async def test_stopping_bridge_delivers_the_data_that_it_has_received(broker: Mosquitto, tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    with broker.client() as client:
+        node = Node(client, "temperature")
+        async with gateway.bridging(broker.url):
+            await gateway.take_temperature(node)
+            gateway.publisher.hold()
+            node.send("temperature", 22.0)
+            await eventually(lambda: gateway.publisher.held == 1)
+            node.send("temperature", 23.0)
+            await eventually(lambda: bool(gateway.bridge._received))
+            asyncio.get_running_loop().call_soon(gateway.publisher.release)  # after the stop
+    assert gateway.collect()[-2:] == [("temperature", 22.0), ("temperature", 23.0)]
 
 
 async def test_expired_data_is_rejected_while_no_messages_arrive(
