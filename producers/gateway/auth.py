@@ -17,7 +17,7 @@ from typing import Any
 import httpx
 import jwt
 
-from fluvial.base.web.keys import ANONYMOUS, Grant, KeyFile, digest_key
+from fluvial.base.web.keys import ANONYMOUS, KEY_FORMAT, Grant, KeyFile, digest_key
 from fluvial.errors import SettingsError
 from fluvial.settings import GatewaySettings
 
@@ -171,9 +171,10 @@ def authenticator(settings: GatewaySettings, key_digest: str | None = None) -> C
     Raises:
         SettingsError: the JWT settings are incomplete, or the public key cannot be read.
     """
-    if settings.auth == "none":
-        return lambda header: ANONYMOUS
     keys = KeyFile(settings.keys_file)
+    if settings.auth == "none":
+        # Some senders, such as Telegraf, always send a token. So only one in the form of an API key is checked.
+        return lambda header: keys.grant(key[0]) if (key := KEY_FORMAT.search(header or "")) else ANONYMOUS
     tokens = _token_check(settings)
 
     def authenticate(header: str | None) -> Grant | None:

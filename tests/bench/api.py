@@ -59,7 +59,7 @@ def main() -> int:
         live = [FLUVIAL, "simulate", "sensors", "--rate", str(LIVE_RATE), "--keys", str(SENSORS), "--seed", "2"]
         for command in ([FLUVIAL, "run"], live):
             stack.enter_context(running(command, environment, folder))
-        api = stack.enter_context(running([FLUVIAL, "api"], environment, folder))
+        api = stack.enter_context(running([FLUVIAL, "api", "--auth", "none"], environment, folder))
         asyncio.run(wait_until_ready(url))
         found = {"idle_mb": memory_mb(api.pid, "VmRSS")}
         for name, pause in (("paced", 1.0), ("closed", 0.0)):

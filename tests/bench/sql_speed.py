@@ -24,7 +24,7 @@ from fluvial.serving.api.app import api_app
 from fluvial.serving.api.reader import CassandraReader
 from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.sql import Database, TooMuchToReadError
-from fluvial.settings import Settings, load_settings
+from fluvial.settings import ApiSettings, Settings, load_settings
 from fluvial.sinks.series_catalogue import rebuild_series
 from fluvial.stream_apps.plan.loading import load_catalog
 
@@ -51,7 +51,9 @@ def compare(title: str, repeats: int, ways: Mapping[str, Callable[[int], object]
 def compare_charts(session: Any, settings: Settings, database: Database) -> None:
     """Request mean, minimum and maximum as JSON from the API's application, each time of another key."""
     with ThreadPoolExecutor(settings.api.threads) as pool, asyncio.Runner() as loop:
-        api = build_api(settings.api, CassandraReader(session, KEYSPACE), pool, live=None, pipeline=None, rules=tuple)
+        api = build_api(
+            ApiSettings(auth="none"), CassandraReader(session, KEYSPACE), pool, live=None, pipeline=None, rules=tuple
+        )
         api.sql = StatementRunner(database)
         http = httpx.AsyncClient(transport=httpx.ASGITransport(api_app(api)), base_url="http://api")
         for minutes in (MINUTES, 60):

@@ -18,14 +18,16 @@ from fluvial.serving.api.mysql.stream import PacketStream
 
 UTF8MB4 = 45
 CAPABILITIES = Capabilities.CLIENT_PROTOCOL_41 | Capabilities.CLIENT_SECURE_CONNECTION | Capabilities.CLIENT_PLUGIN_AUTH
-LOGIN = struct.pack("<IIB23x", CAPABILITIES, 1 << 20, UTF8MB4) + b"ada\0" + b"\0" + b"mysql_native_password\0"
+LOGIN = struct.pack("<IIB23x", CAPABILITIES, 1 << 20, UTF8MB4) + b"ada\0" + b"\0" + b"caching_sha2_password\0"
 
 
 def connection_with(*packets: bytes) -> ClientConnection:
     """Return a connection to an API without keys, whose client sends some packets and leaves."""
     stream = create_autospec(PacketStream, instance=True)
     stream.read.side_effect = [*packets, ConnectionClosed]
-    connection = ClientConnection(Mock(), stream, Session(), None, MagicMock())
+    session = Session()
+    session.log_in = Mock()
+    connection = ClientConnection(Mock(), stream, session, None, MagicMock())
     connection.connection_id = 1
     return connection
 

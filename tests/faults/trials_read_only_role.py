@@ -27,7 +27,7 @@ from support.running_sink import shipped_tables
 pytestmark = [pytest.mark.integration, pytest.mark.faults]
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "security.md"
-ROLE = ApiSettings(cassandra_username="fluvial_reader", cassandra_password="change me")  # type: ignore[arg-type]
+ROLE = ApiSettings(auth="none", cassandra_username="fluvial_reader", cassandra_password="change me")  # type: ignore[arg-type]
 
 
 @dataclass(frozen=True)

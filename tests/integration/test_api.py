@@ -75,7 +75,14 @@ def reader(tables: CassandraSettings) -> Iterator[CassandraReader]:
 def app(reader: CassandraReader) -> Iterator[Any]:
     with ThreadPoolExecutor(4) as pool:
         yield api_app(
-            build_api(ApiSettings(), reader, pool, live=None, pipeline=None, rules=lambda: reader.alert_rules(CATALOG))
+            build_api(
+                ApiSettings(auth="none"),
+                reader,
+                pool,
+                live=None,
+                pipeline=None,
+                rules=lambda: reader.alert_rules(CATALOG),
+            )
         )
 
 
@@ -104,7 +111,7 @@ async def test_all_formats_contain_the_stored_rows(app: Any) -> None:
         assert len(text) == 1 + len(expected)
         whole = await http.get("/v1/query", params=query_parameters(to=rfc3339(STARTS[0] + timedelta(minutes=1))))
         assert [(r["sensor_id"], r["mean"]) for r in whole.json()["rows"]] == expected
-        assert whole.headers["cache-control"] == "public, max-age=60"
+        assert whole.headers["cache-control"] == "private, max-age=60"
 
 
 @pytest.mark.parametrize(("order", "limit"), [("oldest", 1_000), ("newest", 1_000), ("newest", 2_160)])
@@ -235,7 +242,7 @@ def environment(tables: CassandraSettings, kafka: KafkaSettings, registry: Regis
 def test_api_with_keys_shuts_down_on_sigterm(environment: dict[str, str], tmp_path: Path) -> None:
     path = tmp_path / "keys.json"
     key = KeyFile(path).add("analysts", (), tables=("sensor_minute",))
-    with ApiProcess(environment, tmp_path, FLUVIAL_API__AUTH="keys", FLUVIAL_API__KEYS_FILE=str(path)) as api:
+    with ApiProcess(environment, tmp_path, FLUVIAL_API__KEYS_FILE=str(path)) as api:
         url = f"{api.url}/v1/query"
         assert httpx.get(url, params=query_parameters(), timeout=30).status_code == 401
         headers = {"Authorization": f"Bearer {key}"}
@@ -254,11 +261,15 @@ def test_api_with_keys_shuts_down_on_sigterm(environment: dict[str, str], tmp_pa
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="the commands use curl")
 def test_commands_in_the_docs(environment: dict[str, str], tmp_path: Path) -> None:
-    with ApiProcess(environment, tmp_path) as api:
+    key = KeyFile(tmp_path / "fluvial-keys.json").add("analysts", (), tables=("all-views",))
+    with ApiProcess(environment, tmp_path, FLUVIAL_API__AUTH="none") as api:
         commands = [step for step in steps(PAGE) if isinstance(step, Command) and step.line.startswith("curl")]
         assert commands
         for command in commands:
-            command.run(tmp_path, environment | {"API": api.url})
+            command.run(tmp_path, environment | {"API": api.url, "KEY": key})
+        KeyFile(tmp_path / "fluvial-keys.json").revoke("analysts")
+        revoked = httpx.get(f"{api.url}/v1/tables", headers={"Authorization": f"Bearer {key}"}, timeout=60)
+        assert revoked.status_code == 401
         text = httpx.get(f"{api.url}/metrics", timeout=60).text
         for sample in (
             'fluvial_ready{service="api"} 1.0',

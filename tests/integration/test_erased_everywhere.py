@@ -142,7 +142,7 @@ def site(cluster_settings, tmp_path) -> Iterator[Site]:
         )
         commands = Commands(environment(settings), tmp_path)
         commands.run("init")
-        with commands.started("api"), httpx.Client(base_url=settings.api.url, timeout=120) as http:
+        with commands.started("api", "--auth", "none"), httpx.Client(base_url=settings.api.url, timeout=120) as http:
             site = Site(commands, http, mysql_port, settings.kafka.topic("readings"))
             producer = Producer(librdkafka_config(settings.kafka))
             for sensor in (ERASED, KEPT):

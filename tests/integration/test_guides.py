@@ -77,9 +77,11 @@ def test_queries_print_the_documented_rows(commands: Commands) -> None:
     assert (commands.folder / "day.png").read_bytes()[:4] == b"\x89PNG"
 
     assert requests
+    add_key = list_blocks(Section(DOCS / "results.md", "Read over HTTP"), "console")[0].removeprefix("$ fluvial ")
+    key = commands.run(*add_key.split()).out.strip()
     with serving(commands, "api", "--url") as url:
         for request in requests:
-            request.run(commands.folder, {**commands.environment, "API": url})
+            request.run(commands.folder, {**commands.environment, "API": url, "KEY": key})
 
 
 @needs_curl

@@ -133,7 +133,7 @@ def database(session):
 def api(session, database):
     with ThreadPoolExecutor(2) as pool:
         reader = CassandraReader(session, session.keyspace)
-        api = build_api(ApiSettings(), reader, pool, live=None, pipeline=None, rules=tuple)
+        api = build_api(ApiSettings(auth="none"), reader, pool, live=None, pipeline=None, rules=tuple)
         api.sql = StatementRunner(database)
         yield api
 
@@ -318,7 +318,7 @@ def test_mysql_returns_the_same(api, answered):
         "SELECT n, price FROM best WHERE shop = 'a' ORDER BY price DESC, n",
         "SELECT * FROM totals WHERE shop = 'A'",
     )
-    with serving_api(api) as port, connect(port) as client:
+    with serving_api(api) as port, connect(port, "") as client:
         for zone in ("SYSTEM", "+05:30"):
             fetch(client, f"SET time_zone = '{zone}'")
             found = [fetch(client, statement) for statement in statements]

@@ -148,7 +148,7 @@ async def test_api_returns_nulls_and_texts(deployment: Deployment) -> None:
     with connected(cassandra, "read") as session, ThreadPoolExecutor(2) as pool:
         reader = CassandraReader(session, cassandra.keyspace)
         api = build_api(
-            ApiSettings(), reader, pool, live=None, pipeline=None, rules=lambda: reader.alert_rules(catalog)
+            ApiSettings(auth="none"), reader, pool, live=None, pipeline=None, rules=lambda: reader.alert_rules(catalog)
         )
         span = {"from": "2024-03-01T12:00:00Z", "to": "2024-03-01T13:00:00Z"}
         async with api_client(api_app(api)) as http:

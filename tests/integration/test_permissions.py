@@ -151,7 +151,7 @@ def test_services_need_no_other_permissions(secured: Secured) -> None:
             (secured.commands("worker", "token"), "worker"),
             (secured.commands("sink", "certificate"), "sink"),
             (secured.commands("notifier", FLUVIAL_ALERTS__WEBHOOK_URL=url), "alerts", "notify"),
-            (secured.commands("api", FLUVIAL_API__URL=api), "api"),
+            (secured.commands("api", FLUVIAL_API__URL=api, FLUVIAL_API__AUTH="none"), "api"),
             (
                 secured.commands(
                     "gateway", FLUVIAL_GATEWAY__HTTP_URL=gateway, FLUVIAL_GATEWAY__GRPC_TARGET=grpc,
@@ -320,6 +320,7 @@ def test_views_and_their_changes_need_no_other_permissions(secured: Secured, tmp
         "FLUVIAL_KAFKA__TOPIC_PREFIX": "team-c.",
         "FLUVIAL_CASSANDRA__KEYSPACE": "office",
         "FLUVIAL_API__URL": api,
+        "FLUVIAL_API__AUTH": "none",
         "FLUVIAL_GATEWAY__HTTP_URL": gateway,
         "FLUVIAL_GATEWAY__GRPC_TARGET": f"127.0.0.1:{PORTS.pick()}",
         "FLUVIAL_GATEWAY__AUTH": "none",

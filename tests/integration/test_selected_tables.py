@@ -65,7 +65,6 @@ def views(cluster_settings, tmp_path):
         api={
             "url": f"http://127.0.0.1:{PORTS.pick()}",
             "mysql_url": f"mysql://127.0.0.1:{PORTS.pick()}",
-            "auth": "keys",
         },
     )
     with deployed_views(settings, tmp_path, DECLARATIONS) as views:

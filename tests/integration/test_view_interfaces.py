@@ -242,7 +242,9 @@ def test_snapshot_and_changes_have_what_the_sink_has_not_written(views, api):
 
 # It comes last: Playwright keeps an event loop until the module ends, in which no other test could publish.
 def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
-    with chromium.new_context(base_url=str(api.base_url)) as context:
+    with chromium.new_context(
+        base_url=str(api.base_url), extra_http_headers={"Authorization": api.headers["Authorization"]}
+    ) as context:
         page = context.new_page()
         errors = []
         page.on("pageerror", lambda error: errors.append(str(error)))

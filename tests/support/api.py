@@ -169,9 +169,10 @@ def create_api(
     max_in_flight: int = 50,
     private_metrics: bool = False,
     by_id: SeriesById = NOTHING_BY_ID,
+    anyone: Grant | None = None,
     pool: ThreadPoolExecutor,
 ) -> Api:
-    """Return an API's components, with ``reader`` as the database."""
+    """Return an API's components, with ``reader`` as the database. Without ``grants``, it needs no keys."""
 
     async def ready() -> str | None:
         return "Cassandra does not answer" if reader.fails else None
@@ -180,7 +181,9 @@ def create_api(
         reader=reader,
         cursors=CursorSigner(b"secret", 3_600, clock or Clock()),
         limits=Limits(200, 50, 20),
-        access_control=AccessControl(grants, requests_per_second, ANONYMOUS_READER, by_id),
+        access_control=AccessControl(
+            grants or {}.get, requests_per_second, anyone if grants else ANONYMOUS_READER, by_id
+        ),
         counts=ApiMetrics(new_registry("api")),
         capacity=Capacity(pool, 8, max_in_flight),
         ready=ready,

@@ -25,7 +25,7 @@ SHOWN = ".readout tbody tr:visible, .ranking .item, .parts tbody tr, .fleet tbod
 def served_api(settings: Settings) -> Iterator[str]:
     """Run the API in a thread, which saves the start of a process, and yield its URL."""
     url = f"http://127.0.0.1:{PORTS.pick()}"
-    settings = configured(settings, api={"url": url})
+    settings = configured(settings, api={"url": url, "auth": "none"})
     started: Future[asyncio.Task[None]] = Future()
 
     async def serve() -> None:

@@ -21,7 +21,7 @@ from support.waiting import until
 # As long as a real one, which is longer than the challenge that masks it.
 KEY = "flv_0123abcd_" + "aB3-_xY9" * 5 + "end"
 GRANTS = {
-    KEY: Grant("analysts", tables=("all-views",)),
+    KEY: Grant("analysts", tables=("all-views", "table:meters")),
     "key-of-a": Grant("tenant", prefix="a/", tables=("all-views",)),
     "key-of-a-device": Grant("device", topics=("iot.readings",)),
 }

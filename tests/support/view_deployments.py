@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import httpx
 import pyarrow as pa
@@ -97,8 +98,11 @@ class ViewDeployment:
 
     @contextmanager
     def serving_api(self) -> Iterator[httpx.Client]:
-        """Run `fluvial api`, and provide a client once it answers."""
-        with self.commands.started("api"), httpx.Client(base_url=self.settings.api.url, timeout=120) as client:
+        """Run `fluvial api`, and provide a client that may read everything, once it answers."""
+        permissions = ("--read", "all-views", "--read", "all-tables")
+        key = self.commands.run("keys", "add", f"reader-{uuid4().hex}", *permissions, "--show-only-key").out.strip()
+        options = {"base_url": self.settings.api.url, "headers": {"Authorization": f"Bearer {key}"}, "timeout": 120}
+        with self.commands.started("api"), httpx.Client(**options) as client:
 
             def is_serving() -> bool:
                 try:

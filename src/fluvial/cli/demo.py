@@ -88,7 +88,8 @@ def demo(
     if keep:
         here = f"FLUVIAL_CLUSTER_DIR={FOLDER} {program}"
         typer.echo(
-            f"\nThe servers are running. View the results in a browser: {here} api\nStop the servers: {here} down"
+            f"\nThe servers are running. View the results in a browser: {here} api --auth none\n"
+            f"Stop the servers: {here} down"
         )
     else:
         typer.echo(f"\nTo keep the servers and view the results in a browser: {program} demo --keep")

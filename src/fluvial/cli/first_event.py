@@ -9,7 +9,7 @@ from fluvial.base.formats.avro.sql_types import TIMESTAMPS
 from fluvial.producers.simulated_tables.rows import Row
 from fluvial.producers.simulated_tables.stream import NumberedEvents, SimulatedTables
 from fluvial.producers.simulation import SimulationError
-from fluvial.services.local_serving import LocalAccess
+from fluvial.services.local_serving import LocalAccess, choose_api_auth
 from fluvial.services.table_simulation import list_writable_tables
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
@@ -30,7 +30,7 @@ def describe_access(settings: Settings, catalog: Catalog, access: LocalAccess) -
     ]
     if access.key is not None:
         lines.append(f"Key      {access.key} (for sending events, until this command ends)")
-    if settings.api.auth == "keys":
+    if choose_api_auth(settings) == "keys":
         lines.append("The page asks for a key that may read: fluvial keys add NAME --read all-views")
     lines += ["", *_suggest_commands(settings, catalog, tables, access), "", "Ctrl-C stops all of this."]
     return "\n".join(lines)

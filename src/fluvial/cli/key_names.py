@@ -1,5 +1,6 @@
 """Finds the permissions of a new API key that name nothing in the declarations."""
 
+import re
 from collections.abc import Collection, Iterator, Sequence
 from difflib import get_close_matches
 
@@ -10,6 +11,7 @@ from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 
 _OTHER_PERMISSIONS = (ALL_VIEWS, ALL_TABLES, "alerts", STATUS_PERMISSION)
 _PUBLISHED_ROLES = ("events", "lookup")
+_LOOKUP_PREFIX = "fluvial.lookup."
 # These look like permissions, so a key with one would be useless unless a view has that name.
 _MISLEADING_NAMES = ("all", "pipeline")
 
@@ -47,8 +49,11 @@ def describe_unknown_names(settings: Settings, topics: Sequence[str], tables: Se
     for topic in topics:
         if topic.removeprefix(prefix) not in known_topics:
             yield f"--publish {topic}: no such table or topic is declared{_suggest(topic, known_topics)}"
-    readable = {*_OTHER_PERMISSIONS, *(name for one in catalogs for name in one.results)}
-    readable |= {TABLE_PREFIX + name.lower() for one in catalogs for name in one.tables}
+    readable = {*_OTHER_PERMISSIONS, "sensor_readings", *(name for one in catalogs for name in one.results)}
+    # Lookups and the archived events of topics need the permission for a table too.
+    inputs = {re.sub(r"\W", "_", topic.removeprefix(_LOOKUP_PREFIX)) for topic in known_topics}
+    inputs.update(name for one in catalogs for name in one.tables)
+    readable |= {TABLE_PREFIX + name.lower() for name in inputs}
     for table in tables:
         name = table.lower() if table.startswith(TABLE_PREFIX) else table
         if name in readable:

@@ -51,7 +51,7 @@ def add(
     It is shown once; only its digest is stored. A key with --prefix can only publish events with such ids, and only
     read their rows and alerts, in views and tables whose key starts with the id.
 
-    --read all-views also includes pipelines, alerts and the deployment's status, but no table.
+    --read all-views also includes pipelines, alerts and the deployment's status, but no table and no events.
 
     Example: fluvial keys add plant-7 --publish readings --prefix plant-7/
 
@@ -157,11 +157,13 @@ def _by_id(settings: "Settings", tables: tuple[str, ...]) -> tuple[str, ...]:
     from fluvial.stream_apps.plan.loading import load_catalog
 
     catalog = load_catalog(settings)
-    by_id = set(map(name_permission, series_by_id(catalog, settings.gateway.pseudonyms).tables))
-    tables_by_id = {name for name in by_id if name.startswith(TABLE_PREFIX)}
+    series = series_by_id(catalog, settings.gateway.pseudonyms)
+    by_id = set(map(name_permission, series.tables))
+    tables_by_id = {name for name in by_id if name.startswith(TABLE_PREFIX) or name in series.event_tables}
     wildcards = {ALL_VIEWS: (*sorted(by_id - tables_by_id), "alerts"), ALL_TABLES: sorted(tables_by_id)}
     if ALL_VIEWS in tables:
-        tables = (ALL_VIEWS, *(name for name in tables if name == ALL_TABLES or name.startswith(TABLE_PREFIX)))
+        others = {ALL_TABLES, *series.event_tables}
+        tables = (ALL_VIEWS, *(name for name in tables if name in others or name.startswith(TABLE_PREFIX)))
     declared = {pipeline.name for pipeline in catalog.engine.pipelines}
     declared |= {name_permission(raw_name(table)) for table in catalog.tables}
     # Tables that are not declared here are checked by the API.

@@ -385,9 +385,12 @@ def api(
 ) -> None:
     """Serve results over HTTP, with a web page.
 
-    Ctrl-C or SIGTERM ends live streams, completes current requests, and stops the API.
+    First create a key with `fluvial keys add NAME --read all-views`. Ctrl-C or SIGTERM ends live streams, completes
+    current requests, and stops the API.
 
     Example: fluvial api
+
+    Example: fluvial api --auth none
     """
     from fluvial.services.api import run_api
     from fluvial.services.lifecycle import run_service

@@ -28,6 +28,7 @@ from fluvial.base.web.keys import ANONYMOUS_READER, KeyFile
 from fluvial.base.web.loopback import is_loopback, loopback_only
 from fluvial.deployment.monitoring.health import Heartbeat
 from fluvial.deployment.monitoring.pipeline import PipelineObserver, pipeline_metrics
+from fluvial.deployment.monitoring.problems import hide_record_errors
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.services.following import following_declarations, require_rebuilt, require_registered
 from fluvial.services.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
@@ -115,6 +116,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
             server = HttpServer(app, api_settings.url, api_settings, ready)
             await asyncio.to_thread(_warm_up)
             log.info("api: %s", api_settings.url)
+            _warn_without_keys(api_settings)
             try:
                 async with (
                     following_declarations(settings, catalog, switch),
@@ -128,6 +130,16 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
         pool.shutdown(cancel_futures=True)
         pipeline_view.close()
         close(session)
+
+
+def _warn_without_keys(api_settings: ApiSettings) -> None:
+    keys_file = api_settings.keys_file
+    if api_settings.auth == "keys" and not any(key.valid and key.tables for key in KeyFile(keys_file).all()):
+        log.warning(
+            "api: requests need an API key, but %s has none that may read. Create one with "
+            "`fluvial keys add NAME --read all-views`; or, for this machine only, run `fluvial api --auth none`",
+            keys_file,
+        )
 
 
 def _declare(api: Api, reader: CassandraReader, session: Any, settings: Settings, catalog: Catalog) -> None:
@@ -199,9 +211,7 @@ def build_api(
             api_settings.max_rows, min(api_settings.default_rows, api_settings.max_rows), api_settings.max_keys
         ),
         access_control=AccessControl(
-            login if api_settings.auth == "keys" else None,
-            api_settings.requests_per_second,
-            ANONYMOUS_READER,
+            login, api_settings.requests_per_second, ANONYMOUS_READER if api_settings.auth == "none" else None
         ),
         counts=counts,
         capacity=Capacity(pool, api_settings.threads, api_settings.max_in_flight),
@@ -209,6 +219,7 @@ def build_api(
         key_lookups=reader.key_lookups,
         private_metrics=api_settings.metrics_auth == "keys",
         pipeline=pipeline,
+        hide_record_errors=hide_record_errors,
         live=live,
         rules=rules,
     )

@@ -69,6 +69,11 @@ def choose_access(settings: Settings) -> LocalAccess:
     return LocalAccess(choose("gateway", "http_url"), grpc_target, choose("api", "url"), key)
 
 
+def choose_api_auth(settings: Settings) -> str:
+    """Return the value of ``api.auth``. The page of a first trial needs no key, unless the user has asked for that."""
+    return settings.api.auth if "auth" in settings.api.model_fields_set else "none"
+
+
 def _require_loopback(name: str, address: str) -> tuple[str, int]:
     """Return the host and the port of a URL or of ``host:port``."""
     with suppress(ValueError):
@@ -104,7 +109,8 @@ def serve_locally(
     gateway_arguments = ["gateway", f"--http={access.gateway_url}", f"--grpc={access.grpc_target}"]
     if access.key is not None:
         gateway_arguments.append(f"--key-digest={digest_key(access.key)}")
-    commands = (run_arguments, gateway_arguments, ["api", f"--url={access.api_url}"])
+    api_arguments = ["api", f"--url={access.api_url}", f"--auth={choose_api_auth(settings)}"]
+    commands = (run_arguments, gateway_arguments, api_arguments)
     supervisor = Supervisor([ChildProcess(f"`fluvial {one[0]}`", build_command(one), variables) for one in commands])
 
     async def announce_when_ready() -> None:

@@ -253,7 +253,9 @@ class ApiSettings(Section):
 
     url: str = Field("http://127.0.0.1:8080", description="URL of the API, for the server and its clients")
     auth: Literal["keys", "none"] = Field(
-        "none", description="keys: API keys with read access; none: no authentication, only on a loopback address"
+        "keys",
+        description="keys: every request needs an API key; none: one without a key may read everything, only on a "
+        "loopback address. `fluvial run --serve` uses none, unless this is set",
     )
     keys_file: Path = Field(Path("fluvial-keys.json"), description="hashed API keys, written by `fluvial keys`")
     requests_per_second: float = Field(

@@ -164,10 +164,7 @@ def test_key_with_prefix_requires_tables_that_it_can_restrict(
     assert not (tmp_path / "fluvial-keys.json").exists()
     code, output = add("screen", "--read", "all-views")
     assert code == 0
-    assert (
-        "read sensor_hour, sensor_latest, sensor_minute, sensor_readings, alerts, only for ids that begin with 'p7/'"
-        in output
-    )
+    assert "read sensor_hour, sensor_latest, sensor_minute, alerts, only for ids that begin with 'p7/'" in output
 
 
 def test_columns_align_text_left_and_numbers_right() -> None:

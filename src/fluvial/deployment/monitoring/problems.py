@@ -14,6 +14,7 @@ from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
 MAX_NAMES = 3
 # Ticks arrive every few seconds, and a checkpoint shows them within minutes.
 STOPPED_TIME_SECONDS = 900.0
+_HIDDEN_ERROR = "`fluvial status` shows the error, as does the API for a key that may read all-tables"
 
 
 def assess(status: PipelineView) -> PipelineView:
@@ -30,6 +31,15 @@ def assess(status: PipelineView) -> PipelineView:
         *_check_records(status),
     ]
     return replace(status, problems=tuple(sorted(problems, key=lambda problem: problem.level != "error")))
+
+
+def hide_record_errors(status: PipelineView) -> PipelineView:
+    """Return a status for readers who may not see events. The error that pauses a table or a view can quote their values."""
+    if not status.paused_inputs and not status.paused_views:
+        return status
+    inputs = tuple(replace(paused, problem=_HIDDEN_ERROR) for paused in status.paused_inputs)
+    views = tuple(replace(paused, reason=_HIDDEN_ERROR) for paused in status.paused_views)
+    return assess(replace(status, paused_inputs=inputs, paused_views=views))
 
 
 def _check_servers(status: PipelineView) -> Iterator[Problem]:

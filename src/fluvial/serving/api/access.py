@@ -8,7 +8,7 @@ from typing import Any
 
 from fluvial.base.query import key_text
 from fluvial.base.web.access_log import log_user
-from fluvial.base.web.keys import Grant, RateLimiter, name_permission, raw_name
+from fluvial.base.web.keys import ALL_TABLES, Grant, RateLimiter, name_permission, raw_name
 from fluvial.serving.alerts.stored import TABLE as ALERTS
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.sql import Permissions
@@ -27,11 +27,13 @@ Authenticate = Callable[[str], Grant | None]
 class SeriesById:
     """What the prefix of an API key can restrict: series whose key begins with an id, such as that of a sensor.
 
-    ``tables`` contain such series; ``alerts`` are the pipelines with alerts on them.
+    ``tables`` contain such series; ``alerts`` are the pipelines with alerts on them. ``event_tables`` are the Cassandra
+    tables that hold events instead of results, so that the permission for all views does not include them.
     """
 
     tables: frozenset[str] = frozenset()
     alerts: frozenset[str] = frozenset()
+    event_tables: frozenset[str] = frozenset()
 
 
 NOTHING_BY_ID = SeriesById()
@@ -53,7 +55,17 @@ class ReadAccess:
 
     def may_read(self, table: str) -> bool:
         """Return whether the caller may read a table at all."""
-        return self.grant.may_read(table) and (not self.grant.prefix or table in self.by_id.tables)
+        return self._is_granted(table) and (not self.grant.prefix or table in self.by_id.tables)
+
+    def _is_granted(self, table: str) -> bool:
+        if table in self.by_id.event_tables:
+            return table in self.grant.tables or ALL_TABLES in self.grant.tables
+        return self.grant.may_read(table)
+
+    @property
+    def may_read_events(self) -> bool:
+        """Whether the caller may read all rows of all tables."""
+        return ALL_TABLES in self.grant.tables and not self.grant.prefix
 
     def check_table(self, table: str) -> None:
         """Check that the caller may read a table.
@@ -61,7 +73,7 @@ class ReadAccess:
         Raises:
             ApiError: the API key does not include the table, or has a prefix that cannot restrict it.
         """
-        if not self.grant.may_read(table):
+        if not self._is_granted(table):
             name = name_permission(table)
             raise ApiError(
                 "forbidden", f"the API key has no read access to {name}", where="table",
@@ -131,13 +143,18 @@ class KeyCheck:
 
 
 class AccessControl:
-    """Checks API keys and rate limits. ``authenticate`` None: requests need no key. ``by_id``: what prefixes can restrict."""
+    """Checks API keys and rate limits.
+
+    Args:
+        anyone: what a request without credentials may read; None if it is refused. Credentials are checked in either case.
+        by_id: what prefixes can restrict.
+    """
 
     def __init__(
         self,
-        authenticate: Authenticate | None,
+        authenticate: Authenticate,
         requests_per_second: float,
-        anyone: Grant,
+        anyone: Grant | None,
         by_id: SeriesById = NOTHING_BY_ID,
     ) -> None:
         self._authenticate = authenticate
@@ -148,7 +165,7 @@ class AccessControl:
     @property
     def open(self) -> bool:
         """Whether requests need no API key."""
-        return self._authenticate is None
+        return self._anyone is not None
 
     def authorize(self, header: str | None) -> ReadAccess:
         """Return what the caller may read.
@@ -170,7 +187,7 @@ class AccessControl:
 
     def key_name(self, access: ReadAccess) -> str | None:
         """Return the name by which a caller has a share of the server; None if callers cannot be told apart."""
-        return None if self.open else access.grant.name
+        return None if access.grant is self._anyone else access.grant.name
 
     def count_request(self, grant: Grant) -> None:
         """Count a request against the rate of its API key.
@@ -185,15 +202,17 @@ class AccessControl:
             )
 
     def _look_up(self, header: str | None) -> Grant | None:
-        if self._authenticate is None:
+        if header is None:
             return self._anyone
         key = _api_key(header)
         return None if key is None else self._authenticate(key)
 
     def _grant(self, header: str | None) -> Grant:
-        if self._authenticate is None:
+        if header is None and self._anyone is not None:
             return self._anyone
         hint = "send Authorization: Bearer <key>; `fluvial keys add NAME --read all-views` creates one"
+        if self.open:
+            hint += ". This API also answers requests without that header"
         if _api_key(header) is None:
             raise ApiError("unauthenticated", "the request has no API key", where="Authorization", hint=hint)
         grant = self._look_up(header)
@@ -262,7 +281,8 @@ def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
         and all(own[0] in step.key for step in lineage(p, catalog.engine.pipelines))
     }
     tables = [(id_by_pipeline.get(p.name), p.table) for p in catalog.engine.pipelines]
-    tables.append((ids.get(catalog.kafka.topic(READINGS_TOPIC)), readings_target(0).table))
+    readings = readings_target(0).table
+    tables.append((ids.get(catalog.kafka.topic(READINGS_TOPIC)), readings))
     views = {view.name for view in catalog.views if _is_by_id(view, ids)}
     stored = {
         raw_name(name) for name, table in catalog.tables.items() if table.key and ids.get(table.topic) == (table.key,)
@@ -270,4 +290,5 @@ def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
     return SeriesById(
         tables=frozenset(table.name for own, table in tables if own == table.partition_key[:1]) | views | stored,
         alerts=frozenset(p.name for p in catalog.engine.pipelines if id_by_pipeline.get(p.name) == p.key[:1]) | views,
+        event_tables=frozenset({readings.name} - catalog.results.keys()),
     )

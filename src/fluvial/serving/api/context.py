@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 _STREAMS = ("text/event-stream", "application/x-ndjson", "text/csv", "application/vnd.apache.arrow.stream")
 OTHER = "other"
 _SQL = ("POST", "/v1/sql")
+# The headers of responses that caches must revalidate. They depend on the API key.
+REVALIDATED = {"Cache-Control": "private, no-cache", "Vary": "Authorization"}
 
 
 class ApiMetrics:
@@ -64,7 +66,7 @@ class Api:
     """Everything that the routes need.
 
     ``private_metrics``: only callers that may read the pipeline's state get metrics. ``rules`` returns the names of all alert
-    rules; blocking.
+    rules; blocking. ``hide_record_errors`` returns a result of ``pipeline`` without the errors that can quote events.
     """
 
     reader: ApiReader
@@ -77,6 +79,7 @@ class Api:
     declaration: DeclarationAnswer = field(default_factory=DeclarationAnswer, kw_only=True)
     private_metrics: bool = False
     pipeline: Callable[[], Any] | None = None
+    hide_record_errors: Callable[[Any], Any] = field(default=lambda status: status, kw_only=True)
     live: LiveHub | None = None
     rules: Callable[[], tuple[str, ...]] = tuple
     sql: StatementRunner | None = None
@@ -104,13 +107,6 @@ class Api:
         if self.freshness is None:
             raise ApiError("bad-parameter", "this API has no views", where="wait", hint="leave wait out")
         await self.freshness.wait(tables, seconds)
-
-    @property
-    def revalidated(self) -> Headers:
-        """Headers of responses that caches must revalidate; with API keys, only private caches may store them."""
-        if self.access_control.open:
-            return {"Cache-Control": "no-cache"}
-        return {"Cache-Control": "private, no-cache", "Vary": "Authorization"}
 
     def counted(self, table: str, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield batches and count their rows."""

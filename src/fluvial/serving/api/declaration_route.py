@@ -5,7 +5,7 @@ from typing import Annotated
 from fastapi import APIRouter, Query
 from starlette.responses import Response
 
-from fluvial.serving.api.context import Caller, CurrentApi
+from fluvial.serving.api.context import REVALIDATED, Caller, CurrentApi
 from fluvial.serving.api.declaration import DeclarationAnswer
 from fluvial.serving.api.openapi import PROBLEMS
 from fluvial.serving.api.parameters import NoParameters
@@ -17,4 +17,4 @@ declaration_router = APIRouter(responses=PROBLEMS)
 async def declaration(parameters: Annotated[NoParameters, Query()], api: CurrentApi, access: Caller) -> Response:
     """The SQL of views, the windows and aggregates of pipelines, and the graph that connects them with tables and topics."""
     text = api.declaration.visible_to(access).model_dump_json()
-    return Response(text, media_type="application/json", headers=api.revalidated)
+    return Response(text, media_type="application/json", headers=REVALIDATED)

@@ -373,11 +373,10 @@ class WholeBody:
     settled: bool
     packed: bool
 
-    def headers(self, *, shared: bool) -> dict[str, str]:
-        """Return its headers; ``shared`` allows shared caches to store it, as no API key is needed to read it."""
-        scope = "public" if shared else "private"
-        headers = {"Cache-Control": f"{scope}, max-age={SETTLED_SECONDS}" if self.settled else f"{scope}, no-cache"}
-        headers["Vary"] = "Accept, Accept-Encoding" + ("" if shared else ", Authorization")
+    def headers(self) -> dict[str, str]:
+        """Return its headers. Only private caches may store it, because the API key decides who gets it."""
+        headers = {"Cache-Control": f"private, max-age={SETTLED_SECONDS}" if self.settled else "private, no-cache"}
+        headers["Vary"] = "Accept, Accept-Encoding, Authorization"
         if self.etag:
             headers["ETag"] = self.etag
         if self.packed:

@@ -24,7 +24,7 @@ from fluvial.serving.api import queries
 from fluvial.serving.api.access import KeyCheck, ReadAccess
 from fluvial.serving.api.alerts import AlertList
 from fluvial.serving.api.capacity import run_while_connected
-from fluvial.serving.api.context import Api, Caller, CurrentApi
+from fluvial.serving.api.context import REVALIDATED, Api, Caller, CurrentApi
 from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format, accepts_gzip, encode_stream, negotiate
 from fluvial.serving.api.key_lookups import look_up
 from fluvial.serving.api.live import LiveEvent, parse_last_event_id, revoked_event
@@ -64,7 +64,7 @@ async def tables(
 ) -> Response:
     """Lists all views and pipelines that the caller may read, with key, columns and window length."""
     found = await api.run_query(request, access, partial(queries.tables, api.reader))
-    return JSONResponse({"tables": [_shown(t) for t in found if access.may_read(t.name)]}, headers=api.revalidated)
+    return JSONResponse({"tables": [_shown(t) for t in found if access.may_read(t.name)]}, headers=REVALIDATED)
 
 
 @tables_router.get("/v1/series", response_model=SeriesAnswer, summary="Series")
@@ -96,7 +96,7 @@ async def series(
         return f'{{"series":[{",".join(rows)}],"next":{dumps(cursor)}}}'
 
     content = await api.run_query(request, access, answer, is_scan=True)
-    return Response(content, media_type="application/json", headers=api.revalidated)
+    return Response(content, media_type="application/json", headers=REVALIDATED)
 
 
 def _texts(table: Any, name: str) -> list[str]:
@@ -149,7 +149,7 @@ async def query(
     else:
         api.counts.query_seconds.labels(body.table).observe(time.perf_counter() - began)
     api.counts.rows.labels(body.table).inc(body.rows)
-    headers = body.headers(shared=api.access_control.open) | freshness
+    headers = body.headers() | freshness
     if form in STREAMS:
         headers["Cache-Control"] = "no-store"
     if matches(request.headers.get("if-none-match"), body.etag):
@@ -278,7 +278,8 @@ async def status(parameters: Annotated[NoParameters, Query()], api: CurrentApi, 
         found = await asyncio.to_thread(api.pipeline)
     except FluvialError as e:
         raise ApiError("unavailable", e.message[:300], hint=e.hint, retry_after_seconds=5) from e
-    return JSONResponse(jsonable(found), headers=api.revalidated)
+    shown = found if access.may_read_events else api.hide_record_errors(found)
+    return JSONResponse(jsonable(shown), headers=REVALIDATED)
 
 
 @live_router.get("/v1/alerts", response_model=AlertsAnswer, summary="Alerts on data")
@@ -291,7 +292,7 @@ async def alerts(
     """
     alert_list = AlertList(api, access, parameters)
     text = await api.run_query(request, access, alert_list.read_json, is_scan=True)
-    return Response(text, media_type="application/json", headers=api.revalidated)
+    return Response(text, media_type="application/json", headers=REVALIDATED)
 
 
 def jsonable(value: Any) -> Any:

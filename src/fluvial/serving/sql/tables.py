@@ -101,12 +101,15 @@ def find_tables(
             is_listed = cache(partial(may_be_archived, location, pipeline.result_topic))
             tables.setdefault(f"archived_{table.name.lower()}", QueryableTable(archived, table.name, is_listed))
     for name, source in catalog.load_facet(SqlFacet).list_lookups(settings, catalog).items():
-        tables.setdefault(name.lower(), QueryableTable(source, name))
+        tables.setdefault(name.lower(), QueryableTable(source, raw_name(name)))
     if location := settings.sql.events_archive:
+        table_names = {table.topic: name for name, table in catalog.tables.items()}
         for full_name, topic in catalog.event_topics.items():
-            name = "events_" + re.sub(r"\W", "_", full_name.removeprefix(settings.kafka.topic_prefix)).lower()
+            short_name = re.sub(r"\W", "_", full_name.removeprefix(settings.kafka.topic_prefix)).lower()
             events = partial(ArchivedEvents, location, full_name, topic, catalog.schema_of(full_name))
-            tables.setdefault(name, QueryableTable(events, name, cache(partial(may_be_archived, location, full_name))))
+            permission = raw_name(table_names.get(full_name, short_name))
+            is_listed = cache(partial(may_be_archived, location, full_name))
+            tables.setdefault(f"events_{short_name}", QueryableTable(events, permission, is_listed))
     return tables
 
 

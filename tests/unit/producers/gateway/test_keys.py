@@ -209,3 +209,14 @@ def test_token_bucket_holds_one_second_and_refills() -> None:
     assert RateLimiter(0.0).wait_seconds(a, 10**9) == 0.0
     assert rates.missing_seconds(b, 10**6) == 0.0
     assert rates.wait_seconds(b, 1000) == 0.0  # the query consumed nothing
+
+
+def test_gateway_that_needs_no_key_obeys_one_that_is_sent(tmp_path: Path) -> None:
+    keys = KeyFile(tmp_path / "keys.json")
+    key = keys.add("plant", ("readings",), "p7/")
+    authenticate = authenticator(GatewaySettings(auth="none", keys_file=tmp_path / "keys.json"))
+
+    assert authenticate(None) == authenticate("Bearer any-token-of-telegraf") == Grant("anyone")
+    assert authenticate(f"Bearer {key}") == Grant("plant", ("readings",), "p7/")
+    keys.revoke("plant")
+    assert authenticate(f"Bearer {key}") is None

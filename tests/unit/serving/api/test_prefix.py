@@ -52,7 +52,7 @@ def test_prefixes_apply_to_tables_with_a_plain_record_key() -> None:
     catalog = Catalog([DECLARATION])
     sensors = {"sensor_minute", "sensor_hour", "sensor_latest"}
     assert series_by_id(catalog, "social.posts:author_id") == SeriesById(
-        frozenset({*sensors, "sensor_readings"}), frozenset(sensors)
+        frozenset({*sensors, "sensor_readings"}), frozenset(sensors), frozenset({"sensor_readings"})
     )
     assert "author_sessions" in series_by_id(catalog, "").tables
     assert not sensors & series_by_id(catalog, "social.posts:author_id, iot.readings:sensor_id").tables

@@ -141,10 +141,10 @@ def test_separate_role_for_reading() -> None:
 )
 def test_unsafe_settings_are_rejected(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(SettingsError, match=message):
-        check_settings(ApiSettings(**settings))
+        check_settings(ApiSettings(auth="none", **settings))
 
 
 def test_safe_settings_are_accepted() -> None:
     check_settings(ApiSettings())
-    check_settings(ApiSettings(url="http://[::1]:8080"))
+    check_settings(ApiSettings(url="http://[::1]:8080", auth="none"))
     check_settings(ApiSettings(url="http://0.0.0.0:8080", auth="keys"))

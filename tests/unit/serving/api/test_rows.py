@@ -180,7 +180,7 @@ async def test_empty_response_is_200(http: httpx.AsyncClient, form: str) -> None
 async def test_final_rows_have_an_etag(http: httpx.AsyncClient) -> None:
     first = await http.get(ROWS, params=asked(end=30))
     etag = first.headers["etag"]
-    assert first.headers["cache-control"] == "public, max-age=60"
+    assert first.headers["cache-control"] == "private, max-age=60"
     again = await http.get(ROWS, params=asked(end=30), headers={"If-None-Match": f'"x", W/{etag}'})
     assert (again.status_code, again.content, again.headers["etag"]) == (304, b"", etag)
 
@@ -191,7 +191,7 @@ async def test_final_row_of_one_series_does_not_settle_others() -> None:
     reader.tables = lambda: (site,)  # type: ignore[method-assign]
     async with served(reader) as http:
         answer = await http.get(ROWS, params=asked(end=1, key="s1"))
-        assert answer.headers["cache-control"] == "public, no-cache"
+        assert answer.headers["cache-control"] == "private, no-cache"
         reader.rows["sensor_minute"].append(minute("s1", 0, metric="humidity"))
         assert len((await http.get(ROWS, params=asked(end=1, key="s1"))).json()["rows"]) == 2
 
@@ -204,12 +204,12 @@ async def test_response_with_cursor_has_no_etag(http: httpx.AsyncClient) -> None
 
 async def test_early_rows_are_not_cached(http: httpx.AsyncClient, reader: FakeReader) -> None:
     open_end = await http.get(ROWS, params=asked(end=31))
-    assert open_end.headers["cache-control"] == "public, no-cache"
+    assert open_end.headers["cache-control"] == "private, no-cache"
     assert "etag" in open_end.headers
     reader.rows["sensor_minute"].append(minute("s1", 30, final=False))
     early = await http.get(ROWS, params=asked(end=31))
     assert "etag" not in early.headers
-    assert early.headers["cache-control"] == "public, no-cache"
+    assert early.headers["cache-control"] == "private, no-cache"
     other = await http.get(ROWS, params=asked(end=30), headers={"If-None-Match": open_end.headers["etag"]})
     assert other.status_code == 200
 

@@ -110,6 +110,20 @@ def test_a_prefix_restricts_results_and_excludes_events_and_lookups(database):
             database.collect(f"FROM {table}", options)
 
 
+def test_archived_events_and_lookups_need_the_permission_for_a_table(database):
+    table, permission = "events_meter_readings", "table:meter_readings"
+
+    def count_rows(name, *permissions):
+        grant = Grant("reader", tables=permissions)
+        access = ReadAccess(grant, series_by_id(energy_catalog(), ""), lambda: grant)
+        return len(database.collect(f"FROM {name}", Options(permissions=access.permissions))[0])
+
+    assert count_rows(table, permission) == count_rows(table, "all-tables") > 0
+    for name, needed in ((table, permission), ("meters", "table:meters")):
+        with pytest.raises(ForbiddenTableError, match=f"--read {needed}"):
+            count_rows(name, "all-views")
+
+
 @pytest.mark.parametrize(
     ("table", "message"),
     [

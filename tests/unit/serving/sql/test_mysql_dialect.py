@@ -126,7 +126,7 @@ def port(database, shared_store):
 
 @pytest.fixture
 def client(port):
-    with connect(port, ssl_disabled=True) as connection:
+    with connect(port, "", ssl_disabled=True) as connection:
         yield connection
 
 
@@ -228,7 +228,7 @@ def test_what_only_duckdb_has_needs_no_switch(client, statement):
 @settings(deadline=None)
 @given(statement=statements())
 def test_random_statements_of_duckdb_need_no_switch(port, statement):
-    with connect(port, ssl_disabled=True) as client:
+    with connect(port, "", ssl_disabled=True) as client:
         assert_same_in_both_dialects(client, statement)
 
 

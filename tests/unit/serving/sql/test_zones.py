@@ -104,7 +104,7 @@ async def test_a_daily_table_has_its_own_dates_over_http(database, store):
 def test_a_daily_table_has_its_own_dates_in_the_command_and_over_mysql(database, store, monkeypatch, tmp_path):
     monkeypatch.setattr("fluvial.serving.sql.connect", lambda *_: nullcontext(database))
     assert Commands(environment(Settings()), tmp_path).run("sql", DAYS).out.split()[2:] == ["2026-03-29", "3"]
-    with serving(database, store, None) as port, connect(port) as client:
+    with serving(database, store, None) as port, connect(port, "") as client:
         assert fetch(client, DAYS) == [(date(2026, 3, 29), 3)]
 
 

@@ -52,17 +52,6 @@ class ApiKeyLogin(AuthPlugin):  # type: ignore[misc]
             yield Success(auth_info.username)
 
 
-class AnyLogin(AuthPlugin):  # type: ignore[misc]
-    """The login of an API without keys."""
-
-    name = "mysql_native_password"
-
-    async def auth(self, auth_info: Any = None) -> AsyncGenerator[Any, Any]:
-        """Accept every password."""
-        auth_info = auth_info or (yield new_nonce() + b"\0")
-        yield Success(auth_info.username)
-
-
 class OneLogin(IdentityProvider):  # type: ignore[misc]
     """All user names have the same login."""
 

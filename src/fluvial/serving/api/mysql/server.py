@@ -26,7 +26,7 @@ from fluvial.errors import SettingsError
 from fluvial.serving.api.context import Api
 from fluvial.serving.api.mysql.access_log import ConnectionLog, method_of
 from fluvial.serving.api.mysql.columns import column_packet, row_packets
-from fluvial.serving.api.mysql.login import AnyLogin, ApiKeyLogin, OneLogin
+from fluvial.serving.api.mysql.login import ApiKeyLogin, OneLogin
 from fluvial.serving.api.mysql.session import ClientSession
 from fluvial.serving.api.mysql.stream import PacketStream
 from fluvial.serving.api.result_budget import SMALL_BYTES, split_result
@@ -51,7 +51,7 @@ class ClientConnection(Connection):  # type: ignore[misc]
         tls: ssl.SSLContext | None,
         access_log: ConnectionLog,
     ) -> None:
-        login = AnyLogin() if api.access_control.open else ApiKeyLogin(session.log_in, lambda: stream.is_encrypted)
+        login = ApiKeyLogin(session.log_in, lambda: stream.is_encrypted)
         super().__init__(stream, session, Control(), OneLogin(login), ssl=tls)
         self._api = api
         self._access_log = access_log

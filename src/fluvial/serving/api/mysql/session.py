@@ -86,12 +86,12 @@ class ClientSession(Session):  # type: ignore[misc]
         self._previous_warnings: list[str] = []
 
     def log_in(self, key: str) -> None:
-        """Use an API key for all statements.
+        """Use an API key for all statements. An empty text is no key.
 
         Raises:
             ApiError: it is invalid.
         """
-        self._authorization = f"Bearer {key}"
+        self._authorization = f"Bearer {key}" if key else None
         self._api.access_control.identify(self._authorization)
 
     async def use(self, database: str) -> None:
