@@ -72,7 +72,7 @@ def tokenize(text: str, location: Location) -> list[Token]:
         piece = encoded[offset:end].decode()
         token = Token(kind.name, text[start : start + len(piece.rstrip())], start, location)
         _check_quotes(token)
-        statement_tokens = 0 if token.text == ";" else statement_tokens + 1
+        statement_tokens = 0 if token.text == ";" else statement_tokens + (token.kind != "comment")
         open_brackets += (token.text in _CLOSING) - (token.text in _CLOSING.values())
         _check_size(token, statement_tokens, open_brackets)
         tokens.append(token)

@@ -4,6 +4,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.errors import PipelineError
+from fluvial.stream_apps.declare.sql.tokens import MAX_STATEMENT_TOKENS
 from fluvial.stream_apps.plan.graph import Catalog
 
 pytestmark = pytest.mark.extended
@@ -54,3 +55,9 @@ def test_eight_doubling_layers_are_planned():
     view = plan_view(in_layers(8, SELF_JOIN))
     assert len(view.original.nodes) > 1_000
     assert len(view.nodes) < 100
+
+
+@pytest.mark.parametrize("comment", ["--\n", "/* a word */"])
+def test_comments_are_no_words_of_a_statement(comment):
+    comments = comment * (MAX_STATEMENT_TOKENS + 1)
+    assert plan_view(f"SELECT k {comments} FROM v0").name == "v"
