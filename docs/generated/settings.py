@@ -9,6 +9,7 @@ from pydantic import SecretStr
 from pydantic.fields import FieldInfo
 
 from fluvial.settings import Settings
+from fluvial.settings.section import CommaSeparated
 
 from . import NOTE, cell
 
@@ -23,10 +24,11 @@ effective values without secrets.
 ```toml
 # fluvial.toml
 [kafka]
-brokers = "kafka-1:9092,kafka-2:9092"
+brokers = ["kafka-1:9092", "kafka-2:9092"]
 ```
 
-The same as an environment variable: `FLUVIAL_KAFKA__BROKERS=kafka-1:9092,kafka-2:9092`.
+A list can also be one text with commas between its items, as in an environment variable:
+`FLUVIAL_KAFKA__BROKERS=kafka-1:9092,kafka-2:9092`.
 """
 TAIL = """## Environment variables only
 
@@ -77,7 +79,10 @@ def _table(prefix: str, fields: Iterable[tuple[str, FieldInfo]]) -> Iterator[str
     yield "|---|---|---|---|---|"
     for name, field in fields:
         default = "unset" if field.default is None else f"`{json.dumps(field.default, default=str)}`"
-        cells = cell(f"{_type(field.annotation)} | {default} | {_description(field)}").replace("\\|", "|")
+        type_name = (
+            "list" if field.metadata == FieldInfo.from_annotation(CommaSeparated).metadata else _type(field.annotation)
+        )
+        cells = cell(f"{type_name} | {default} | {_description(field)}").replace("\\|", "|")
         yield f"| `{name}` | `FLUVIAL_{prefix}{name.upper()}` | {cells} |"
     yield ""
 

@@ -33,7 +33,14 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- /* A worker that reaches its own limit explains that; one that fills the volume is only evicted. */}}
 {{- $_ := mergeOverwrite $defaults (dict "worker" (dict "view_cache_dir" "/cache" "view_disk_mb" (mulf .gigabytes 900 | int))) }}
 {{- end }}
-{{- mergeOverwrite $defaults (deepCopy $values.settings) (deepCopy ((index . 2).settings | default dict)) | toJson }}
+{{- $settings := mergeOverwrite $defaults (deepCopy $values.settings) (deepCopy ((index . 2).settings | default dict)) }}
+{{- /* A variable has the items of a list with commas between them. */}}
+{{- range $entries := $settings }}
+{{- range $name, $value := kindIs "map" $entries | ternary $entries dict }}
+{{- if kindIs "slice" $value }}{{ $_ := set $entries $name (join "," $value) }}{{ end }}
+{{- end }}
+{{- end }}
+{{- toJson $settings }}
 {{- end }}
 
 {{- /* Not empty if it reads or writes the files of tables. */}}

@@ -67,7 +67,7 @@ spec:
   triggers:
     - type: kafka
       metadata:
-        bootstrapServers: {{ $.Values.settings.kafka.brokers | quote }}
+        bootstrapServers: {{ join "," $.Values.settings.kafka.brokers | quote }}
         consumerGroup: {{ include "fluvial.group" $service | quote }}
         lagThreshold: {{ $own.autoscale.lag | toJson | quote }}
         excludePersistentLag: "true" # after a resize, the group keeps offsets of topics that it no longer reads

@@ -1,13 +1,25 @@
 """What all sections of the settings have in common."""
 
 from pathlib import Path
-from typing import Any, ClassVar, Self
+from typing import Annotated, Any, ClassVar, Self
 
-from pydantic import BaseModel, ConfigDict, SecretStr, ValidationInfo, field_validator, model_validator
+from pydantic import BaseModel, BeforeValidator, ConfigDict, SecretStr, ValidationInfo, field_validator, model_validator
 
 from fluvial.errors import SettingsError
 from fluvial.paths import local_path
 from fluvial.secret_texts import FOUND_SECRETS
+
+
+def _join_list(value: object) -> object:
+    if not isinstance(value, list | tuple):
+        return value
+    if not all(isinstance(item, str | Path) for item in value):
+        raise ValueError("each item of the list must be a text in quotes")
+    return ",".join(map(str, value))
+
+
+#: A setting with several items. It also accepts them as a list, such as an array of TOML.
+CommaSeparated = Annotated[str, BeforeValidator(_join_list)]
 
 
 class Section(BaseModel):

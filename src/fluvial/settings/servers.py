@@ -9,7 +9,7 @@ from typing import Literal, Self
 from pydantic import Field, SecretStr, field_validator
 
 from fluvial.settings.clients import DEFAULT_CLIENTS, Clients
-from fluvial.settings.section import Section
+from fluvial.settings.section import CommaSeparated, Section
 
 Consistency = Literal["ONE", "LOCAL_ONE", "TWO", "QUORUM", "LOCAL_QUORUM", "EACH_QUORUM", "ALL"]
 
@@ -45,7 +45,7 @@ class ServerSection(Section):
 class KafkaSettings(ServerSection):
     """Connection to Kafka, and the configuration of its topics."""
 
-    brokers: str = Field("127.0.0.1:9092", description="bootstrap servers, host:port, comma separated")
+    brokers: CommaSeparated = Field("127.0.0.1:9092", description="bootstrap servers, host:port")
     security_protocol: Literal["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"] = "PLAINTEXT"
     sasl_mechanism: Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"] | None = None
     sasl_username: str | None = None
@@ -69,8 +69,8 @@ class KafkaSettings(ServerSection):
         None, description="file with the client secret, read for every new token"
     )
     oauth_scope: str | None = None
-    oauth_extensions: str = Field(
-        "", description="SASL extensions, comma separated: logicalCluster=lkc-123,identityPoolId=pool-1"
+    oauth_extensions: CommaSeparated = Field(
+        "", description="SASL extensions: logicalCluster=lkc-123,identityPoolId=pool-1"
     )
     oauth_token_provider: str | None = Field(
         None,
@@ -115,7 +115,7 @@ class KafkaSettings(ServerSection):
         description="number of partitions of the topics that `fluvial init` creates. Unless it is set, new topics of "
         "SQL tables and views get one, and existing ones may have any number",
     )
-    topic_partitions: str = Field(
+    topic_partitions: CommaSeparated = Field(
         "",
         description="topics with another number of partitions; the first match applies: iot.readings=64, *.late=1",
     )
@@ -174,7 +174,7 @@ class KafkaSettings(ServerSection):
 class RegistrySettings(ServerSection):
     """The schema registry, with Confluent's API: Confluent, Karapace, Apicurio (ccompat)."""
 
-    url: str = "http://127.0.0.1:8081"
+    url: CommaSeparated = Field("http://127.0.0.1:8081", description="URLs of its servers")
     username: str | None = None
     password: SecretStr | None = None
     password_file: Path | None = Field(None, description="file with the password, instead of registry.password")
@@ -203,7 +203,7 @@ class RegistrySettings(ServerSection):
 class CassandraSettings(ServerSection):
     """Connection to Cassandra, and consistency levels."""
 
-    contact_points: str = Field("127.0.0.1", description="hosts, comma separated")
+    contact_points: CommaSeparated = Field("127.0.0.1", description="hosts")
     port: int = 9042
     keyspace: str = Field("fluvial", pattern=r"^[a-z][a-z0-9_]{0,47}$")
     local_datacenter: str = "datacenter1"

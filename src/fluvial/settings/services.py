@@ -8,7 +8,7 @@ from pydantic import Field, SecretStr, field_validator
 from fluvial.errors import SettingsError
 from fluvial.paths import local_path, object_url
 from fluvial.settings.clients import Clients
-from fluvial.settings.section import Section
+from fluvial.settings.section import CommaSeparated, Section
 from fluvial.settings.servers import CassandraSettings, KafkaSettings, RegistrySettings
 
 MIN_VIEW_MEMORY_MB = 256
@@ -24,10 +24,10 @@ class WorkerSettings(Section):
         "auto: a free id of this machine; otherwise a permanent id that no other process uses; "
         "empty: dynamic membership",
     )
-    pipelines: str = Field(
-        "", description="the tables, views and pipelines to run, comma separated, as with --only; empty: all"
+    pipelines: CommaSeparated = Field(
+        "", description="the tables, views and pipelines to run, as with --only; empty: all"
     )
-    declarations: str = Field("", description="SQL files, Python files or modules with declarations, comma separated")
+    declarations: CommaSeparated = Field("", description="SQL files, Python files or modules with declarations")
     shipped: bool | Literal["auto"] = Field(
         "auto",
         description="declare the shipped pipelines. auto: yes, but beside SQL files alone only if a view or a setting "
@@ -159,7 +159,7 @@ class GatewaySettings(Section):
     )
     jwt_issuer: str | None = Field(None, description="required issuer of JWTs")
     jwt_audience: str | None = Field(None, description="required audience of JWTs")
-    pseudonyms: str = Field(
+    pseudonyms: CommaSeparated = Field(
         "social.posts:author_id",
         description="fields that are replaced by keyed pseudonyms before they reach Kafka: topic:field, …",
     )
@@ -168,7 +168,9 @@ class GatewaySettings(Section):
         description="keys of the pseudonyms; the last line is the current key. All gateways, feeds and imports need the "
         "same file",
     )
-    dropped_fields: str = Field("", description="fields that are removed before they reach Kafka: topic:field, …")
+    dropped_fields: CommaSeparated = Field(
+        "", description="fields that are removed before they reach Kafka: topic:field, …"
+    )
     tls_cert: Path | None = Field(None, description="certificate chain (PEM); enables TLS")
     tls_key: Path | None = Field(None, description="private key of the certificate (PEM)")
     tls_client_ca: Path | None = Field(
@@ -204,7 +206,7 @@ class GatewaySettings(Section):
         0, ge=0, description="rate limit of keys without a limit of their own; 0: unlimited"
     )
     mqtt_url: str | None = Field(None, description="MQTT broker to subscribe to: mqtt://host:1883 or mqtts://…")
-    mqtt_routes: str = Field(
+    mqtt_routes: CommaSeparated = Field(
         "",
         description="MQTT topics and their Kafka topics or payload mappings: "
         "plants/{site}/{sensor_id}/{metric}=iot.readings, zigbee2mqtt, spBv1.0/#=iot.readings",

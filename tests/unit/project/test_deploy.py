@@ -143,6 +143,13 @@ def test_variables_of_kubernetes_services_are_no_settings(name: str) -> None:
         settings_in(added | {"FLUVIAL_CASSANDRA_PORT": "9042"})
 
 
+def test_settings_can_be_lists(tmp_path: Path) -> None:
+    services = {"worker": {"autoscale": {"enabled": True}}}
+    objects = render(tmp_path, {"settings": {"kafka": {"brokers": ["a:9092", "b:9092"]}}, "services": services})
+    assert settings_in(variables(pod_of(objects, "worker"))).kafka.brokers == "a:9092,b:9092"
+    assert objects["ScaledObject", "worker"]["spec"]["triggers"][0]["metadata"]["bootstrapServers"] == "a:9092,b:9092"
+
+
 def test_api_pods_share_a_cursor_secret_unless_the_settings_have_one(tmp_path: Path) -> None:
     objects = render(tmp_path, {"secrets": {"variables": "own"}})
     assert [source["secretRef"]["name"] for source in container_of(objects, "api")["envFrom"]] == ["x-cursors", "own"]
