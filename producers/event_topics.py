@@ -42,7 +42,6 @@ class EventField:
     the symbols of an enum. ``default`` is the Avro default (None if it is null, or if there is none).
     If it ``ignores_unknown_members``, its structs may have undeclared members, which are dropped.
     ``sql_default`` is the ``DEFAULT`` of a SQL column, as JSON has it. It replaces an absent value, but not null.
-    If it ``composes_accents``, its texts are stored in Unicode's form NFC, except in JSON.
     """
 
     name: str
@@ -57,7 +56,6 @@ class EventField:
     sql_type: SqlType | None = None
     ignores_unknown_members: bool = False
     sql_default: Any = None
-    composes_accents: bool = False
     former_names: tuple[str, ...] = ()
 
     @property

@@ -1,11 +1,13 @@
-"""Composes accents (Unicode's NFC): macOS and some exports write "é" as "e" and a combining accent, which looks the same."""
+"""The two spellings of accents: macOS and some exports write "é" as "e" and a combining accent, which looks the same.
+
+Tables store texts as they are sent, because workers also take the bytes of other producers unchanged.
+"""
 
 from unicodedata import is_normalized, normalize
 
 import pyarrow as pa
 
-from fluvial.base.formats.columnar.columns import spans_from_strings
-from fluvial.base.formats.columnar.records import U8, Column, Spans, StringLists
+from fluvial.base.formats.columnar.records import U8
 from fluvial.producers.convert.values import bytes_of
 
 # In UTF-8, the first byte of U+0300. All earlier characters are composed in any order.
@@ -32,17 +34,6 @@ def compose_cells(cells: pa.Array) -> pa.Array:
     if is_composed(bytes_of(cells)):
         return cells
     return pa.array(map(_compose_bytes, cells.cast(pa.large_binary()).to_pylist()), pa.large_binary()).cast(cells.type)
-
-
-def compose_column(column: Column) -> Column:
-    """Return a column of texts, or of lists of texts, with composed accents."""
-    if isinstance(column, StringLists):
-        return StringLists(column.offsets, _compose_spans(column.items))
-    return _compose_spans(column) if isinstance(column, Spans) else column
-
-
-def _compose_spans(texts: Spans) -> Spans:
-    return texts if is_composed(texts.buffer) else spans_from_strings(list(map(_compose_bytes, texts.as_iterable())))
 
 
 def _compose_bytes(text: bytes | None) -> bytes | None:

@@ -33,9 +33,9 @@ MAX_SUSPECTS = 100
 
 
 def repair_text(text: str) -> str:
-    """Return the original of a text that was encoded twice or more often. Other texts stay as they are."""
+    """Return the original of a text that was encoded twice or more often, with composed accents (Unicode's NFC)."""
     # Word by word, since an edited text can have correct ones, too.
-    return text if text.isascii() else " ".join(map(_repair_word, text.split(" ")))
+    return text if text.isascii() else normalize("NFC", " ".join(map(_repair_word, text.split(" "))))
 
 
 def _repair_word(word: str) -> str:
@@ -65,7 +65,7 @@ def _repair_value(value: Any) -> Any:
 
 
 def find_mojibake(column: Column) -> str | None:
-    """Return a word of a column that `repair_text` would change, or None."""
+    """Return a word of a column that was encoded twice, or None."""
     texts = column.items if isinstance(column, StringLists) else column
     if not isinstance(texts, Spans) or texts.buffer.max(initial=0) < 0x80:
         return None

@@ -286,7 +286,7 @@ def topic_privacy_rules(
 def stored_ids(gateway: GatewaySettings, field: str, *values: str) -> tuple[str, ...]:
     """Return the spellings of some ids and, if `gateway.pseudonyms` contains their field, their pseudonyms.
 
-    Imports compose accents, but other producers do not, and nobody can see the difference.
+    An id can be stored with composed and with decomposed accents, and nobody can see the difference.
 
     Raises:
         SettingsError: the file of pseudonym keys does not exist, or is not private.

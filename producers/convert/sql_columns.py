@@ -20,7 +20,7 @@ from fluvial.base.formats.avro.uuids import UUID_LENGTH
 from fluvial.base.formats.columnar.arrow_columns import find_valid, mask_of, spans_to_arrow
 from fluvial.base.formats.columnar.columns import concat_columns, take_or_null
 from fluvial.base.formats.columnar.records import Column, Doubles, Mask, Spans, take
-from fluvial.producers.convert.accents import compose, compose_column
+from fluvial.producers.convert.accents import compose
 from fluvial.producers.convert.list_texts import parse_postgresql_array
 from fluvial.producers.convert.python_values import as_cells
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, parse_decimal, store_scalar
@@ -66,17 +66,13 @@ def convert_field(
     where = field.name if name == field.name else f"{field.name} (column {name})"
     if field.sql_type is None:
         array = as_cells(cells, field, invalid, where) if isinstance(cells, list) else cells
-        column = convert_column(array, field, rules, nulls, invalid, name)
-        return compose_column(column) if field.composes_accents else column
-    conversion = _Conversion(
-        field.sql_type, rules, nulls, invalid, where, field.ignores_unknown_members, field.composes_accents
-    )
+        return convert_column(array, field, rules, nulls, invalid, name)
+    conversion = _Conversion(field.sql_type, rules, nulls, invalid, where, field.ignores_unknown_members)
     return fill_nulls(conversion.convert(cells), field, invalid, where)
 
 
 def repeat_default(field: EventField, rows: int) -> Column:
     """Return a column with the ``DEFAULT`` of a field. No option of an import applies to that value."""
-    field = replace(field, composes_accents=False)
     default = convert_field([field.sql_default], field, TimeRules(), (), InvalidRows(1), field.name)
     return take(default, np.zeros(rows, np.int64))
 
@@ -112,7 +108,6 @@ class _Conversion:
     invalid: InvalidRows
     where: str
     ignores_unknown_members: bool
-    composes_accents: bool
 
     def convert(self, cells: pa.Array | list[Any]) -> Column:
         """Return the column. Values that do not fit are null in it."""
@@ -156,9 +151,7 @@ class _Conversion:
         return self._finish(column_of(self._apply(store_scalar, values), self.sql_type))
 
     def _finish(self, column: Column) -> Column:
-        """Compose accents, and replace the values that do not fit or that mean null."""
-        if self.composes_accents and _has_composed_texts(self.sql_type):
-            column = compose_column(column)
+        """Replace the values that do not fit or that mean null."""
         is_dropped = find_misfits(column, self.sql_type)
         self.invalid.mark(is_dropped, f"{self.where}: {describe_misfit(self.sql_type)}")
         if self.sql_type.name == "VARCHAR" and self._missing_texts:
@@ -230,8 +223,6 @@ class _Conversion:
 
     def _store_nested(self, values: Sequence[Any]) -> list[Any]:
         containers = self._apply(_copy_container, values)
-        if self.composes_accents and self.sql_type.carrier == "map":
-            containers = self._apply(_compose_keys, containers)
         if self.sql_type.carrier == "record":
             self._drop_unknown_members(containers)
         for name, member_type in self.sql_type.members:
@@ -281,19 +272,6 @@ class _Conversion:
             numbers.valid[is_special] = ~coded_null(specials, self.nulls)
             numbers.values[is_special] = np.where(numbers.valid[is_special], specials, 0.0)
         return numbers
-
-
-def _has_composed_texts(sql_type: SqlType) -> bool:
-    """An enum that is declared with decomposed accents accepts only these."""
-    if sql_type.labels:
-        return all(label == compose(label) for label in sql_type.labels)
-    return sql_type.name == "VARCHAR"
-
-
-def _compose_keys(entries: dict[str, Any], _: SqlType) -> dict[str, Any]:
-    """Keys that only differ in their spelling stay as they are, or one value would be lost."""
-    composed = {compose(key): value for key, value in entries.items()}
-    return composed if len(composed) == len(entries) else entries
 
 
 def _as_comparable(value: Any) -> str | bytes | None:

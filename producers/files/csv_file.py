@@ -243,12 +243,18 @@ class CsvFile:
             clean = without_padding(np.frombuffer(clean, np.uint8), ord(self._delimiter)).tobytes()
         names = list(dict.fromkeys([*columns, *(m.column for m in melted)]))
         cells = self._parse(clean, [n for n in names if self.may_have(n)], len(line))
+
+        def read_row(row: int) -> str:
+            return _text(data[start[row] : end[row]])
+
+        if not clean.isascii():
+            cells = {name: _without_no_break_spaces(array, read_row) for name, array in cells.items()}
         return Chunk(
             {c: cells[c] for c in columns if c in cells},
             [MeasureColumn(m.metric, cells[m.column]) for m in melted],
             line,
             rejected,
-            lambda i: _text(data[start[i] : end[i]]),
+            read_row,
             len(line) + len(rejected),
             position,
             is_csv=True,
@@ -273,10 +279,7 @@ class CsvFile:
             ),
         )
         assert table.num_rows == rows, "`split_rows` and Arrow found different rows"
-        cells = {name: table[column].combine_chunks() for name, column in place.items()}
-        if not clean.isascii():
-            cells = {name: _without_no_break_spaces(array) for name, array in cells.items()}
-        return cells
+        return {name: table[column].combine_chunks() for name, column in place.items()}
 
     def _wrong_field_count(self, fields: int) -> str:
         if fields == UNCLOSED:
@@ -343,8 +346,8 @@ def _unquoted(name: str) -> str:
     return name.strip(" ")
 
 
-def _without_no_break_spaces(cells: pa.Array) -> pa.Array:
-    """Remove invisible spaces from both ends of cells, in addition to plain ones."""
+def _without_no_break_spaces(cells: pa.Array, read_row: Callable[[int], str]) -> pa.Array:
+    """Remove invisible spaces from both ends of unquoted cells, in addition to plain ones."""
     text = bytes_of(cells).tobytes()
     if text.isascii() or not any(space.encode() in text for space in _NO_BREAK_SPACES):
         return cells
@@ -352,7 +355,11 @@ def _without_no_break_spaces(cells: pa.Array) -> pa.Array:
         texts = cells.cast(pa.large_string())
     except pa.ArrowInvalid:  # not UTF-8: reported with the cell
         return cells
-    return pc.utf8_trim(texts, characters=f" {_NO_BREAK_SPACES}").cast(cells.type)
+    trimmed = pc.utf8_trim(texts, characters=f" {_NO_BREAK_SPACES}")
+    is_quoted = np.zeros(len(texts), np.bool_)
+    for row in pc.indices_nonzero(pc.not_equal(texts, trimmed)).to_pylist():
+        is_quoted[row] = '"{}"'.format(texts[row].as_py().replace('"', '""')) in read_row(row)
+    return pc.if_else(is_quoted, texts, trimmed).cast(cells.type)
 
 
 def _empty_columns(names: Sequence[str]) -> dict[str, pa.Array]:

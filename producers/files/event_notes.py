@@ -41,7 +41,7 @@ class EventNotes:
         self._text_note = ""
         key_names = {plan.key, *(name for identity in identities for name in (*identity.scope, *identity.choices))}
         key_names.update(() if plan.table is None else plan.table.record_key)
-        key_fields = (f for f in plan.fields if f.name in key_names and f.kind == "text" and f.composes_accents)
+        key_fields = (f for f in plan.fields if f.name in key_names and f.kind == "text" and not plan.repair_text)
         self._key_columns = [column for field in key_fields for column in plan.columns_of(field.name)]
         self._accent_note = ""
 
@@ -58,17 +58,17 @@ class EventNotes:
                     f"{path}: {name} seems to be encoded twice. "
                     f"To import {word[:60]!r} as {repair_text(word)[:60]!r}, add --repair-text"
                 )
-        self._accent_note = self._accent_note or self._describe_composed_key(path, chunk)
+        self._accent_note = self._accent_note or self._describe_decomposed_key(path, chunk)
 
-    def _describe_composed_key(self, path: Path, chunk: Chunk) -> str:
-        """Return a note if a key changes: the table may have it already, as devices send it."""
+    def _describe_decomposed_key(self, path: Path, chunk: Chunk) -> str:
+        """Return a note if a key looks like another one, which the table may have."""
         for name in filter(chunk.columns.__contains__, self._key_columns):
             cells = decoded_array(chunk.columns[name])
             for text in () if is_composed(bytes_of(cells)) else cell_texts(cells):
                 if text != compose(text):
                     return (
-                        f"{path}: {name} has decomposed accents, which are composed: {compose(text)[:60]!r}. "
-                        "If the table has such keys in the file's spelling already, add --keep-accents"
+                        f"{path}: {name} has decomposed accents, so {text[:60]!a} is another key than "
+                        f"{compose(text)[:60]!a}. To compose them, add --repair-text"
                     )
         return ""
 

@@ -19,7 +19,7 @@ from fluvial.base.formats.columnar.arrow_columns import column_to_arrow, mask_of
 from fluvial.base.formats.columnar.columns import concat_spans, repeat_text, spans_from_strings
 from fluvial.base.formats.columnar.keys import as_key_text
 from fluvial.base.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, is_null, take
-from fluvial.producers.convert.accents import compose_cells, compose_column
+from fluvial.producers.convert.accents import compose_cells
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
 from fluvial.producers.convert.mojibake import repair_cells
@@ -128,9 +128,6 @@ def build_events(chunk: Chunk, plan: ImportPlan) -> EventRows:
     if plan.units and isinstance(given := columns.get(UNIT), Spans):
         units = melted.pop(UNIT) if plan.melt else repeat_text(plan.units[VALUE], len(row))
         columns[UNIT] = _filled(given, units)
-    for f in plan.fields:
-        if f.name in melted and f.composes_accents:  # metrics and units come from the names of columns
-            melted[f.name] = compose_column(melted[f.name])
     ordered = {f.name: melted[f.name] if f.name in melted else columns[f.name] for f in plan.fields}
     return EventRows(
         with_normal_hashtags(ordered),

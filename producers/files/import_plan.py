@@ -10,7 +10,7 @@ import pyarrow as pa
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.formats.columnar.columns import double_lists, string_lists
 from fluvial.base.formats.columnar.records import Column
-from fluvial.producers.convert.accents import compose, list_spellings
+from fluvial.producers.convert.accents import list_spellings
 from fluvial.producers.convert.sql_columns import convert_field, repeat_default
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import TimeRules
@@ -42,8 +42,7 @@ class ImportRequest:
     ``column``,
     ``metric=column``, or ``prefix.*`` for every number below a prefix. ``nulls`` are texts that mean null in columns of
     numbers and times. ``decimal`` is the decimal separator of texts whose thousands may be separated, too.
-    ``drop_flags`` removes quality flags after numbers, ``repair_text`` decodes texts that were encoded twice.
-    With ``keep_accents``, texts are not composed.
+    ``drop_flags`` removes quality flags after numbers, ``repair_text`` undoes what exports do to texts; see `repair_text`.
     """
 
     columns: Mapping[str, str] = field(default_factory=dict)
@@ -55,7 +54,6 @@ class ImportRequest:
     decimal: DecimalSeparator | None = None
     drop_flags: bool = False
     repair_text: bool = False
-    keep_accents: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +121,6 @@ def plan_import(
     Raises:
         ImportFileError: a field or column does not exist, a field has two sources or none, or a constant is invalid.
     """
-    fields = [replace(f, composes_accents=not request.keep_accents) for f in fields]
     request = _spell_as_in_files(request, sources)
     by_name = {f.name: f for f in fields}
     with_commas = frozenset(comparable_name(n) for s in sources for n in s.available() if "," in n)
@@ -423,7 +420,7 @@ def _constant(f: EventField, text: str, request: ImportRequest) -> Column:
     invalid = InvalidRows(1)
     items = [t.strip() for t in text.split(",")] if text else []
     if f.kind == "texts":
-        return string_lists([list(map(compose, items)) if f.composes_accents else items])
+        return string_lists([items])
     cell = pa.array([items] if f.kind == "numbers" else [text], pa.list_(pa.string()) if f.kind == "numbers" else None)
     column = convert_field(cell, f, request.times, (), invalid, f.name)
     if invalid.bad_rows().size:

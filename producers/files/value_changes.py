@@ -61,6 +61,10 @@ def _list_changes(field: EventField, cells: pa.Array, column: Column) -> Iterato
     assert field.sql_type is not None
     if field.is_number:
         yield from _list_number_changes(field, decoded_array(cells), column)
+    elif field.kind == "text" and pa.types.is_floating(cells.type) and is_code_name(field.name):
+        assert isinstance(column, Spans)
+        is_whole = find_matches(spans_to_arrow(column, pa.large_binary()), r"^\d+\.0$")
+        yield is_whole, "is stored with .0, as it is written", "If pandas has added that to an id, add --repair-text"
     elif field.kind == "text" and is_text(cells.type):
         for marker in NULL_MARKERS:
             is_marker = mask_of(pc.equal(cells, pa.scalar(marker, cells.type)).fill_null(False))

@@ -29,7 +29,7 @@ def read_cells(chunk: Chunk, column: str, field: EventField, plan: ImportPlan, i
     if field.kind != "text" or not may_have_fractions or column not in chunk.originals:
         return cells
     originals = chunk.originals[column]("spelling")
-    if _holds_ids(field, plan):  # pandas writes the id 41 as 41.0
+    if _repairs_ids(field, plan):
         originals = [None if _is_whole_double(value) else value for value in originals]
     if not any(isinstance(value, WrittenNumber) for value in originals):
         return cells
@@ -58,11 +58,12 @@ def _decode_bytea(cell: bytes | None) -> bytes | None:
     return cell if data is None else data
 
 
-def _holds_ids(field: EventField, plan: ImportPlan) -> bool:
+def _repairs_ids(field: EventField, plan: ImportPlan) -> bool:
+    """Whether 41.0 is taken for the id 41, as pandas writes it. The other ways into a table store "41.0"."""
     if plan.table is None:
         return True
     is_key = field.name in (*plan.table.record_key, *plan.table.primary_key)
-    return (is_key or is_code_name(field.name)) and not has_word(field.name, VERSION_WORDS)
+    return plan.repair_text and (is_key or is_code_name(field.name)) and not has_word(field.name, VERSION_WORDS)
 
 
 def _is_whole_double(value: Any) -> bool:

@@ -48,9 +48,9 @@ def read_back(table, batch):
     return rows_of(table, decode(table, batch.values.tolist()))
 
 
-def import_file(table, path, explode=(), *, keep_accents=False):
+def import_file(table, path, explode=()):
     schema = table_schema(table)
     [source] = open_sources(input_files([path], None), FileOptions(explode=explode))
     into = EventTopic("t", schema, table.columns[0].name, table_topic(table).event_time, frozenset(), declared=True)
-    plan = import_plan(into, ImportRequest(keep_accents=keep_accents), [source])
+    plan = import_plan(into, ImportRequest(), [source])
     return EventEncoder(plan, Encoder(schema, 1)).encode(next(source.chunks(plan.source_columns, ())))

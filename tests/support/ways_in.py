@@ -138,9 +138,9 @@ class Destination:
         path = self.folder / name
         if content is not None:
             path.write_text(content)
-        # Composing accents and texts for null are repairs of files, which have their options.
-        request = ImportRequest(keep_accents=True, nulls=())
-        options = FileOptions(point_rows=choose_point_rows(self.topic, request), may_have_units=False)
+        # Texts for null, such as NA, are a convention of files.
+        request = ImportRequest(nulls=())
+        options = FileOptions(point_rows=choose_point_rows(self.topic, request))
         [source] = open_sources(input_files([path], None), options)
         plan = import_plan(self.topic, request, [source])
         self.notes = plan.notes

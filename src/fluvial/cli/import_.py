@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 PREVIEWED_FILES = 5
 SHOWN_ROWS = 20
 # The options that also apply to the files of `fluvial archive`.
-_ARCHIVE_OPTIONS = ("--wait", "--show", "--rejected", "--dry-run", "--keep-accents")
+_ARCHIVE_OPTIONS = ("--wait", "--show", "--rejected", "--dry-run")
 
 
 def register(app: typer.Typer) -> None:
@@ -118,11 +118,11 @@ def import_(
         bool, typer.Option("--drop-flags", help="Remove quality flags after numbers: 10132,1 is 10132.")
     ] = False,
     repair_text: Annotated[
-        bool, typer.Option("--repair-text", help="Repair texts that were encoded as UTF-8 twice.")
-    ] = False,
-    keep_accents: Annotated[
         bool,
-        typer.Option("--keep-accents", help="Do not compose accents, for a table whose keys have decomposed ones."),
+        typer.Option(
+            "--repair-text",
+            help="Repair texts that were encoded as UTF-8 twice, compose accents, and read the id 41.0 as 41.",
+        ),
     ] = False,
     kind: Annotated[
         Literal["csv", "ndjson", "parquet", "spreadsheet", "avro", "arrow", "line-protocol", "html", "senml"] | None,
@@ -212,7 +212,6 @@ def import_(
         decimal=decimal,
         drop_flags=drop_flags,
         repair_text=repair_text,
-        keep_accents=keep_accents,
     )
     if encoding is not None:
         encoding = check_encoding(encoding)

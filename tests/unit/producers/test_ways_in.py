@@ -169,3 +169,27 @@ async def test_a_spelling_means_the_same_alone_and_among_others(way, sql_type, t
         for slot, spelling in enumerate(chosen):
             value, expected = values.get(slot, REJECTED), SPELLINGS[sql_type][spelling]
             assert value == expected or repr(value) == repr(expected), spelling
+
+
+TEXTS = ["Cafe\u0301", "Caf\u00e9", "Caf\u00c3\u00a9", " ada ", "ada\u00a0", "\ufeffada", "#Rain", "@ada", "41.0", "NA"]
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_no_way_changes_a_text(way, tmp_path):
+    columns = f"{OWN_COLUMNS}, room_id VARCHAR, hashtags VARCHAR[], labels MAP(VARCHAR, VARCHAR)"
+    into = Destination(columns, EVENTS, tmp_path)
+    own = {STATION: "north/1", TIME: MOMENT}
+    events = [
+        as_event(own | {"slot": slot, "room_id": text, "hashtags": [text, text], "labels": {text: text}})
+        for slot, text in enumerate(TEXTS)
+    ]
+    rows = into.read(await WAYS[way].send(into, events))
+    stored = [(row["room_id"], row["hashtags"], dict(row["labels"])) for row in rows]
+    assert stored == [(text, [text, text], {text: text}) for text in TEXTS]
+
+
+@pytest.mark.parametrize("way", [name for name, way in WAYS.items() if not way.is_typed])
+async def test_a_number_of_json_is_the_same_id_on_each_way(way, tmp_path):
+    into = Destination(f"{OWN_COLUMNS}, room_id VARCHAR", EVENTS, tmp_path)
+    event = as_event({STATION: "north/1", TIME: MOMENT, "slot": 1}) | {"room_id": load_json(b"41.0")}
+    assert [row["room_id"] for row in into.read(await WAYS[way].send(into, [event]))] == ["41.0"]

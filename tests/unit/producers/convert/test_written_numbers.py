@@ -36,7 +36,7 @@ def write_values(folder, values, name="v"):
         ("v", "VARCHAR[]", [LIST], [NUMBERS]),
         ("v", "STRUCT(a VARCHAR, b INTEGER)", ['{"a": 1.10, "b": 12E4}'], [{"a": "1.10", "b": 120_000}]),
         ("v", "ENUM('1.1', '1.10')", ["1.10"], ["1.10"]),
-        ("customer_id", "VARCHAR", ["41.0", "1.10"], ["41", "1.10"]),
+        ("customer_id", "VARCHAR", ["41.0", "1.10"], ["41.0", "1.10"]),
     ],
 )
 def test_import(tmp_path, name, sql_type, values, expected):

@@ -1,4 +1,4 @@
-"""Imports compose accents, in every format and at any depth."""
+"""Imports keep the spelling of accents, in every format and at any depth, unless they are asked to repair texts."""
 
 import csv
 import json
@@ -17,7 +17,7 @@ from support.table_producers import import_file, read_back
 
 COMPOSED, DECOMPOSED = "Caf\u00e9", "Cafe\u0301"
 SQL = f"""CREATE TABLE t (
-    room VARCHAR NOT NULL, kind ENUM('{COMPOSED}'), names VARCHAR[], place STRUCT(name VARCHAR),
+    room VARCHAR NOT NULL, kind ENUM('{COMPOSED}', '{DECOMPOSED}'), names VARCHAR[], place STRUCT(name VARCHAR),
     labels MAP(VARCHAR, VARCHAR), day DATE, raw JSON) WITH (key = 'room')"""
 
 
@@ -44,7 +44,7 @@ def write_file(path, row):
 
 
 @pytest.mark.parametrize("suffix", ["csv", "json", "parquet", "avro", "html"])
-def test_texts_are_composed_except_in_json(tmp_path, suffix):
+def test_texts_keep_their_spelling(tmp_path, suffix):
     table = Catalog([Declaration.from_sql(SQL)]).tables["t"]
     raw = f'["{DECOMPOSED}"]'
     path = tmp_path / f"rooms.{suffix}"
@@ -53,29 +53,32 @@ def test_texts_are_composed_except_in_json(tmp_path, suffix):
     assert not events.rejected
     [row] = read_back(table, events)
     assert (str(row.pop("day")), row.pop("raw")) == ("2026-02-01", raw)
-    assert row | {"labels": dict(row["labels"])} == describe_room(COMPOSED)
-    assert events.keys.tolist() == [COMPOSED.encode()]
+    assert row | {"labels": dict(row["labels"])} == describe_room(DECOMPOSED)
+    assert events.keys.tolist() == [DECOMPOSED.encode()]
 
 
 @pytest.mark.parametrize(("in_file", "typed"), [(DECOMPOSED, COMPOSED), (COMPOSED, DECOMPOSED)])
 @pytest.mark.parametrize("suffix", ["csv", "json"])
-def test_names_of_columns_match_in_either_spelling_and_become_composed_metrics(tmp_path, suffix, in_file, typed):
+def test_names_of_columns_match_in_either_spelling_and_become_repaired_metrics(tmp_path, suffix, in_file, typed):
     path = tmp_path / f"{DECOMPOSED}.{suffix}"
     write_file(path, {"event_time": "2026-03-01T10:00:00Z", in_file: "1.5", f"{in_file} site": in_file})
-    options = ["--map", "sensor_id=@file", "--map", f"site={typed} site", "--melt", typed, "--dry-run"]
+    options = ["--map", "sensor_id=@file", "--map", f"site={typed} site", "--melt", typed, "--repair-text", "--dry-run"]
     printed = Commands(environment(Settings()), tmp_path).run("import", "iot.readings", path.name, *options)
     assert printed.out.count(COMPOSED) >= 3
     assert DECOMPOSED not in printed.out.replace(path.name, "")
 
 
-def test_changed_key_is_reported_and_can_be_kept(tmp_path):
-    (tmp_path / "views.sql").write_text(SQL)
-    write_file(tmp_path / "rooms.csv", {"room": DECOMPOSED, "day": "2026-03-01"})
+@pytest.mark.parametrize(("written", "repaired"), [(f'"{DECOMPOSED}"', COMPOSED), ("41.0", "41")])
+def test_key_that_resembles_another_is_reported_and_can_be_repaired(written, repaired, tmp_path):
+    (tmp_path / "views.sql").write_text("CREATE TABLE t (room_id VARCHAR PRIMARY KEY)")
+    (tmp_path / "rooms.ndjson").write_text(f'{{"room_id": {written}}}')
     commands = Commands(environment(Settings(), FLUVIAL_WORKER__DECLARATIONS="views.sql"), tmp_path)
-    assert "add --keep-accents" in commands.run("import", "t", "rooms.csv", "--dry-run").out
-    printed = commands.run("import", "t", "rooms.csv", "--dry-run", "--keep-accents")
-    assert DECOMPOSED in printed.out
-    assert "accents" not in printed.out
+    printed = commands.run("import", "t", "rooms.ndjson", "--dry-run").out
+    assert printed.splitlines()[1].split()[0] == written.strip('"')
+    assert "add --repair-text" in printed
+    printed = commands.run("import", "t", "rooms.ndjson", "--dry-run", "--repair-text").out
+    assert printed.splitlines()[1].split()[0] == repaired
+    assert "--repair-text" not in printed
 
 
 def test_erasure_finds_an_id_in_either_spelling():

@@ -185,9 +185,9 @@ def test_names_that_look_the_same_are_one_sensor(tmp_path: Path) -> None:
     path = tmp_path / "f.csv"
     names = ["Büro 1", "Bu\u0308ro 1", "Büro\u00a01"]
     path.write_text("sensor_id,metric,event_time,value\n" + "".join(f"{n},t,{TIME},1\n" for n in [*names, "Büro 1\0"]))
-    assert {e["sensor_id"] for e in events(built(path, ImportRequest()))} == {"Büro 1"}
+    assert {e["sensor_id"] for e in events(built(path, ImportRequest(repair_text=True)))} == {"Büro 1"}
     path.write_text(f"sensor_id,site,metric,event_time,value\na,Ko\u0308ln,t,{TIME},1\n")
-    assert events(built(path, ImportRequest()))[0]["site"] == "Köln"
+    assert events(built(path, ImportRequest(repair_text=True)))[0]["site"] == "Köln"
 
 
 def test_file_without_column_names_is_read_from_its_first_line(tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ def test_all_producers_write_the_same_records(table, tmp_path):
     for batch in (
         validator.from_objects(parse_json_lines(b"\n".join(LINES)), NOW_MS),
         validator.from_framed(expected.values, NOW_MS),
-        import_file(table, tmp_path / "rows.ndjson", keep_accents=True),
+        import_file(table, tmp_path / "rows.ndjson"),
         converter_of(table, External("s")).convert(records_of(LINES)).events,
         from_avro.convert(records_of(write(writer, TIMED_ROWS))).events,
     ):
@@ -64,7 +64,7 @@ def test_archived_rows_can_be_published_again(table, tmp_path):
     assert rows.to_pylist(maps_as_pydicts="strict") == [*TIMED_ROWS, dict.fromkeys(TIMED_ROWS[0])]
     assert read_back(table, encode_table_rows(rows[:3], schema, 1)) == TIMED_ROWS
     pq.write_table(rows[:3], tmp_path / "rows.parquet")
-    assert read_back(table, import_file(table, tmp_path / "rows.parquet", keep_accents=True)) == TIMED_ROWS
+    assert read_back(table, import_file(table, tmp_path / "rows.parquet")) == TIMED_ROWS
 
 
 @pytest.mark.parametrize(
