@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -58,15 +58,18 @@ class CsvFile:
         header_line: int | None = None,
         blocks: Callable[[int], TextBlocks] | None = None,
         notes: tuple[str, ...] = (),
+        error_texts: Collection[str] = (),
     ) -> None:
         """``default_delimiter`` is the usual one of the file's suffix; ``header_line`` counts from 1.
 
         ``blocks`` returns the text in blocks of a size, if the file itself is not text. ``notes`` are added to the findings.
+        For ``error_texts``, see `Chunk`.
         """
         self.file = file
         self._path = file.path
         self._blocks = blocks or partial(TextBlockReader, file, encoding=encoding)
         self._notes = notes
+        self._error_texts = error_texts
         beginning = next(iter(self._blocks(SAMPLE_BYTES)), b"") if delimiter in (None, " ") else b""
         if _is_aligned(beginning):
             delimiter, self._blocks = " ", partial(_SingleSpaces, self._blocks)
@@ -82,6 +85,11 @@ class CsvFile:
     def name_rows(self) -> Sequence[Sequence[str]]:
         """The parts of the measures' names row by row, if they are in several rows."""
         return self._layout.name_rows
+
+    def has_units_only_in(self, columns: Iterable[str]) -> bool:
+        """Whether lines below the header are taken for units, and fill no other columns than these."""
+        places = self._layout.unit_cells
+        return bool(places) and places <= {place for column in columns for place in self._places(column)}
 
     def read_lines_of_units(self) -> None:
         """Take lines without numbers below the header for data."""
@@ -258,6 +266,7 @@ class CsvFile:
             len(line) + len(rejected),
             position,
             is_csv=True,
+            error_texts=self._error_texts,
         )
 
     def _parse(self, clean: bytes, names: Sequence[str], rows: int) -> dict[str, pa.Array]:

@@ -1,7 +1,7 @@
 """The layout of a CSV text: the delimiter, the header line and the lines around it.
 
 The layout is inferred from a file's first rows. Titles above the header have fewer cells than the table, or other kinds of
-values than its columns. Lines of units below it have no values at all.
+values than its columns. Lines of units below it have no values at all, and a known unit.
 """
 
 import csv
@@ -9,7 +9,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import dropwhile
+from itertools import dropwhile, takewhile
 from pathlib import Path
 
 import numpy as np
@@ -45,6 +45,7 @@ _DATE = re.compile(
     r"|(\w+,? )?(\d{1,2}[-. ]+[^\W\d]{3,}|[^\W\d]{3,} \d{1,2})[-., ]+(19|20)\d\d\b.*"
 )
 _YEAR = re.compile(r"(19|20)\d\d")
+_TIME_UNIT = re.compile(r"(?i)utc|gmt|yy|hh|date|time|^ts$")
 # Lines above the header with as many cells as the table: Campbell loggers describe the station, InfluxDB the columns.
 _ANNOTATIONS = ("TOA5", "#group", "#datatype", "#default")
 
@@ -58,7 +59,7 @@ class CsvLayout:
     ``units`` are those in the lines below the header, or "", for each column; ``unit_rows`` is the number of these lines.
     ``heading`` is the text of the skipped rows without the header. If names are in several rows, ``name_rows`` has their
     parts row by row, and ``short_names`` what each column is called by the header alone. ``lacks_heading``: most rows
-    have one cell more than the header.
+    have one cell more than the header. ``unit_cells`` are the positions of the cells that the lines of units fill.
     """
 
     delimiter: str
@@ -74,6 +75,7 @@ class CsvLayout:
     name_rows: tuple[Sequence[str], ...] = ()
     short_names: tuple[str, ...] = ()
     lacks_heading: bool = False
+    unit_cells: frozenset[int] = frozenset()
 
     def without_units(self) -> "CsvLayout":
         """Return the layout in which all lines below the header are data."""
@@ -148,6 +150,7 @@ def infer_layout(
         units,
         b"\n".join(heading_rows).decode(errors="replace"),
         lacks_heading=best.width == len(names) + 1,
+        unit_cells=frozenset(i for row in below_header for i, cell in enumerate(row) if cell not in DEFAULT_NULLS),
     )
     if annotated:
         return layout
@@ -438,41 +441,33 @@ def _best(readings: Sequence[_Reading], path: Path) -> _Reading:
     return best[0]
 
 
-def _unit_rows(found: _Reading, width: int) -> int:
-    """Return the number of rows without any value between the header and the first row with values."""
-    for i in range(MAX_UNIT_ROWS + 1):
-        row = found.header + 1 + i
-        if row >= len(found.rows) or found.fields[row] != width:
-            return 0
-        if any(_VALUE.fullmatch(c) or _YEAR_OR_CLOCK.search(c) for c in found.cells(row)):
-            above = (found.cells(found.header + 1 + offset) for offset in range(i))
-            return next((offset for offset, cells in enumerate(above) if _is_data(cells, found.cells(row))), i)
+def _unit_rows(reading: _Reading, width: int) -> int:
+    """Return the number of rows of units below the header. Any other row is data, even if it has no number."""
+    rows: list[list[str]] = []
+    for row in range(reading.header + 1, min(reading.header + MAX_UNIT_ROWS + 2, len(reading.rows))):
+        if reading.fields[row] != width:
+            break
+        cells = reading.cells(row)
+        if any(_VALUE.fullmatch(cell) or _YEAR_OR_CLOCK.search(cell) for cell in cells):
+            count = max((i + 1 for i, above in enumerate(rows) if _are_units(above, cells)), default=0)
+            # Loggers add a row such as ",,Min,Avg".
+            return count and count + len(list(takewhile(lambda above: not above[0], rows[count:])))
+        rows.append(cells)
     return 0
 
 
-def _is_data(cells: Sequence[str], data_cells: Sequence[str]) -> bool:
-    """Whether a row without values is data. It is if its labels look like those below, as A-1,XL does above B-2,42."""
-    labels = [(cell, below) for cell, below in zip(cells, data_cells, strict=False) if below and not _is_value(below)]
-    has_similar_labels = bool(labels) and all(_outline(cell) == _outline(below) for cell, below in labels)
-    is_timed = any(map(_DATE.fullmatch, data_cells))
-    has_unit = any(known_unit(cell) for cell, below in zip(cells, data_cells, strict=False) if _is_value(below))
-    return (has_similar_labels and not is_timed and not has_unit) or _has_missing_values(cells, data_cells)
-
-
-def _outline(label: str) -> str:
-    """Return Aa-0 for Box-12, and for Crate-7. A word in lower case stays, because it may name a type or a unit."""
-    if label.isalpha() and label.islower():
-        return label
-    for characters, symbol in (("[A-Z]+", "A"), ("[a-z]+", "a"), ("[0-9]+", "0")):
-        label = re.sub(characters, symbol, label)
-    return label
-
-
-def _has_missing_values(cells: Sequence[str], data_cells: Sequence[str]) -> bool:
-    """Whether a row without values is data: it has labels, and nulls wherever a row of data has values."""
-    above_values = {cell for cell, below in zip(cells, data_cells, strict=False) if _is_value(below)}
-    labels = [cell for cell in cells if cell not in DEFAULT_NULLS and not known_unit(cell)]
-    return bool(labels and above_values) and above_values <= set(DEFAULT_NULLS)
+def _are_units(cells: Sequence[str], data_cells: Sequence[str]) -> bool:
+    """Whether a row has units above the values of a row of data, or describes its columns. Beside a name, L is a size."""
+    pairs = [(cell, below) for cell, below in zip(cells, data_cells, strict=False) if cell not in DEFAULT_NULLS]
+    above_times = [cell for cell, below in pairs if _DATE.fullmatch(below)]
+    has_name = any(below and not _is_value(below) and cell[0] not in "([" for cell, below in pairs)
+    has_unit = any(known_unit(cell) or cell[0] in "([" for cell, below in pairs if _is_value(below))
+    describes_columns = not cells[0] and bool(_DATE.fullmatch(data_cells[0])) and len(pairs) == len(set(cells)) - 1 > 1
+    return (
+        describes_columns
+        or any(map(_TIME_UNIT.search, above_times))
+        or (has_unit and (bool(above_times) or not has_name))
+    )
 
 
 def _findings(found: _Reading, expected: str, units: int) -> tuple[str, ...]:

@@ -189,6 +189,7 @@ def unpivot(
         lambda index: chunk.raw(index // width),
         len(chunk) * width + len(chunk.rejected),
         chunk.position,
+        error_texts=chunk.error_texts,
     )
 
 

@@ -17,6 +17,7 @@ from fluvial.producers.files.parquet_file import ParquetFile, read_arrow_records
 from fluvial.producers.files.record_file import RecordFile
 from fluvial.producers.files.sensor_columns import SensorColumns
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
+from fluvial.producers.files.table_columns import match_columns
 from fluvial.producers.files.text_files import TextBlockReader, looks_western
 
 Format = Literal["csv", "ndjson", "parquet", "spreadsheet", "avro", "arrow", "line-protocol", "html", "senml"]
@@ -63,6 +64,7 @@ class FileOptions:
         explode: paths of lists whose items are the rows, outer lists first. Lists side by side are separated by commas.
         time_columns: ``FIRST..LAST``, the columns whose names are times.
         may_have_units: whether lines without numbers below the header of a table are units; otherwise they are data.
+        text_columns: those that a table stores as texts. In them, a cell such as L is a value and no unit.
         sensor_columns: ``A,B``, the sensors with which the names of columns begin or end.
         point_rows: the rows that points of line protocol become; without it, they are sensor readings.
     """
@@ -78,6 +80,7 @@ class FileOptions:
     may_have_units: bool = True
     sensor_columns: str | None = None
     point_rows: RowBuilder | None = None
+    text_columns: tuple[str, ...] = ()
 
 
 def open_sources(files: Sequence[InputFile], options: FileOptions) -> list[SourceFile]:
@@ -87,8 +90,9 @@ def open_sources(files: Sequence[InputFile], options: FileOptions) -> list[Sourc
         ImportFileError: a file has a format that cannot be read, or the options do not fit it.
     """
     sources = [open_reader(file, options) for file in files]
-    for source in sources:
-        if isinstance(source, CsvFile) and not options.may_have_units:
+    for source in (source for source in sources if isinstance(source, CsvFile)):
+        text_columns = [*options.text_columns, *match_columns(options.text_columns, [source]).values()]
+        if not options.may_have_units or source.has_units_only_in(text_columns):
             source.read_lines_of_units()
     if options.time_columns is not None:
         sources = [TimeColumns(source, options.time_columns) for source in sources]

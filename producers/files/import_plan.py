@@ -183,6 +183,12 @@ def plan_import(
             + " ".join(f"--map {f}=COLUMN" for f in lacking)
             + f"; columns are {list_names(source.available())}",
         )
+    unrelated = next((s for s in sources if s.available() and not any(map(s.may_have, used))), None)
+    if unrelated is not None and not melt:
+        raise ImportFileError(
+            f"{unrelated.file.path} has none of the columns {list_names([f.name for f in free])}",
+            hint=f"add --map FIELD=COLUMN, or select other files with --member; columns are {list_names(unrelated.available())}",
+        )
     constants = {name: _constant(by_name[name], text, request) for name, text in request.constants.items()}
     units: dict[str, str] = {}
     if UNIT in by_name and UNIT not in request.constants and _can_melt(by_name):

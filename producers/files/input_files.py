@@ -15,13 +15,14 @@ import tempfile
 import weakref
 import zipfile
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from fnmatch import fnmatch
 from functools import cached_property, partial
 from pathlib import Path, PurePosixPath
-from typing import IO, Any
+from typing import IO, Any, Self
 from urllib.parse import unquote
 
 import lz4.frame
@@ -40,8 +41,8 @@ _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 _COMPRESSION_SUFFIX = re.compile(r"\.(gz|gzip|bz2|xz|lzma|zst|zstd|lz4|zip|7z|tar|tgz)$", re.IGNORECASE)
 # Markers and checksums of Hadoop, copies of macOS, descriptions of a data set, and the output of earlier imports.
 _NOT_DATA = re.compile(
-    r"(^|/)(\.[^./]|_(SUCCESS|MACOSX|_MACOSX|metadata|common_metadata|spark_metadata|temporary|started|committed)|~\$)"
-    r"|(^|/)(README|LICEN[CS]E|NOTICE|Thumbs\.db)[^/]*$|\.rejected\.ndjson$",
+    r"(^|/)(\.(?!\.?/)|~\$|_(SUCCESS|_?MACOSX|(common_|spark_)?metadata|temporary|(started|committed)_\w+)(/|$))"
+    r"|(^|/)((README|LICEN[CS]E|NOTICE)(\.(txt|md|rst|html?|pdf))?|Thumbs\.db)$|\.rejected\.ndjson$",
     re.IGNORECASE,
 )
 _TABLE_LOG = re.compile(r"(^|/)(_delta_log/|\.hoodie/|metadata/[^/]*\.metadata\.json$)")
@@ -281,10 +282,18 @@ def _matches(name: str, pattern: str) -> bool:
 
 
 def _files_in_folder(folder: Path) -> list[InputFile]:
-    paths = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
-    return [
-        replace(InputFile.at(paths[name]), argument=folder, member=name) for name in _data_names(list(paths), folder)
-    ]
+    def refuse_unless_skipped(error: OSError) -> None:
+        if not _NOT_DATA.search(f"{Path(error.filename).relative_to(folder).as_posix()}/"):
+            raise ImportFileError(f"{error.filename} cannot be read: {error.strerror}", hint="check its permissions")
+
+    paths = (parent / name for parent, _, names in folder.walk(on_error=refuse_unless_skipped) for name in names)
+    names = _data_names([path.relative_to(folder).as_posix() for path in paths], folder)
+    if other := next((name for name in names if not (folder / name).is_file()), None):
+        raise ImportFileError(
+            f"{folder / other} is a link to a folder, a broken link or a special file",
+            hint="remove it, or name the files and folders to import",
+        )
+    return [replace(InputFile.at(folder / name), argument=folder, member=name) for name in names]
 
 
 def _data_names(names: Sequence[str], container: Path) -> list[str]:
@@ -315,13 +324,16 @@ def _unpack(file: InputFile, depth: int) -> Iterator[InputFile]:
     if depth == MAX_NESTING:
         raise ImportFileError(f"{file.path}: archives are nested more than {MAX_NESTING} deep", hint=hint)
     try:
-        members = {name: (size, opener) for name, size, opener in read_members(file)}
+        listed = list(read_members(file))
     except (*DAMAGE_ERRORS, tarfile.TarError) as error:
         raise ImportFileError(f"{file.path}: the archive cannot be read: {error}", hint=hint) from None
+    members = {name: (size, opener) for name, size, opener in listed}
     if _WORKBOOK_PARTS & members.keys():
         yield file
         return
-    for name in _data_names(list(members), file.path):
+    for name, count in Counter(_data_names([name for name, *_ in listed], file.path)).items():
+        if count > 1:
+            raise ImportFileError(f"{file.path} has {count} files with the name {name}", hint=hint)
         inner = PurePosixPath(file.member, name.lstrip("/")).as_posix()
         yield from _unpack(InputFile(file.argument, inner, *members[name], is_piped=file.is_piped), depth + 1)
 
@@ -343,13 +355,28 @@ def _zip_members(file: InputFile) -> Iterator[_Member]:
             yield entry.filename, entry.file_size, partial(archive.open, entry.filename)
 
 
+class _StrictTarInfo(tarfile.TarInfo):
+    """By itself, tarfile takes a missing or damaged header of a member for the end of the archive."""
+
+    @classmethod
+    def fromtarfile(cls, archive: tarfile.TarFile) -> Self:
+        try:
+            return super().fromtarfile(archive)
+        except tarfile.HeaderError as error:
+            if isinstance(error, tarfile.EOFHeaderError):  # type: ignore[attr-defined]
+                raise
+            raise tarfile.ReadError(f"it is cut off or damaged: {error}") from None
+
+
 def _tar_members(file: InputFile) -> Iterator[_Member]:
     """Yield copies of the members of a tar file, because an import reads each one several times."""
     with closing(file.open()) as content:
-        with tarfile.open(fileobj=content, mode="r|") as archive:  # type: ignore[call-overload]
+        with tarfile.open(fileobj=content, mode="r|", tarinfo=_StrictTarInfo) as archive:  # type: ignore[call-overload]
             for entry in archive:
                 if entry.isfile():
                     yield entry.name, entry.size, _copy_to_temporary_file(archive.extractfile(entry), file.path).open
+                elif not entry.isdir():
+                    yield entry.name, 0, _refuse_link
         while content.read(1 << 20):  # the checksum is at the end
             pass
         if content.damage:
@@ -376,9 +403,16 @@ def _7z_members(file: InputFile) -> Iterator[_Member]:
         return (folder.path / name).open("rb")
 
     for path in folder.path.rglob("*"):
-        if path.is_file() and not path.is_symlink():
-            name = path.relative_to(folder.path).as_posix()
+        name = path.relative_to(folder.path).as_posix()
+        if path.is_symlink():
+            yield name, 0, _refuse_link
+        elif path.is_file():
             yield name, path.stat().st_size, partial(open_member, name)
+
+
+def _refuse_link() -> IO[bytes]:
+    """Take the place of a member without content. Skipping it could leave out the rows of the file that it stands for."""
+    raise OSError("it is a link or a special file")
 
 
 def _copy_to_temporary_file(source: Content | IO[bytes], path: Path) -> _TemporaryFile:

@@ -65,7 +65,9 @@ class JsonRecords:
         rest, line = b"", 1 + self._prefix.count(b"\n")
         stream = iter(blocks)
         block = next(stream, b"").removeprefix(self._prefix)
+        is_array, ending = not self._by_line and block.lstrip().startswith(b"["), b""
         while block:
+            ending = block.rstrip()[-1:] or ending
             following = next(stream, b"")
             texts, numbers, rest, lines = split(rest + block, not following and not blocks.damage)
             if texts:
@@ -75,8 +77,9 @@ class JsonRecords:
                 blocks.damage = "no line end in the next 64 MB" if self._by_line else "no object ends in the next 64 MB"
                 break
             block = following
-        if blocks.damage:
-            yield truncated_batch(line, blocks.damage, blocks.position)
+        is_cut = is_array and ending in (b"[", b"}", b",")
+        if damage := blocks.damage or ("the file ends before its array is closed" if is_cut else None):
+            yield truncated_batch(line, damage, blocks.position)
 
     def _parse_batch(self, texts: list[bytes], lines: Sequence[int], position: int) -> RecordBatch:
         records: list[Record] = []

@@ -76,7 +76,8 @@ class Chunk:
     array, all objects have the same keys, and integers among other numbers are doubles. ``list_paths`` returns the paths
     at which these records have values, except at and below the given ones; it is None where all rows have the same columns.
     So is ``find_absent``, which returns the records that lack a column, unlike those in which it is null.
-    ``is_csv`` says that binary cells are texts that have not been decoded.
+    ``is_csv`` says that binary cells are texts that have not been decoded. ``error_texts`` are cells that stand for a
+    failure and not for a value, such as #REF! in a spreadsheet.
     """
 
     columns: Mapping[str, pa.Array]
@@ -90,6 +91,7 @@ class Chunk:
     list_paths: Callable[[Collection[str]], list[str]] | None = None
     find_absent: Callable[[str], Mask] | None = None
     is_csv: bool = False
+    error_texts: Collection[str] = ()
 
     def __len__(self) -> int:
         return len(self.line)

@@ -5,13 +5,16 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from html.parser import HTMLParser
 from io import StringIO
+from itertools import islice
 from typing import Any
 
-from python_calamine import CalamineError, CalamineWorkbook, SheetVisibleEnum
+from python_calamine import CalamineError, CalamineWorkbook, CellError, SheetVisibleEnum
 
 from fluvial.producers.convert.values import DecimalSeparator
 from fluvial.producers.files.csv_file import CsvFile
-from fluvial.producers.files.input_files import InputFile
+from fluvial.producers.files.csv_layout import MAX_TITLE_ROWS
+from fluvial.producers.files.formulas import NO_RESULT, mark_uncalculated_formulas
+from fluvial.producers.files.input_files import DAMAGE_ERRORS, InputFile
 from fluvial.producers.files.source_files import ImportFileError
 from fluvial.producers.files.text_files import TextBlockReader, encoding_hint
 
@@ -32,37 +35,55 @@ def open_spreadsheet(
     are written alike, so that the import reads both correctly.
 
     Raises:
-        ImportFileError: the file cannot be read, or has no such sheet.
+        ImportFileError: the file cannot be read, or has no such sheet; or several sheets have the same columns.
     """
     path = file.path
     try:
         with file.open_seekable() as stream:
-            book = CalamineWorkbook.from_filelike(stream)
+            book = CalamineWorkbook.from_filelike(mark_uncalculated_formulas(stream))
         names = [s.name for s in book.sheets_metadata if s.visible == SheetVisibleEnum.Visible] or book.sheet_names
         if sheet is not None and sheet not in book.sheet_names:
             raise ImportFileError(f"{path} has no sheet {sheet}", hint=f"sheets are {', '.join(book.sheet_names)}")
-        chosen = None
-        for name in names if sheet is None else [sheet]:
-            found = book.get_sheet_by_name(name, load_merged_cells=False)
-            chosen = chosen or (found if found.height else None)
-            if found.height > 1 and found.width > 1:
-                chosen = found
-                break
-    except (CalamineError, OSError) as e:
+        sheets = [book.get_sheet_by_name(name, load_merged_cells=False) for name in ([sheet] if sheet else names)]
+    except (CalamineError, *DAMAGE_ERRORS) as e:
         raise ImportFileError(
             f"{path} cannot be read as a spreadsheet: {e}",
             hint="if it has a password, remove it; or save the sheet as CSV",
         ) from None
-    if chosen is None:
+    if not (sheets := [one for one in sheets if one.height]):
         raise ImportFileError(f"{path}: the sheet is empty", hint=f"sheets are {', '.join(book.sheet_names)}")
+    chosen = max(sheets, key=lambda one: one.height > 1 and one.width > 1)
+    errors = {NO_RESULT}
+
+    def read_rows() -> Iterator[Sequence[Any]]:
+        for row in chosen.iter_rows(preserve_errors=True):
+            if CellError in map(type, row):
+                errors.update(cell.value for cell in row if isinstance(cell, CellError))
+            yield row
+
     others = [name for name in names if name != chosen.name]
     note = f"sheet {chosen.name} is read, not {', '.join(others)}; choose with --sheet"
-    return CsvFile(
+    source = CsvFile(
         file,
         ",",
         header_line=header_line,
-        blocks=lambda size: _SheetBlocks(chosen.iter_rows, chosen.total_height, size, file.size, decimal or "."),
+        blocks=lambda size: _SheetBlocks(read_rows, chosen.total_height, size, file.size, decimal or "."),
         notes=(note,) if others and sheet is None else (),
+        error_texts=errors,
+    )
+    if further := [one.name for one in sheets if one is not chosen and _continues(source, one.iter_rows())]:
+        raise ImportFileError(
+            f"{path}: the sheets {', '.join([chosen.name, *further])} have the same columns",
+            hint="import one after the other, with --sheet",
+        )
+    return source
+
+
+def _continues(source: CsvFile, rows: Iterable[Sequence[Any]]) -> bool:
+    """Whether another table of a file has most columns of the one that is read, so that its rows would be missed."""
+    names = set(source.available())
+    return any(
+        2 * len(names & {str(cell).strip() for cell in row}) > len(names) for row in islice(rows, MAX_TITLE_ROWS)
     )
 
 
@@ -70,7 +91,7 @@ def open_html_table(file: InputFile, encoding: str | None, header_line: int | No
     """Open the largest table of an HTML page or of Excel's XML format of 2003. Web portals export both as ".xls".
 
     Raises:
-        ImportFileError: the file has no table, or is not in its encoding.
+        ImportFileError: the file has no table or several with the same columns, or is not in its encoding.
     """
     blocks, parser = TextBlockReader(file, 1 << 20, encoding), _TableParser()
     try:
@@ -85,13 +106,18 @@ def open_html_table(file: InputFile, encoding: str | None, header_line: int | No
     width = max(map(len, rows))
     cells = [[" ".join(cell.split()) for cell in row] + [""] * (width - len(row)) for row in rows]
     note = "an HTML table" if len(parser.tables) == 1 else f"the longest of {len(parser.tables)} HTML tables is read"
-    return CsvFile(
+    source = CsvFile(
         file,
         ",",
         header_line=header_line,
         blocks=lambda size: _SheetBlocks(lambda: cells, len(cells), size, file.size, "."),
         notes=(*notes, note),
     )
+    if any(table is not rows and _continues(source, table) for table in parser.tables):
+        raise ImportFileError(
+            f"{file.path} has several tables with the same columns", hint="save each one as a file of its own"
+        )
+    return source
 
 
 class _TableParser(HTMLParser):
@@ -172,4 +198,4 @@ class _SheetBlocks:
             return str(int(cell)) if whole else repr(cell).replace(".", self._decimal)
         if isinstance(cell, datetime):  # the file has a fraction of a day
             return (cell + timedelta(microseconds=500)).isoformat(timespec="milliseconds")
-        return str(cell)
+        return cell.value if isinstance(cell, CellError) else str(cell)

@@ -1,15 +1,16 @@
 """Cells whose value depends on how the file has written them: numbers of JSON as texts, and bytes in CSV."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from fluvial.base.formats.avro.sql_types import SqlType
 from fluvial.producers.convert.sql_columns import select_nulls
 from fluvial.producers.convert.sql_scalars import parse_bytea
-from fluvial.producers.convert.values import MIXED, to_texts
+from fluvial.producers.convert.values import MIXED, is_text, suggest_null_option, to_texts
 from fluvial.producers.convert.written_values import Exactness, WrittenNumber
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.column_names import VERSION_WORDS, has_word, is_code_name
@@ -23,6 +24,8 @@ _WHOLE_DOUBLE = re.compile(r"-?\d+\.0|.*[eE].*")
 def read_cells(chunk: Chunk, column: str, field: EventField, plan: ImportPlan, invalid: InvalidRows) -> pa.Array:
     """Return the cells of a column for a field: a text gets 1.10 and not 1.1, and a BLOB the bytes of a ``bytea``."""
     cells = chunk.columns[column]
+    if chunk.error_texts and is_text(cells.type):
+        cells = _without_errors(cells, chunk.error_texts, plan.nulls, invalid, field.name)
     if chunk.is_csv and field.sql_type is not None and field.sql_type.name == "BLOB" and cells.type == pa.binary():
         return pa.array(map(_decode_bytea, cells.to_pylist()), cells.type)
     may_have_fractions = pa.types.is_floating(cells.type) or cells.type == MIXED
@@ -51,6 +54,17 @@ def restore_numbers(texts: pa.Array, originals: Sequence[Any]) -> pa.Array:
     pairs = zip(texts.to_pylist(), originals, strict=True)
     restored = [value.text if text and isinstance(value, WrittenNumber) else text for text, value in pairs]
     return pa.array(restored, texts.type)
+
+
+def _without_errors(
+    cells: pa.Array, errors: Collection[str], nulls: Sequence[str], invalid: InvalidRows, where: str
+) -> pa.Array:
+    """Return null for the errors of a spreadsheet, and mark their rows unless they are among the texts for null."""
+    is_error = pc.is_in(cells, pa.array(list(errors), cells.type))
+    for row in pc.indices_nonzero(is_error).to_pylist():
+        if (text := cells[row].as_py().decode()) not in nulls:
+            invalid.mark_row(row, f"{where}: the cell has the error {text}", suggest_null_option(text), kind=text)
+    return pc.if_else(is_error, None, cells)
 
 
 def _decode_bytea(cell: bytes | None) -> bytes | None:

@@ -43,7 +43,7 @@ def test_expired_events_are_rejected(views):
     assert "5 events, 0 lines rejected" in import_readings(views, [OLD])
     set_horizon(views, "readings")
     assert "5 × seen: expired" in import_readings(views, [OLD], "--wait", code=1)
-    assert "5 events, 5 lines rejected" in import_readings(views, [OLD, NOW], "--wait")
+    assert "5 events, 5 lines rejected" in import_readings(views, [OLD, NOW], "--wait", code=3)
     assert views.read("counts")["n"].to_pylist() == [2] * 5
     assert (views.commands.folder / "readings.csv.rejected.ndjson").read_text().count("expired") == 5
 

@@ -24,7 +24,7 @@ from fluvial.base.formats.avro.sql_arrow import table_arrays
 from fluvial.base.formats.quoting import quote_text
 from fluvial.base.web.keys import Grant
 from fluvial.library.events import InvalidEventsError, encode_events
-from fluvial.operations.imports.importing import choose_point_rows, import_plan
+from fluvial.operations.imports.importing import adapt_file_options, import_plan
 from fluvial.operations.writing import table_writer
 from fluvial.operations.writing.rows import compute_inserted_rows
 from fluvial.operations.writing.scripts import read_script
@@ -140,7 +140,7 @@ class Destination:
             path.write_text(content)
         # Texts for null, such as NA, are a convention of files.
         request = ImportRequest(nulls=())
-        options = FileOptions(point_rows=choose_point_rows(self.topic, request))
+        options = adapt_file_options(FileOptions(), self.topic, request)
         [source] = open_sources(input_files([path], None), options)
         plan = import_plan(self.topic, request, [source])
         self.notes = plan.notes

@@ -157,6 +157,8 @@ def _read_texts(source: SourceFile, chunk: Chunk, path: str) -> tuple[pa.Array, 
     no_texts = pa.nulls(len(chunk), pa.large_string())
     if cells is None or (cells.null_count == len(cells) and is_text(cells.type)):
         return no_texts, pa.null()
+    if chunk.error_texts and is_text(cells.type):
+        cells = pc.if_else(pc.is_in(cells, pa.array(list(chunk.error_texts), cells.type)), None, cells)
     if cells.type == MIXED and any(isinstance(value, dict | list) for value in mixed_values(cells)):
         return no_texts, MIXED
     if pa.types.is_nested(cells.type) or cells.type == pa.uuid():

@@ -1,7 +1,6 @@
 """``fluvial import``: publish events from files."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 from datetime import tzinfo
 from functools import partial
 from pathlib import Path
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
 
 PREVIEWED_FILES = 5
 SHOWN_ROWS = 20
+EXIT_PARTIAL = 3
 # The options that also apply to the files of `fluvial archive`.
 _ARCHIVE_OPTIONS = ("--wait", "--show", "--rejected", "--dry-run")
 
@@ -161,8 +161,9 @@ def import_(
 
     Without a mapping, a command for sensor readings is suggested. Fields that are not mapped get the column with their
     name, or their default. Lines that cannot be converted are
-    written to <file>.rejected.ndjson with the reason, and the others are imported. The exit code is 1 if no event was
-    imported. With storage.url, it prints the command that takes an import into a table back.
+    written to <file>.rejected.ndjson with the reason, and the others are imported. The exit code is then 3, as for a
+    damaged file, and 1 if no event was imported. A dry run has the same exit code.
+    With storage.url, it prints the command that takes an import into a table back.
 
     Example: fluvial import readings readings.csv --wait
 
@@ -178,7 +179,7 @@ def import_(
     from fluvial.cli.import_archive import import_archive, refuse_file_options, try_out_archive
     from fluvial.cli.import_view import late_event_lines
     from fluvial.operations.imports.archives.finding import find_archive, names_archive
-    from fluvial.operations.imports.importing import choose_point_rows, import_files, import_plan
+    from fluvial.operations.imports.importing import adapt_file_options, import_files, import_plan
     from fluvial.operations.imports.importing import dry_run as try_out
     from fluvial.producers.convert.time_formats import check_format
     from fluvial.producers.convert.times import TimeRules
@@ -245,15 +246,16 @@ def import_(
         refuse_file_options(list(list_given_options(context, *_ARCHIVE_OPTIONS)))
         if dry_run:
             warn_without_effect({"--wait": wait, "--show": show}, "with --dry-run")
-            try_out_archive(settings, catalog, into, archive)
-            return
-        import_archive(settings, catalog, into, archive, rejected, protect)
-        if wait or show is not None:
-            _wait_for_results(settings, catalog, into.topic, show)
+            archive_summary = try_out_archive(settings, catalog, into, archive)
+        else:
+            archive_summary = import_archive(settings, catalog, into, archive, rejected, protect)
+            if archive_summary.events and (wait or show is not None):
+                _wait_for_results(settings, catalog, into.topic, show)
+        _exit_unless_complete(archive_summary.events, archive_summary.reasons.total())
         return
     completing = completing_pipelines(catalog, into) if complete else ()
     inputs = input_files(paths, member)
-    options = replace(options, point_rows=choose_point_rows(into, request))
+    options = adapt_file_options(options, into, request)
     sources = open_sources(inputs, options)
     print_findings(sources)
     try:
@@ -273,8 +275,7 @@ def import_(
             summary = asyncio.run(try_out(settings, catalog, into, plan, sources, completing=completing, report=report))
         _print_events(summary.files, into)
         _print_dry_run(summary, into, settings.gateway.pseudonym_keys)
-        if not summary.events:
-            raise typer.Exit(1)
+        _exit_unless_complete(summary.events, summary.rejected)
         return
     with file_progress() as report:
         summary = asyncio.run(
@@ -291,10 +292,18 @@ def import_(
             )
         )
     _print_summary(summary, into.topic, settings.gateway.pseudonym_keys)
-    if not summary.events:
-        raise typer.Exit(1)
-    if wait or show is not None:
+    if summary.events and (wait or show is not None):
         _wait_for_results(settings, catalog, into.topic, show)
+    _exit_unless_complete(summary.events, summary.rejected)
+
+
+def _exit_unless_complete(events: int, rejected: int) -> None:
+    """A partial import has an exit code of its own, because a script that repeats it may count its events twice."""
+    if not events:
+        raise typer.Exit(1)
+    if rejected:
+        typer.echo("A part of the input is left out; the reasons are listed above.", err=True)
+        raise typer.Exit(EXIT_PARTIAL)
 
 
 def _protect_import(settings: "Settings", catalog: "Catalog", topic: str) -> str:

@@ -33,7 +33,7 @@ def import_archive(
     archive: ArchivedTopic,
     rejected_directory: Path | None,
     protect: Callable[[], str],
-) -> None:
+) -> ArchiveSummary:
     """Publish its records, and print the result."""
     # Not next to the topic's folder, where readers of the archive would find it.
     rejected_path = (rejected_directory or Path()) / f"{archive.topic}.rejected.ndjson"
@@ -45,19 +45,17 @@ def import_archive(
     pace = f"{summary.seconds:.1f} s, {summary.events / summary.seconds:,.0f} events/s"
     typer.echo(f"{count_of(summary.events, 'event')} acknowledged in {into.topic}, {pace}")
     _print_notes(summary)
-    if not summary.events:
-        raise typer.Exit(1)
+    return summary
 
 
-def try_out_archive(settings: Settings, catalog: Catalog, into: EventTopic, archive: ArchivedTopic) -> None:
+def try_out_archive(settings: Settings, catalog: Catalog, into: EventTopic, archive: ArchivedTopic) -> ArchiveSummary:
     """Print what an import would do."""
     with progress() as report:
         summary = ArchiveImport(settings, catalog, into, archive, report).try_out()
     _print_counts(archive, summary)
     _print_notes(summary)
     typer.echo("Nothing was published.")
-    if not summary.events:
-        raise typer.Exit(1)
+    return summary
 
 
 def _print_counts(archive: ArchivedTopic, summary: ArchiveSummary) -> None:

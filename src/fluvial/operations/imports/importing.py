@@ -29,6 +29,7 @@ from fluvial.producers.files.conflicts import SharedTimes
 from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.event_order import EventSorter
 from fluvial.producers.files.events import EventEncoder
+from fluvial.producers.files.formats import FileOptions
 from fluvial.producers.files.import_plan import ImportPlan, ImportRequest, plan_import
 from fluvial.producers.files.importing import (
     FileProgress,
@@ -75,6 +76,11 @@ class ImportSummary:
         """The number of published events."""
         return sum(f.events for f in self.files)
 
+    @property
+    def rejected(self) -> int:
+        """The number of lines and measures that are left out. The damaged end of a file is one line."""
+        return sum(f.rejected + f.dropped for f in self.files)
+
 
 def import_plan(into: EventTopic, request: ImportRequest, sources: Sequence[SourceFile]) -> ImportPlan:
     """Validate a request against the topic's event and the files; see `plan_import`."""
@@ -83,7 +89,15 @@ def import_plan(into: EventTopic, request: ImportRequest, sources: Sequence[Sour
     return plan.with_labels(into.labels) if table is None else replace(plan, table=table)
 
 
-def choose_point_rows(into: EventTopic, request: ImportRequest) -> RowBuilder | None:
+def adapt_file_options(options: FileOptions, into: EventTopic, request: ImportRequest) -> FileOptions:
+    """Return the options of an import with what the readers need to know about its table."""
+    fields = event_fields(into.schema)
+    texts = [field.name for field in fields if field.sql_type and (field.kind == "text" or field.sql_type.labels)]
+    text_columns = tuple(request.columns.get(name, name) for name in texts)
+    return replace(options, point_rows=_choose_point_rows(into, request), text_columns=text_columns)
+
+
+def _choose_point_rows(into: EventTopic, request: ImportRequest) -> RowBuilder | None:
     """Return the rows that line protocol gives for a table, or None if the table or the options are for sensor readings."""
     table, fields = TableRules.of(into.schema), event_fields(into.schema)
     sources = {*request.columns.values(), *request.melt, *(field.name for field in fields)}

@@ -197,7 +197,7 @@ def test_dry_run_shows_events_and_rejected_lines() -> None:
     result = CliRunner().invoke(
         build_app(), ["import", "iot.readings", str(DATA / "microclimate.csv"), *OPTIONS, "--dry-run"]
     )
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == 3, result.output
     assert "north      north  ambient_temperature  2024-03-31T00:00:00.000Z  10     null  null" in result.output
     assert (
         "microclimate.csv: 41 lines, 67 events, 7 null measures skipped, 2 invalid measures skipped, 3 lines rejected"

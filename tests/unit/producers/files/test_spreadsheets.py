@@ -14,10 +14,14 @@ from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.files.events import build_events
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
+from fluvial.producers.files.suggest.tables import infer_table
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn
 from support.importing import READING, events, open_source, plan, rejected
-from support.table_imports import infer_and_import
+from support.table_imports import Imported, import_table, infer_and_import
+from support.table_rows import table_of
 
-Cell = str | float | datetime | None
+# Bytes are the XML of a cell after its position.
+Cell = str | bytes | float | datetime | None
 MAIN = "http://schemas.openxmlformats.org/spreadsheetml/2006/main"
 RELATED = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
 PACKAGE = "http://schemas.openxmlformats.org/package/2006/relationships"
@@ -52,6 +56,8 @@ def _row(cells: Sequence[Cell], row: int) -> str:
     for column, cell in zip("ABCDEFGH", cells, strict=False):
         if isinstance(cell, str):
             out += f'<c r="{column}{row}" t="inlineStr"><is><t>{escape(cell)}</t></is></c>'
+        elif isinstance(cell, bytes):
+            out += f'<c r="{column}{row}" {cell.decode()}</c>'
         elif isinstance(cell, datetime):
             days = (cell - datetime(1899, 12, 30)).total_seconds() / 86_400
             out += f'<c r="{column}{row}" s="1"><v>{days!r}</v></c>'
@@ -120,3 +126,72 @@ def test_inferred_table_keeps_the_cells_of_a_sheet(tmp_path: Path) -> None:
     assert imported.values("Item") == ["41001", "41002B"]
     assert imported.values("Sold_at") == [sold_at.replace(tzinfo=UTC)] * 2
     assert imported.values("Price") == [2.5, None]
+
+
+ERRORS = {
+    b't="e"><f>A9</f><v>#REF!</v>': "#REF!",
+    b't="e"><v>#DIV/0!</v>': "#DIV/0!",
+    b"><f>1+1</f>": "#NOT_CALCULATED!",
+    b"><f>1+1</f><v></v>": "#NOT_CALCULATED!",
+    b't="n"><f t="shared" si="0"/><v />': "#NOT_CALCULATED!",
+}
+
+
+def import_column(path: Path, sql_type: str, options: str = "") -> Imported:
+    return import_table(
+        table_of(SqlColumn("id", "BIGINT"), SqlColumn("v", sql_type), primary_key=("id",)), path, options
+    )
+
+
+@pytest.mark.parametrize("sql_type", ["DOUBLE", "DECIMAL(6,2)", "VARCHAR", "JSON"])
+@pytest.mark.parametrize("cell", ERRORS)
+def test_cell_with_an_error_rejects_its_line_unless_it_is_unread_or_named_as_null(
+    cell: bytes, sql_type: str, tmp_path: Path
+) -> None:
+    results: list[Cell] = [b"><f>1+1</f><v>2</v>", b't="str"><f>""</f><v></v>', b't="e"><v>#N/A</v>']
+    rows: list[list[Cell]] = [[number, result, cell] for number, result in enumerate([*results, cell])]
+    path = xlsx(tmp_path / "f.xlsx", {"a": [["id", "v", "unread"], *rows]})
+    imported = import_column(path, sql_type)
+    assert [value and float(value) for value in imported.values("v")] == [2, None, None]
+    [reason] = imported.reasons
+    assert reason.startswith(f"v: the cell has the error {ERRORS[cell]}")
+    assert import_column(path, sql_type, f"--null '{ERRORS[cell]}' --null '#N/A'").values("v")[1:] == [None] * 3
+
+
+def test_errors_of_opendocument_reject_their_lines(tmp_path: Path) -> None:
+    error = 'table:formula="of:=1/0" office:value-type="string" office:string-value="" calcext:value-type="error"'
+    cells = [
+        '<table:table-cell table:formula="of:=1+1" office:value-type="float" office:value="2"/>',
+        '<table:table-cell table:formula="of:=1+1"/>',
+        *(f"<table:table-cell {error}><text:p>{text}</text:p></table:table-cell>" for text in ("#DIV/0!", "Err:502")),
+    ]
+    text = '<table:table-cell office:value-type="string" office:string-value="{}"/>'.format
+    rows = [text("id") + text("v"), *(text(number) + cell for number, cell in enumerate(cells))]
+    table = "".join(f"<table:table-row>{row}</table:table-row>" for row in rows)
+    with ZipFile(tmp_path / "f.ods", "w") as file:
+        file.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        file.writestr("META-INF/manifest.xml", "<manifest:manifest/>")
+        file.writestr(
+            "content.xml", f'<office:spreadsheet><table:table table:name="a">{table}</table:table></office:spreadsheet>'
+        )
+    imported = import_column(tmp_path / "f.ods", "DOUBLE")
+    assert (imported.values("v"), len(imported.reasons)) == ([2], 3)
+
+
+def test_errors_do_not_change_an_inferred_type(tmp_path: Path) -> None:
+    path = xlsx(tmp_path / "f.xlsx", {"a": [["name", "size"], ["a", 1.5], ["b", b't="e"><v>#REF!</v>']]})
+    assert infer_table("t", [open_source(path)], ImportRequest()).table.columns[1].type == "DOUBLE"
+
+
+def test_one_of_several_tables_with_the_same_columns_is_not_taken_for_all(tmp_path: Path) -> None:
+    months: dict[str, list[list[Cell]]] = {
+        "May": [["id", "v"], [1, 2]],
+        "June": [["Sales"], ["id", "v", "note"], [3, 4]],
+    }
+    path = xlsx(tmp_path / "f.xlsx", months)
+    with pytest.raises(ImportFileError, match=r"May, June have the same columns.*--sheet"):
+        open_source(path)
+    assert open_source(path, sheet="May").available() == ["id", "v"]
+    path.write_text("<html>" + "<table><tr><td>id<td>v<tr><td>1<td>2</table>" * 2)
+    with pytest.raises(ImportFileError, match="several tables with the same columns"):
+        open_source(path)
