@@ -87,6 +87,7 @@ MONEY_WORDS = frozenset({"amount", "price", "total", "cost", "fee", "balance", "
 AMOUNT_WORDS = MONEY_WORDS - {"price", "preis", "balance"} | {"quantity", "qty", "cents", "menge"}
 DURATION_WORDS = frozenset({"duration", "elapsed", "lap", "pace", "length", "runtime", "dauer"})
 _CODE_WORDS = VERSION_WORDS | {"id", "uuid", "key", "code", "sku", "zip", "ip", "phone", "eui", "imei", "ean", "isbn"}
+_WORDS_THAT_END_WITH_ID = ("acid", "aid", "bid", "covid", "fluid", "grid", "humid", "lipid", "liquid", "solid", "valid")
 _POSITION_WORDS = frozenset(
     {"lat", "latitude", "lon", "long", "lng", "longitude", "easting", "northing"}
     | {"timestamp", "ts", "date", "seq", "sequence"}
@@ -123,7 +124,7 @@ def is_id_name(path: str) -> bool:
     """Whether a name says that its values identify something."""
     if has_word(path, VERSION_WORDS):
         return False
-    ends_with_id = path.lower().endswith("id") and not path.lower().endswith(("aid", "valid", "humid", "grid", "bid"))
+    ends_with_id = path.lower().endswith("id") and not path.lower().endswith(_WORDS_THAT_END_WITH_ID)
     return ends_with_id or is_code_name(path) or has_name(path, LINE_NUMBER) or has_name(path, NUMBERED_SENSOR)
 
 

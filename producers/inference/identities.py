@@ -2,8 +2,10 @@
 
 An identity that is wrong drops events. So being unique in the rows is not enough: the columns must also be a natural
 identity, which later events will not share either. That is the id of an event, or the source and time of a reading.
+The same goes for a primary key, because rows that share one replace each other.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -12,7 +14,8 @@ import numpy as np
 from fluvial.base.formats.columnar.records import I64
 from fluvial.producers.files.column_names import is_id_name
 from fluvial.producers.inference.columns import SampledColumn, count_groups, number_groups
-from fluvial.producers.inference.vocabulary import MESSAGES, OCCURRENCES, find_subject
+from fluvial.producers.inference.labels import is_row_number
+from fluvial.producers.inference.vocabulary import ENTITIES, MESSAGES, OCCURRENCES, find_subject, list_words
 
 # Fewer rows are unique by chance.
 MIN_ROWS = 20
@@ -57,6 +60,33 @@ def list_event_ids(labels: Sequence[SampledColumn], columns: Sequence[SampledCol
             continue
         if label.is_unique or _has_only_repeats(label, columns):
             yield label
+
+
+def choose_primary_key(labels: Sequence[SampledColumn], table_name: str) -> SampledColumn | None:
+    """Return the label that is the id of the rows themselves: customer_id in a table of customers, but not in one of sales."""
+    subjects = _list_subjects(table_name)
+    for label in labels:
+        subject = find_subject(label.path)
+        is_plain_id = subject in ("id", "uuid", "guid")
+        is_beyond_chance = len(label.codes) >= MIN_ROWS and not _numbers_rows(label)
+        is_own_id = subject in subjects or (is_plain_id and (lists_entities(table_name) or is_beyond_chance))
+        if is_own_id and label.is_complete and label.is_unique and not is_row_number(label):
+            return label
+    return None
+
+
+def lists_entities(table_name: str) -> bool:
+    """Whether a table is named after things that last, such as customers or sensors."""
+    return not ENTITIES.isdisjoint(_list_subjects(table_name))
+
+
+def _list_subjects(table_name: str) -> set[str]:
+    """Return the possible singulars of a name such as cities_2026. A name of several words, such as sales_by_city, has none."""
+    words = [word for word in list_words(table_name) if not word.isdecimal()]
+    if len(words) != 1:
+        return set()
+    [word] = words
+    return {word, word.removesuffix("s"), word.removesuffix("es"), re.sub("ies$", "y", word)}
 
 
 def names_message(label: SampledColumn) -> bool:

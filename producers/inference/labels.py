@@ -15,12 +15,17 @@ from fluvial.producers.inference.series import has_regular_steps
 from fluvial.producers.inference.vocabulary import (
     CALENDAR_VALUES,
     CALENDAR_WORDS,
+    COUNT_WORDS,
+    COUNTED_WORDS,
     DEVICES,
     FLAG_VALUES,
+    NUMBER_SUFFIXES,
     PARTICIPANTS,
     PLACES,
     ROW_NUMBERS,
+    SUBJECTS,
     find_subject,
+    list_words,
     mentions,
 )
 
@@ -118,9 +123,27 @@ def _is_label(column: SampledColumn) -> bool:
     if column.type == "VARCHAR":
         is_short = (pc.max(pc.binary_length(column.texts)).as_py() or 0) <= MAX_LABEL_BYTES
         names_measure = is_measure_name(path) and not is_id_name(path) and not has_name(path, names.PLACE)
-        return is_short and not names_measure
+        # A few cells such as "1.2k" make texts of a column of counts.
+        numeric_share = pc.mean(pc.match_substring_regex(column.texts, r"^[\d.,]+ ?[kKM+]?$").cast("int8")).as_py() or 0
+        return is_short and not names_measure and not (numeric_share > 0.5 and _may_be_count(column))
     is_numbered = is_id_name(path) or has_name(path, names.CODE) or has_name(path, names.PLACE) or _names_place(column)
-    return column.type == "UUID" or (column.type == "BIGINT" and is_numbered)
+    return column.type == "UUID" or (column.type == "BIGINT" and is_numbered and not _may_be_count(column))
+
+
+def _may_be_count(column: SampledColumn) -> bool:
+    """Whether numbers may be counted or measured, although their name resembles that of an id or a place."""
+    words = list_words(column.path)
+    if not words or words[-1] in ("id", "code", "key"):
+        return False
+    is_counted = mentions(column.path, COUNT_WORDS | COUNTED_WORDS) or (
+        len(words) > 1 and words[0] in ("num", "number")
+    )
+    if is_counted or is_measure_name(column.path):
+        return True
+    subject = find_subject(column.path)
+    if words[-1] not in NUMBER_SUFFIXES or subject in DEVICES | PLACES or column.is_unique:
+        return False
+    return subject not in SUBJECTS or words[-1] == "num" or bool((column.read_numbers() == 0).any())
 
 
 def _may_divide(label: SampledColumn) -> bool:

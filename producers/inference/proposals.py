@@ -132,19 +132,14 @@ def propose_for_events(columns: Sequence[SampledColumn], times: EventTimes, exte
     return Proposal(key.name if key else None, identity, view)
 
 
-def propose_for_rows(
-    columns: Sequence[SampledColumn], primary_key: Sequence[str], dates: EventTimes | None = None
-) -> FirstView:
-    """Return a view of the current rows of a changing table."""
+def propose_for_rows(columns: Sequence[SampledColumn], primary_key: Sequence[str]) -> FirstView:
+    """Return a view of the current rows of a table without a time."""
     # A part of a primary key can have groups, but the whole one cannot.
     labels = [label for label in list_labels(columns) if [label.name] != list(primary_key)]
     main_column = choose_main_column([column for column in columns if column.name not in primary_key])
     groups = _list_groups(labels, main_column)
     measure = describe_measure(main_column, columns, groups, None) if main_column else None
-    names = tuple(group.name for group in groups)
-    if dates is None:
-        return FirstView(names, measure)
-    return FirstView(names, measure, dates.name, choose_grain(dates.milliseconds, groups, CALENDAR_GRAINS))
+    return FirstView(tuple(group.name for group in groups), measure)
 
 
 def _without(columns: Sequence[SampledColumn], others: Sequence[SampledColumn]) -> list[SampledColumn]:

@@ -47,7 +47,13 @@ OCCURRENCES = MESSAGES | _words(
     "id order invoice receipt sale purchase payment transaction txn tx trade booking trip ride rental call request"
     " post tweet comment review click measurement reading observation"
 )
-_SUBJECTS = DEVICES | PLACES | PARTICIPANTS | OCCURRENCES
+# What lasts, and is listed in a table of its own.
+ENTITIES = DEVICES | PLACES | PARTICIPANTS
+SUBJECTS = ENTITIES | OCCURRENCES
+# What says that a whole number is counted or measured, even in a name such as count_per_room or floor_area.
+COUNT_WORDS = _words("count counts cnt n nb of total sum per avg mean area anzahl")
+# These follow what is numbered, as in room_no, but also what is counted, as in likes_num.
+NUMBER_SUFFIXES = _words("no nr num number")
 
 # Measures
 
@@ -96,4 +102,4 @@ def find_subject(path: str) -> str:
     while len(words) > 1 and words[-1] in _ID_SUFFIXES:
         words.pop()
     subject = words[-1] if words else ""
-    return subject.removesuffix("id") if subject.removesuffix("id") in _SUBJECTS else subject
+    return subject.removesuffix("id") if subject.removesuffix("id") in SUBJECTS else subject

@@ -1,5 +1,6 @@
 """The ways in which a file may hold several readings in one line: in lists, or in columns named by times or sensors."""
 
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -40,6 +41,16 @@ def find_row_list(file: InputFile, options: FileOptions) -> str | None:
         return None
     paths = islice(_list_paths(records[0], ()), MAX_LISTS)
     return max(paths, key=lambda path: _count_rows(records[0], path), default=None)
+
+
+def describe_inner_lists(file: InputFile, options: FileOptions) -> Iterator[str]:
+    """Yield a note for each list in the rows of a file whose items could be rows themselves."""
+    if (options.kind or detect_format(file, options.encoding)) not in RECORD_FORMATS:
+        return
+    for inner in islice(_exploded(file, options), MAX_LISTS):
+        if len(inner.explode) == len(options.explode) + 1:
+            arguments = shlex.join(word for path in inner.explode for word in ("--explode", path))
+            yield f"The rows have lists, which the view does not read. For a row for each item, run this with {arguments}."
 
 
 def _count_rows(record: Record, paths: str) -> int:

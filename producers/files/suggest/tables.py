@@ -11,24 +11,24 @@ from fluvial.producers.convert.time_formats import AUTO, SPREADSHEET
 from fluvial.producers.convert.times import parse_zone
 from fluvial.producers.convert.values import DEFAULT_NULLS
 from fluvial.producers.files.column_names import new_field_name
-from fluvial.producers.files.derived_columns import FILE, FOLDER, ROW
 from fluvial.producers.files.import_plan import EVENT_TIME, ImportRequest
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.files.suggest.column_types import choose_type, explain_type
-from fluvial.producers.files.suggest.file_columns import read_columns
-from fluvial.producers.files.suggest.keys import (
-    choose_primary_key,
+from fluvial.producers.files.suggest.event_time import (
     choose_time,
     find_untimed_rows,
-    has_unique_id,
     read_times,
 )
+from fluvial.producers.files.suggest.file_columns import read_columns
 from fluvial.producers.files.suggest.notation import DecimalChoice, choose_date_order, choose_decimal, choose_nulls
 from fluvial.producers.files.suggest.sampled_columns import sample_column
 from fluvial.producers.files.suggest.times import ASSUMED_UTC, UNKNOWN_ZONE, TimeChoice, is_local
 from fluvial.producers.files.table_columns import find_symbols, match_columns, remove_symbol
 from fluvial.producers.inference.columns import SampledColumn
 from fluvial.producers.inference.grains import name_zone
+from fluvial.producers.inference.identities import choose_primary_key, lists_entities
+from fluvial.producers.inference.labels import list_labels
+from fluvial.producers.inference.measures import choose_main_column
 from fluvial.producers.inference.proposals import (
     UTC_DAYS_NOTE,
     EventTimes,
@@ -105,12 +105,15 @@ class _Inference:
             if time is None or path not in time.columns
         ]
         table = SqlTable(name, name, ())
-        # Next to a unique id, a mere date is often an attribute, such as a birthday.
-        if time is None or (has_unique_id(others) and [types[path] for path in time.columns] == ["DATE"]):
-            table, view = self._propose_changing_table(table, others, time)
+        key = choose_primary_key(list_labels(others), name)
+        is_date = time is not None and [types[path] for path in time.columns] == ["DATE"]
+        # In a list of customers, a mere date is an attribute. With a measure, it may be the list of one day.
+        is_attribute = is_date and key is not None and lists_entities(name) and choose_main_column(others) is None
+        if time is None or is_attribute or (is_date and mentions(time.columns[0], BIRTH_WORDS)):
+            table, view = self._propose_untimed_table(table, others, key)
         else:
             table, view = self._propose_event_table(table, others, time)
-        options = tuple(self._list_options(types, time if table.time else None))
+        options = tuple(self._list_options(types, time if table.time and not is_date else None))
         notes = tuple("".join(c if c.isprintable() else " " for c in note) for note in self._notes)
         return FileTable(replace(table, columns=tuple(self._table_columns.values())), options, notes, view)
 
@@ -155,7 +158,9 @@ class _Inference:
         time_source = ",".join(time.columns)
         if time_source not in self._table_columns:
             self._add_column(time_source, EVENT_TIME, TIMESTAMPTZ)
-        time_name = self._require(time_source, TIMESTAMPTZ)
+        # Dates stay dates, which need no zone.
+        is_date = self._table_columns[time_source].type == "DATE"
+        time_name = self._require(time_source, "DATE" if is_date else TIMESTAMPTZ)
         timed_columns, times = self._select_timed_rows(columns, time)
         proposal = propose_for_events(timed_columns, times, TableCoverage.WHOLE)
         for column in columns:
@@ -163,19 +168,27 @@ class _Inference:
                 self._require(column.path, column.type)
         self._notes.append(proposal.identity.note)
         table = replace(table, key=proposal.key, time=time_name, identity=proposal.identity.names)
+        if is_date:
+            return table, proposal.view
         view = replace(proposal.view, zone=self._name_view_zone(time))
         if view.has_calendar_grain and view.zone is None and self._given.times.zone is None:
             self._notes.append(UTC_DAYS_NOTE)
         return table, view
 
-    def _propose_changing_table(
-        self, table: SqlTable, columns: Sequence[SampledColumn], date: TimeChoice | None
+    def _propose_untimed_table(
+        self, table: SqlTable, columns: Sequence[SampledColumn], key: SampledColumn | None
     ) -> tuple[SqlTable, FirstView]:
-        table = replace(table, primary_key=self._choose_primary_key(columns))
-        if date is None or mentions(date.columns[0], BIRTH_WORDS):
-            return table, propose_for_rows(columns, table.primary_key)
-        dated_columns, dates = self._select_timed_rows(columns, date)
-        return table, propose_for_rows(dated_columns, table.primary_key, dates)
+        if key is not None:
+            table = replace(table, primary_key=(key.name,))
+            self._notes.append(f"{key.path} is the primary key: rows that share it replace each other.")
+        else:
+            unique = next((label.name for label in list_labels(columns) if label.is_unique), None)
+            advice = f" If a later row with the same {unique} should replace a row, make that the PRIMARY KEY."
+            self._notes.append(
+                "No column is known to identify a row, so a file that is imported twice counts twice."
+                + (advice if unique else "")
+            )
+        return table, propose_for_rows(columns, table.primary_key)
 
     def _select_timed_rows(
         self, columns: Sequence[SampledColumn], time: TimeChoice
@@ -190,19 +203,6 @@ class _Inference:
         if self._given.times.zone is not None:
             return name_zone(self._given.times.zone)
         return None if time.zone is None or time.zone == UNKNOWN_ZONE else name_zone(parse_zone(time.zone))
-
-    def _choose_primary_key(self, columns: Sequence[SampledColumn]) -> tuple[str, ...]:
-        if paths := [column.path for column in choose_primary_key(columns)]:
-            self._notes.append(
-                f"{' with '.join(paths)} is unique here, so it is the primary key: rows that share it replace each other."
-            )
-            return tuple(self._table_columns[path].name for path in paths)
-        self._notes.append(
-            "No column is a time or a key, so rows are identified by their number and the name of their file. "
-            "A file with the same name replaces them."
-        )
-        file_source = FILE if len(self._sources) == 1 else f"{FOLDER},{FILE}"
-        return self._add_column(file_source, "source_file", "VARCHAR"), self._add_column(ROW, "source_row", "BIGINT")
 
     def _add_column(self, source: str, title: str, sql_type: str) -> str:
         name = new_field_name(title, [column.name for column in self._table_columns.values()])

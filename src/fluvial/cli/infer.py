@@ -85,7 +85,7 @@ def infer(
     from fluvial.producers.files.formats import FileOptions, open_sources
     from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.input_files import input_files
-    from fluvial.producers.files.suggest.shapes import find_row_list
+    from fluvial.producers.files.suggest.shapes import describe_inner_lists, find_row_list
     from fluvial.producers.files.text_files import check_encoding
 
     if is_file_name(topic):
@@ -100,6 +100,8 @@ def infer(
         if row_list := find_row_list(files[0], options):
             options = replace(options, explode=(row_list,))
             import_options += ["--explode", row_list]
+        for note in describe_inner_lists(files[0], options):
+            typer.echo(f"Note: {note}", err=True)
         _infer_file(path, open_sources(files, options), request, import_options)
         return
     if file_option := next(list_given_options(context, "--sample", "--sql", "--timezone"), None):

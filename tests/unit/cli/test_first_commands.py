@@ -1,5 +1,6 @@
 """What `infer FILE`, `up FILE` and `import --show` do before they need a server."""
 
+import json
 import shlex
 from pathlib import Path
 
@@ -87,3 +88,13 @@ def test_stored_declarations_are_a_default_until_the_data_are_deleted(tmp_path: 
     assert load(FLUVIAL_WORKER__DECLARATIONS="other.sql") == "other.sql"
     cluster.wipe()
     assert load() == ""
+
+
+def test_infer_names_the_option_for_a_list_of_readings(tmp_path):
+    readings = [{"time": f"2026-03-01T10:0{minute}:00Z", "temp": 20.5} for minute in range(3)]
+    (tmp_path / "batches.ndjson").write_text(3 * (json.dumps({"device": "a", "uptime": 7, "values": readings}) + "\n"))
+    commands = Commands(environment(Settings()), tmp_path)
+    assert "run this with --explode values." in commands.run("infer", "batches.ndjson").err
+    exploded = commands.run("infer", "batches.ndjson", "--explode", "values")
+    assert "avg(values_temp)" in exploded.out
+    assert "run this with" not in exploded.err

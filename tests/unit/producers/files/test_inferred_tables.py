@@ -1,6 +1,6 @@
 """The table and the options that are suggested for a file, however it writes its times and numbers."""
 
-from datetime import UTC, date, datetime
+from datetime import date
 from decimal import Decimal
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from fluvial.producers.files.input_files import input_files
 from fluvial.producers.files.source_files import ImportFileError
 from fluvial.producers.files.suggest.tables import FileTable, infer_table
 from fluvial.producers.inference.measures import Measure, MeasureKind
+from support.importing import open_source
 from support.table_imports import infer_and_import, write_column, write_lines, write_records
 
 
@@ -149,26 +150,53 @@ def test_key_that_repeats_late_is_no_primary_key(tmp_path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("lines", "primary_key"),
+    "lines",
     [
-        (["name,region,placeid", "a,north,7", "a,south,8", "b,north,9"], ("placeid",)),
-        (["country,year,people", "a,2020,1", "a,2021,2", "b,2020,3"], ("country", "year")),
-        (["name,team,score", "Ada,red,NA", "Bob,red,3"], ("name",)),
-        (["width,height", "1.5,2", "1.5,2"], ("source_file", "source_row")),
-        (["id,shipped_at", "1,2026-03-01 10:00", "2,2026-03-01 11:00", "3,"], ("id",)),
-        (["id,due_at", "1,2026-03-01 10:00", "2,2999-03-01 11:00"], ("id",)),
+        ["name,region,placeid", "a,north,7", "a,south,8", "b,north,9"],
+        ["country,year,people", "a,2020,1", "a,2021,2", "b,2020,3"],
+        ["name,team,score", "Ada,red,NA", "Bob,red,3"],
+        ["width,height", "1.5,2", "1.5,2"],
+        ["id,shipped_at", "1,2026-03-01 10:00", "2,2026-03-01 11:00", "3,"],
+        ["id,due_at", "1,2026-03-01 10:00", "2,2999-03-01 11:00"],
     ],
 )
-def test_file_without_event_times_keeps_all_rows(tmp_path, lines, primary_key) -> None:
+def test_file_without_event_times_keeps_all_rows(tmp_path, lines) -> None:
     inferred, imported = infer_and_import(write_lines(tmp_path, *lines))
-    assert inferred.table.primary_key == primary_key
+    assert (inferred.table.primary_key, inferred.table.time) == ((), None)
     assert (len(imported.rows), imported.notes) == (len(lines) - 1, "")
+
+
+@pytest.mark.parametrize(
+    ("name", "header", "first_id", "is_key"),
+    [
+        ("customers", "customer_id,city", 1, True),
+        ("customers_2026", "id,city", 1, True),
+        ("cities", "city_code,population", 1, True),
+        ("customers", "customer_id,date", 1, True),
+        ("orders", "order_id,amount", 1, True),
+        ("export", "id,amount", 5_000, True),
+        ("export", "id,amount", 1, False),
+        ("sales", "customer_id,amount", 1, False),
+        ("sales", "customer_id,date,amount", 1, False),
+        ("sales", "customer_id,date", 1, False),
+        ("sales_by_customer", "customer_id,amount", 1, False),
+        ("payments", "invoice_id,date,amount", 5_000, False),
+        ("meters", "meter_id,date,kwh", 1, False),
+        ("rows", "row_id,amount", 1, False),
+    ],
+)
+def test_only_the_id_of_the_rows_themselves_is_a_primary_key(tmp_path, name, header, first_id, is_key) -> None:
+    key, *others = header.split(",")
+    cells = {"city": "c{}", "date": "2026-03-1{}"}
+    lines = (",".join([str(first_id + n), *(cells.get(c, "2{}.5").format(n % 2) for c in others)]) for n in range(30))
+    table = infer_table(name, [open_source(write_lines(tmp_path, header, *lines))], ImportRequest()).table
+    assert table.primary_key == ((key,) if is_key else ())
 
 
 def test_date_with_a_short_year_is_the_time(tmp_path) -> None:
     path = write_lines(tmp_path, "Konto;Buchungstag;Betrag", "K1;02.03.26;-1.250,00", "K1;13.03.26;-3,20")
     inferred, imported = infer_and_import(path)
-    assert imported.values("Buchungstag") == [datetime(2026, 3, day, tzinfo=UTC) for day in (2, 13)]
+    assert imported.values("Buchungstag") == [date(2026, 3, day) for day in (2, 13)]
     assert inferred.view.measure == Measure("Betrag", MeasureKind.AMOUNT)
 
 
@@ -206,8 +234,8 @@ def test_parquet_keeps_its_values(tmp_path) -> None:
 
 
 def test_unread_values_are_not_taken_for_unique(tmp_path) -> None:
-    pq.write_table(pa.table({"id": pa.array([bytes(16)] * 2, pa.uuid())}), tmp_path / "sales.parquet")
-    assert infer_file(tmp_path / "sales.parquet").table.primary_key == ("source_file", "source_row")
+    pq.write_table(pa.table({"id": pa.array([bytes(16)] * 30, pa.uuid())}), tmp_path / "sales.parquet")
+    assert infer_file(tmp_path / "sales.parquet").table.primary_key == ()
 
 
 def test_only_row_with_a_future_time_is_no_row_of_totals(tmp_path) -> None:

@@ -193,11 +193,12 @@ def test_dates_have_no_hours(infer: Infer) -> None:
     assert infer(records).view.grain == "day"
 
 
-@pytest.mark.parametrize(("id_name", "primary_key"), [("Row ID", ()), ("order_id", ("order_id",))])
-def test_dated_rows_with_an_id_are_summed_by_date(tmp_path, id_name, primary_key) -> None:
+@pytest.mark.parametrize(("id_name", "identity"), [("Row ID", ()), ("order_id", ("order_id", "Order_Date"))])
+def test_dated_rows_with_an_id_are_summed_by_date(tmp_path, id_name, identity) -> None:
     records = [{id_name: n, "Order Date": at(n % 5 * DAY)[:10], "Sales": wobble(n)} for n in range(60)]
     inferred = infer_as_file(tmp_path, records)
-    assert (inferred.table.primary_key, inferred.view.time, inferred.view.grain) == (primary_key, "Order_Date", "day")
+    assert not inferred.table.primary_key
+    assert (inferred.table.identity, inferred.view.time, inferred.view.grain) == (identity, "Order_Date", "day")
 
 
 def test_birthdays_are_no_time_of_a_view(tmp_path) -> None:
@@ -275,3 +276,20 @@ def test_few_rows_make_no_identity(infer: Infer) -> None:
 def test_kafkas_timestamp_is_no_part_of_an_identity(tmp_path, name, identity) -> None:
     records = [{name: f"e{n}", "amount": wobble(n)} for n in range(30)]
     assert infer_as_topic(tmp_path, records).table.identity == identity
+
+
+COUNTS = "comms_num comment_num likes_number user_no num_stations n_device count_per_room floor_area temp_sensor covid"
+
+
+@pytest.mark.parametrize("name", COUNTS.split())
+def test_counts_and_measures_are_no_keys_or_groups(infer: Infer, name: str) -> None:
+    seconds = list_random_seconds(120, 30 * DAY)
+    inferred = infer([{"time": at(second), "score": wobble(n), name: n * n % 5} for n, second in enumerate(seconds)])
+    assert (inferred.table.key, inferred.table.identity, inferred.view.groups) == (None, (), ())
+
+
+@pytest.mark.parametrize("name", ["room_no", "sensor_num", "customer_number", "temp_sensor_id", "area_code"])
+def test_numbered_things_are_groups(infer: Infer, name: str) -> None:
+    seconds = list_random_seconds(120, 30 * DAY)
+    records = [{"time": at(second), "score": wobble(n), name: 1 + n % 5} for n, second in enumerate(seconds)]
+    assert infer(records).view.groups == (name,)

@@ -76,7 +76,7 @@ def test_days_begin_in_the_given_zone(tmp_path, zone: str, hours_ahead: int) -> 
     assert read_columns(Declaration.from_sql(inferred.sql), events, "window_start", "total_rain") == [(midnight, 24)]
 
 
-def test_changing_table_is_summed_by_its_date_with_prices(tmp_path) -> None:
+def test_dated_rows_are_summed_by_their_date_with_prices(tmp_path) -> None:
     records = [{"order_id": n, "date": f"2026-03-0{2 + n % 2}", "quantity": 2, "unit_price": 1.25} for n in range(20)]
     declaration = Declaration.from_sql(infer_as_file(tmp_path, records).sql)
     rows = read_columns(declaration, {"events": records}, "window_start", "total_amount")

@@ -1,8 +1,7 @@
-"""Which columns of a file are the time or the primary key of its table."""
+"""Which columns of a file are the time of its table."""
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC
-from itertools import combinations
 from time import time_ns
 
 import numpy as np
@@ -14,20 +13,17 @@ from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.files.column_formats import find_epoch_units
-from fluvial.producers.files.column_names import is_code_name, is_id_name
+from fluvial.producers.files.column_names import is_code_name
 from fluvial.producers.files.events import join_times
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import SourceFile
 from fluvial.producers.files.suggest.file_columns import FileColumn, draw_sample
 from fluvial.producers.files.suggest.times import TimeChoice, choose_times, find_time_columns
-from fluvial.producers.inference.columns import SampledColumn, count_groups
 from fluvial.producers.inference.event_times import may_be_epochs
-from fluvial.producers.inference.labels import is_row_number, list_labels
 
 # So few rows without a time are damaged lines, and no reason to do without the time.
 MAX_UNTIMED_SHARE = 0.001
-_MAX_COMBINED_LABELS = 4
 _DAY_MS = 86_400_000
 
 
@@ -95,23 +91,3 @@ def read_times(columns: Mapping[str, FileColumn], paths: Sequence[str], time_for
 def _ends_with_totals(columns: Mapping[str, FileColumn]) -> bool:
     last_cells = (column.distinct[column.positions[-1]].as_py() for column in columns.values())
     return any(cell.lower().startswith(("total", "grand total", "sum", "gesamt")) for cell in last_cells)
-
-
-def choose_primary_key(columns: Sequence[SampledColumn]) -> Sequence[SampledColumn]:
-    """Return one or two labels in which all rows differ, or none. Ids are preferred."""
-    complete_labels = [label for label in list_labels(columns) if label.is_complete]
-    labels = sorted(complete_labels, key=lambda label: not is_id_name(label.path))
-    for label in labels:
-        if label.is_unique:
-            return [label]
-    for first, second in combinations(labels[:_MAX_COMBINED_LABELS], 2):
-        row_count = len(first.codes)
-        if count_groups([first.codes, second.codes], row_count) == row_count:
-            return [first, second]
-    return []
-
-
-def has_unique_id(columns: Sequence[SampledColumn]) -> bool:
-    """Whether the rows have an id of their own, other than their number."""
-    ids = [label for label in list_labels(columns) if is_id_name(label.path) and not is_row_number(label)]
-    return bool(ids) and ids[0].is_unique
