@@ -61,10 +61,6 @@ REGISTRY_RETRY_SECONDS = 5.0
 # Called after the rows of a partition have been written. It may raise `BadRangeError`, and only block if there are errors.
 MakeDeadLetters = Callable[[RecordColumns, Sequence[RowError]], Sequence[ProducerRecord]]
 
-REPLAY_HINT = (
-    "recompute their rows from the events: fluvial apply --rebuild VIEW, or fluvial replay PIPELINE --from … --to …"
-)
-
 
 @dataclass(frozen=True, slots=True)
 class SinkTopic:
@@ -76,6 +72,7 @@ class SinkTopic:
         select_rows: returns which records to write; None: all.
         generation: that of the rows for which the table is laid out.
         is_held: no offsets are committed, so that the rows of the next generation can be read again.
+        needs_whole_log: whether the first sink needs every record that the topic has ever had.
     """
 
     name: str
@@ -88,6 +85,7 @@ class SinkTopic:
     select_rows: Callable[[RecordColumns], Mask] | None = None
     generation: int = 0
     is_held: bool = False
+    needs_whole_log: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +190,7 @@ class Sink:
                 on_skipped,
                 hint=gap_hint,
                 rereads=True,
-                restore=REPLAY_HINT,
+                needs_whole_log=lambda topic: topic in self._topics and self._topics[topic].needs_whole_log,
                 is_settled=is_settled,
             ),
             instance_id=settings.instance_id,

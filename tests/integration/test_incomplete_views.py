@@ -11,12 +11,15 @@ import pytest
 from confluent_kafka import TopicPartition
 
 from fluvial import Fluvial
-from fluvial.base.transport.admin import admin_client
+from fluvial.base.cassandra.names import SINK_PROGRESS_TABLE
+from fluvial.base.transport.admin import KafkaAdmin, admin_client
 from fluvial.cli.status_view import pipeline_as_text
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views
 from fluvial.deployment.monitoring.pipeline import PipelineObserver
 from fluvial.deployment.provision.topics import delete_topics
+from fluvial.errors import StaleViewError
+from fluvial.serving.freshness import wait_for_views
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import stop
@@ -76,6 +79,26 @@ def test_a_view_over_deleted_records_is_audited_and_added(views):
     assert "run `fluvial apply`" in run("init", code=1).err
     run("apply")
     assert views.read("total").to_pylist() == [{"n": 12}]
+    assert list_incomplete(views) == set()
+
+
+@pytest.mark.extended
+def test_rows_that_kafka_has_deleted_before_the_first_sink_are_written_again(views):
+    topic = views.catalog.results["counts"].result_topic
+    KafkaAdmin.connect(views.settings.kafka).delete_groups([views.settings.sink.group])
+    views.session.execute("TRUNCATE counts", timeout=60)
+    views.session.execute(f"TRUNCATE {SINK_PROGRESS_TABLE}", timeout=60)
+    views.expire([topic])
+    run = views.commands.run
+
+    assert "offsets were deleted unread" in run("run", "--until-caught-up", code=1).err
+    with pytest.raises(StaleViewError, match="the sink, whose next records Kafka has deleted"):
+        wait_for_views(views.settings, views.catalog, ["counts"], 2)
+    assert "view counts is incomplete" in run("status").out
+    assert f"of {topic} that sinks had not written" in run("plan").out
+
+    run("apply", "--yes")
+    assert views.differences() == {}
     assert list_incomplete(views) == set()
 
 

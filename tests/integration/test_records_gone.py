@@ -185,24 +185,20 @@ def test_bounded_run_skips_configured_gaps_and_serves_metrics(cluster_settings: 
     assert get(port, "/healthz")[0] == 0
 
 
-async def test_new_sink_starts_at_the_first_available_rows_and_detects_later_gaps(
-    kafka: KafkaSettings, cassandra: CassandraSettings, caplog: pytest.LogCaptureFixture
+async def test_new_sink_stops_at_deleted_rows_and_detects_later_gaps(
+    kafka: KafkaSettings, cassandra: CassandraSettings
 ) -> None:
     declared, target = SENSOR_MINUTE.result_topic, result_target(SENSOR_MINUTE.table)
     rows = encoded(declared, minute_columns([("s", START + i * MINUTE_MS, 1.0, 0, i) for i in range(30)]))
     group = group_id()
     with shipped_tables(cassandra) as keyspace, fresh_topic(kafka, partitions=2) as topic:
         publish(kafka, topic, rows[:10])
+        async with running_sink(kafka, keyspace, topic, declared, target, group=group, partitions=2) as sink:
+            await sink.catch_up()
         delete_before(kafka, topic, 5)
-        for read, warned in ((5, True), (0, False)):
-            caplog.clear()
-            async with running_sink(kafka, keyspace, topic, declared, target, group=group, partitions=2) as sink:
-                await sink.catch_up()
-            assert sink.sink.counts.read == read
-            warning = (
-                f"Group {group} has no committed offsets for {topic}: it starts at the first remaining records in "
-            )
-            assert (f"{warning}partitions 0 (offset 5)" in caplog.text) == warned
+        with pytest.raises(MissingOffsetsError, match=r"\[0\] from offset 0: .* 5 offsets were deleted"):
+            async with running_sink(kafka, keyspace, topic, declared, target, group=group_id()) as sink:
+                await eventually(lambda: sink.sink.app.failure is not None)
         # The partition that was empty has a committed offset as well.
         publish(kafka, topic, rows[10:20], partition=1)
         admin = AdminClient(librdkafka_config(kafka))

@@ -248,7 +248,9 @@ def _list_topics(revision: Revision, registry: Registry, limits: DeadLetterLimit
     if settings.sink.raw_readings:
         unwritten = DeadLetterWriter(writer, limits, elsewhere=READ_STAGES)
         decoder, readings = Decoder(catalog.schema_of(READINGS_TOPIC), registry), settings.kafka.topic(READINGS_TOPIC)
-        topics.append(SinkTopic(readings, readings_target(settings.sink.raw_retention_days), decoder, unwritten))
+        # The setting can be switched on at any time, and then applies to the readings that Kafka still has.
+        target = readings_target(settings.sink.raw_retention_days)
+        topics.append(SinkTopic(readings, target, decoder, unwritten, needs_whole_log=False))
     erased_offsets, erased_windows = read_erased_rows(settings.kafka, [topic.name for topic in topics])
     topics = [replace(t, erased_offsets=erased_offsets, erased_windows=erased_windows.get(t.name, ())) for t in topics]
     outdated = read_outdated(settings.kafka, [topic.name for topic in topics])

@@ -258,7 +258,7 @@ async def _caught_up(
     await worker.checkpoints.finish()  # for the ledger: a stop may leave out large states
     if sink.topics:
         await _wait_for_no_lag(
-            partial(progress.positions, settings.sink.group, sink.topics),
+            partial(progress.read_sink_positions, settings.sink.group, sink.topics),
             partial(_list_sink_offsets, sink),
             "sink",
             report,

@@ -158,8 +158,9 @@ class FreshnessObserver:
         }
         record_topic = settings.kafka.topic(deployment_topic(settings.worker.group))
         topics = self._list_topics()
-        workers = self._read_group(settings.worker.group, [*topics, record_topic])
-        sinks = self._read_group(settings.sink.group, [view.result_topic for view in self._views])
+        workers = _group_by_topic(self._progress.positions(settings.worker.group, [*topics, record_topic]))
+        result_topics = [view.result_topic for view in self._views]
+        sinks = _group_by_topic(self._progress.read_sink_positions(settings.sink.group, result_topics))
         if (ends := [at.end for at in workers.get(record_topic, ())]) != self._deployment_ends:
             self._follow_deployment()
             self._deployment_ends = ends
@@ -183,11 +184,12 @@ class FreshnessObserver:
         for view in self._views:
             self._trackers[view.name].use_version(view)
 
-    def _read_group(self, group: str, topics: Iterable[str]) -> dict[str, list[GroupPosition]]:
-        by_topic: dict[str, list[GroupPosition]] = {}
-        for position in self._progress.positions(group, topics):
-            by_topic.setdefault(position.topic, []).append(position)
-        return by_topic
+
+def _group_by_topic(positions: Iterable[GroupPosition]) -> dict[str, list[GroupPosition]]:
+    by_topic: dict[str, list[GroupPosition]] = {}
+    for position in positions:
+        by_topic.setdefault(position.topic, []).append(position)
+    return by_topic
 
 
 def now_ms() -> int:

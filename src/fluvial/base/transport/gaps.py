@@ -117,8 +117,9 @@ class GapPolicy:
 
     ``on_skipped`` is awaited for each accepted gap, before anything after it is read. ``hint`` returns the options for the
     others. ``rereads``: a log that ends too early can be accepted, too, and is read from its start, because processing a record
-    again changes nothing. ``restore`` describes how to recompute the results of deleted records. ``readers`` returns
-    the views and pipelines that need the records of a gap, and ``can_skip`` whether they could do without them.
+    again changes nothing. ``needs_whole_log`` says in which topics a group without committed offsets has a gap if
+    any record was deleted. ``readers`` returns the views and pipelines that need the records of a gap,
+    and ``can_skip`` whether they could do without them.
     A gap that ``is_settled`` needs no acceptance, because `fluvial apply` has dealt with it.
     """
 
@@ -126,7 +127,7 @@ class GapPolicy:
     on_skipped: Callable[[Gap], Awaitable[None]] | None = None
     hint: Callable[[Sequence[Gap]], str] | None = None
     rereads: bool = False
-    restore: str = ""
+    needs_whole_log: Callable[[str], bool] = lambda topic: False
     readers: Callable[[Gap], Iterable[str]] = lambda gap: ()
     can_skip: Callable[[Gap], bool] = lambda gap: True
     is_settled: Callable[[Gap], bool] = lambda gap: False
@@ -168,7 +169,7 @@ async def start_offsets(
     for tp, at in requested.items():
         first, end = bounds[tp]
         start = (
-            StartPosition(first, first)
+            StartPosition(first, 0 if policy.needs_whole_log(tp.topic) else first)
             if at is None
             else at
             if isinstance(at, StartPosition)
@@ -198,15 +199,15 @@ async def start_offsets(
 def report_new_group(group: str, begins: "Mapping[TP, int]", policy: GapPolicy) -> None:
     """Warn about partitions that a group reads for the first time and whose first records were deleted.
 
-    ``begins`` has their first remaining offsets. A new group misses nothing. But committed offsets may also have been lost: by
-    deletion, or in a Kafka that expires them in spite of `fluvial.base.transport.admin`.
+    ``begins`` has their first remaining offsets. A new group may need no others. But committed offsets may also have been
+    lost: by deletion, or in a Kafka that expires them in spite of `fluvial.base.transport.admin`.
     """
-    for topic in sorted({tp.topic for tp in begins}):
+    for topic in sorted({tp.topic for tp in begins if not policy.needs_whole_log(tp.topic)}):
         where = ", ".join(f"{tp.partition} (offset {at})" for tp, at in sorted(begins.items()) if tp.topic == topic)
         log.warning(
             "Group %s has no committed offsets for %s: it starts at the first remaining records in partitions %s. "
-            "If it has run before, it may have missed deleted records%s",
-            group, topic, where, f": {policy.restore}" if policy.restore else "",
+            "If it has run before, it may have missed deleted records",
+            group, topic, where,
         )  # fmt: skip
 
 

@@ -123,6 +123,11 @@ class GroupProgress:
                     raise
                 self._kafka.clients.sleep(RETRY_SECONDS)
 
+    def read_sink_positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
+        """Like `positions`, for sinks and their result topics. Before their first commit, they need the deleted records too."""
+        positions = self.positions(group, topics)
+        return [replace(at, committed=0) if at.committed < 0 < at.begin else at for at in positions]
+
     def read_stable_positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
         """Like `positions`, but each partition ends at its last stable offset: before any open transaction. Blocking."""
         positions = self.positions(group, topics)
@@ -168,7 +173,7 @@ class GroupProgress:
             BadRangeError: only paused partitions are left.
         """
         pause_watch = PauseWatch(self._kafka)
-        positions = await asyncio.to_thread(self.positions, group, topics)
+        positions = await asyncio.to_thread(self.read_sink_positions, group, topics)
         ends = {(at.topic, at.partition): at.end for at in positions}
         total = least_lag = sum(at.lag for at in positions)
         started_at = advanced_at = self._kafka.clients.clock()
@@ -190,7 +195,7 @@ class GroupProgress:
                 await asyncio.to_thread(pause_watch.require_no_pause, behind)
             report(ProgressUpdate("sink", f"{lag:,} records to go", total - least_lag, total))
             await asyncio.sleep(next(pauses))
-            positions = await asyncio.to_thread(self.positions, group, topics)
+            positions = await asyncio.to_thread(self.read_sink_positions, group, topics)
             positions = [replace(at, end=ends.get((at.topic, at.partition), 0)) for at in positions]
         return behind
 

@@ -85,7 +85,8 @@ def find_incomplete_views(
     copier_gaps = read_copier_gaps(settings.kafka, views)
     shuffle_starts = read_shuffle_starts(settings, deployment) if any(first_offsets.values()) else {}
     router_gaps = _describe_router_gaps(settings, views)
-    written = GroupProgress(settings.kafka).positions(settings.sink.group, [view.result_topic for view in views])
+    result_topics = [view.result_topic for view in views]
+    written = GroupProgress(settings.kafka).read_sink_positions(settings.sink.group, result_topics)
     overtaken = (at for at in written if at.next_offset < at.begin)
     unwritten_topics = {at.topic for at in overtaken if not deployment.can_skip_to(at.topic, at.partition, at.begin)}
     incomplete_views = []

@@ -206,7 +206,9 @@ class Services:
         topics = [view.result_topic for view in views if not deployment.is_held(view.name)]
         if any(view.declared.alert for view in views):
             topics.append(settings.kafka.topic(ALERTS_TOPIC))
-        if unwritten_topics := {at.topic for at in self._progress.positions(settings.sink.group, topics) if at.lag}:
+        if unwritten_topics := {
+            at.topic for at in self._progress.read_sink_positions(settings.sink.group, topics) if at.lag
+        }:
             with suppress(BadRangeError):  # it is logged, and concerns other views than the awaited ones
                 self.wait_for_sinks(sorted(unwritten_topics))
 

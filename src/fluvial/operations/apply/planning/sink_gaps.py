@@ -39,9 +39,10 @@ class SinkGaps:
         topics = list(self._names)
         if any(name in self._names.values() for name in catalog.alert_sources.values()):
             topics.append(self._alerts_topic)
+        progress = GroupProgress(settings.kafka)
+        positions = progress.read_sink_positions(settings.sink.group, topics)
         if settings.sink.raw_readings:
-            topics.append(self._readings_topic)
-        positions = GroupProgress(settings.kafka).positions(settings.sink.group, topics)
+            positions += progress.positions(settings.sink.group, [self._readings_topic])
         overtaken = [at for at in positions if at.next_offset < at.begin]
         self._counts = Counter[str]()
         for at in overtaken:
