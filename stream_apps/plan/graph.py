@@ -216,9 +216,9 @@ class Catalog:
         return tuple(topic for name, topic in self.event_topics.items() if topic.source and name in origins)
 
     @cached_property
-    def changing_topics(self) -> frozenset[str]:
-        """The topics of tables with a primary key. A record of any age can be a current row, so Kafka must not expire it."""
-        return frozenset(table.topic for table in self.tables.values() if table.primary_key)
+    def table_topics(self) -> frozenset[str]:
+        """The topics of its tables. Kafka's retention does not apply to them: workers delete what they have stored."""
+        return frozenset(table.topic for table in self.tables.values())
 
     @cached_property
     def event_schemas(self) -> Mapping[str, dict[str, Any]]:

@@ -6,6 +6,7 @@ from functools import cached_property
 
 from fluvial.base.formats.division import remove_division_number
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX
+from fluvial.stream_apps.plan.copy_names import letter_topic
 from fluvial.stream_apps.plan.drafts import Placement, Workload
 from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.planner import STEP_PASSES
@@ -100,6 +101,13 @@ class TopicPlan:
     def dead_letter_topic(self) -> str:
         """The topic of dead letters."""
         return remove_division_number(self.origin_topic) + DEAD_LETTER_SUFFIX
+
+    @property
+    def kept_dead_letter_topics(self) -> set[str]:
+        """The dead-letter topics of its tables, their sources and its views. Open letters in these do not expire."""
+        topics = {self.dead_letter_topic} if self.tables or self.views else set()
+        topics.update(letter_topic(step.table.topic) for step in self.tables if step.table.source)
+        return topics | {view.result_topic + DEAD_LETTER_SUFFIX for view in self.views}
 
     @property
     def rekeyed_topics(self) -> tuple[str, ...]:

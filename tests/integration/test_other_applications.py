@@ -21,12 +21,12 @@ from fluvial.base.transport.connection import aiokafka_config
 from fluvial.base.transport.groups import CommittedOffsets
 from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, read_range
 from fluvial.deployment.monitoring.servers import kafka_status
+from fluvial.deployment.trimming import trim_topics
 from fluvial.errors import TransportError
 from fluvial.producers.ticks import event_clock
+from fluvial.services import trimming
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, MARK_KEY, REFRESH_HEADER
-from fluvial.stream_apps.views.scheduling import trimming
 from fluvial.stream_apps.views.scheduling.copier_watch import MAX_LAG_MS
-from fluvial.stream_apps.views.scheduling.trimming import trim_topics
 from support.other_systems import source_topic
 from support.settings import configured
 from support.transport import change_topic_setting
@@ -192,7 +192,7 @@ def test_timer_trims_up_to_a_group_with_foreign_metadata_but_not_while_groups_ar
     monkeypatch.setattr(KafkaAdmin, "list_groups", list_groups)
     monkeypatch.setattr(KafkaAdmin, "list_group_protocols", list_group_protocols)
     monkeypatch.setattr(
-        trimming, "trim_topics", lambda settings, topics, ms: trim_topics(settings, topics, ms + 8 * DAY_MS)
+        trimming, "trim_topics", lambda settings, plans, ms: trim_topics(settings, plans, ms + 8 * DAY_MS)
     )
     until(lambda: problems[0] in caplog.text, WAIT_SECONDS, "the worker warns")
     assert set(admin.first_offsets(offsets).values()) == {0}

@@ -1,4 +1,4 @@
-"""Changing tables keep their rows, also in topics that were created with a retention."""
+"""Tables keep their records, also in topics that were created with a retention."""
 
 import time
 
@@ -15,6 +15,7 @@ pytestmark = pytest.mark.integration
 
 SQL = """
 CREATE TABLE buyers (buyer VARCHAR PRIMARY KEY, city VARCHAR);
+CREATE TABLE visits (buyer VARCHAR);
 CREATE MATERIALIZED VIEW cities AS SELECT buyer, city FROM buyers;
 """
 
@@ -28,9 +29,12 @@ def test_existing_topics_get_the_required_retention(cluster_settings, tmp_path, 
         admin = KafkaAdmin.connect(kafka)
         table = kafka.topic("buyers")
         segments = kafka.topic(f"{views.settings.worker.group}.checkpoints.segments")
-        declared = {topic: admin.topic_config(topic) for topic in (table, segments)}
+        others = [kafka.topic("visits"), kafka.topic("visits.dead-letter")]
+        declared = {topic: admin.topic_config(topic) for topic in (table, segments, *others)}
         assert declared[table]["retention.ms"] == "-1"
         admin.alter_topic_config(table, {"retention.ms": "604800000", "retention.bytes": "1000000"})
+        for topic in others:
+            admin.alter_topic_config(topic, {"retention.ms": "2592000000"})
         admin.alter_topic_config(segments, {"delete.retention.ms": "60000"})
         until(lambda: admin.topic_config(segments) != declared[segments], 30)
 

@@ -143,7 +143,7 @@ class OvertakenShop(ExpiringShop):
             if tp.topic not in kept_topics and "delete" in self.brokers.configs[tp.topic].get(
                 "cleanup.policy", "delete"
             ):
-                self.brokers.expire(*tp, end)
+                self.brokers.expire(*tp, end, self._list_topics_of_events())
         self._start_services()
         await self._wait_until_none(lambda: [] if self.hints else ["no service has noticed a gap"])
 

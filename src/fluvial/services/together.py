@@ -29,6 +29,7 @@ from fluvial.services.reloading import FollowRevisions, ignore_revisions
 from fluvial.services.sink import WatchedSink, build_sink
 from fluvial.services.split_keys import SplitKeyTasks
 from fluvial.services.ticker import live_topics, new_ticker
+from fluvial.services.trimming import TopicTrimmer
 from fluvial.services.under_traffic import catch_up_under_traffic
 from fluvial.services.worker import building_worker, reload_worker
 from fluvial.settings import Settings
@@ -163,6 +164,8 @@ async def _run_bounded(
     for extension in worker.context.extensions:
         if has_caught_up and isinstance(extension, RowSaver):
             await extension.save_all_views()
+        if has_caught_up and isinstance(extension, TopicTrimmer):
+            await extension.trim_all_topics()
     for bad_range in sink.pauses.list_refused().values() if has_caught_up else ():
         raise BadRangeError(bad_range)
     return has_caught_up

@@ -35,6 +35,7 @@ from fluvial.services.overtaken import run_without_overtaken
 from fluvial.services.reloading import FollowRevisions, Revision, ignore_revisions
 from fluvial.services.snapshot_tasks import SnapshotTasks
 from fluvial.services.split_keys import SplitKeyTasks
+from fluvial.services.trimming import TopicTrimmer
 from fluvial.services.warm_up import warm_up
 from fluvial.settings import Settings, load_settings, secrets_of
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -49,7 +50,6 @@ from fluvial.stream_apps.views.routing.extension import Routers
 from fluvial.stream_apps.views.routing.lag import TaskLag
 from fluvial.stream_apps.views.saved.task import RowSaver
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
-from fluvial.stream_apps.views.scheduling.trimming import TopicTrimmer
 from fluvial.stream_apps.worker.app import Worker, WorkerServices
 from fluvial.stream_apps.worker.encoding import TopicEncoders
 from fluvial.stream_apps.worker.first_offsets import TableLogs, settle_first_offsets, settle_table_offsets

@@ -133,7 +133,12 @@ class KafkaSettings(ServerSection):
         ge=6,
         description="session timeout: a worker or sink that sends no heartbeats for this long loses its partitions",
     )
-    retention_hours: int = Field(168, ge=-1, description="retention of event topics; -1: unlimited")
+    retention_hours: int = Field(
+        168,
+        ge=-1,
+        description="how long Kafka keeps events and results. The records of tables also stay "
+        "until they are stored; -1: unlimited",
+    )
 
     @field_validator("topic_partitions")
     @classmethod

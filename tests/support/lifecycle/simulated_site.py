@@ -320,7 +320,7 @@ class SimulatedSite(CommandLineDeployment):
                 blocking.wait_for(self._delete_processed_records())
             else:
                 for place, end in self._list_ends().items():
-                    self.brokers.expire(*place, end)
+                    self.brokers.expire(*place, end, self._list_topics_of_events())
 
     def _tick(self, event_ms: int) -> None:
         """Do nothing: there is traffic."""

@@ -58,13 +58,16 @@ class Brokers:
     def log(self, topic: str, partition: int) -> PartitionLog:
         return self.kafka.topics[topic][partition]
 
-    def expire(self, topic: str, partition: int, end: int) -> list[PlainRecord]:
-        """Do what the topic's settings ask for once the records before an offset are old. Return the removed ones."""
+    def expire(self, topic: str, partition: int, end: int, trimmed_topics=()) -> list[PlainRecord]:
+        """Do what the topic's settings ask for once the records before an offset are old. Return the removed ones.
+
+        In ``trimmed_topics``, it also does what workers or an operator would do.
+        """
         log = self.log(topic, partition)
         config = self.configs[topic]
         policy = config.get("cleanup.policy", "delete")
         old_records = [record for record in log.records if record.offset < end]
-        if "delete" in policy and config.get("retention.ms") != "-1":
+        if topic in trimmed_topics or ("delete" in policy and config.get("retention.ms") != "-1"):
             log.start = max(log.start, end)
             removed = old_records
         elif "compact" in policy:

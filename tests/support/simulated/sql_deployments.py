@@ -126,7 +126,16 @@ class SqlDeployment(SimulatedDeployment):
         await self._wait_until_none(lambda: self._find_unread(ends))
         for tp, end in ends.items():
             written = self.group(SINKS_GROUP).committed.get(tp, 0) if tp.topic in self._result_topics else end
-            self.expired_records[tp.topic] += self.brokers.expire(*tp, min(end, written))
+            self.expired_records[tp.topic] += self.brokers.expire(*tp, min(end, written), self._list_topics_of_events())
+
+    def _list_origins_of_events(self) -> set[str]:
+        changing_topics = {table.topic for table in self.catalog.tables.values() if table.primary_key}
+        return self.catalog.event_topics.keys() - changing_topics
+
+    def _list_topics_of_events(self) -> set[str]:
+        """Return the topics of all tables without a primary key, with their task topics."""
+        origins = self._list_origins_of_events()
+        return origins | set(map(self.division.name_task_topic, origins))
 
     def _find_unread(self, ends: dict[TP, int]) -> Iterator[str]:
         """The newest checkpoint may be that of a zombie, which the partition's owner has not reached."""
@@ -161,8 +170,7 @@ class SqlDeployment(SimulatedDeployment):
     def _find_unprocessed(self, ends: dict[TP, int], absent_views: Collection[str]) -> Iterator[str]:
         checkpoints = list(self.ledgers())
         offsets = {TP(state.topic, state.partition): offset for state, offset, _ in checkpoints}
-        origins = self.catalog.event_topics.keys() - self.catalog.changing_topics
-        expiring_topics = set(map(self.division.name_task_topic, origins))
+        expiring_topics = set(map(self.division.name_task_topic, self._list_origins_of_events()))
         for tp, end in ends.items():
             if tp.topic in expiring_topics and offsets.get(tp, 0) < end:
                 yield f"no checkpoint covers {tp.topic}[{tp.partition}]"

@@ -86,7 +86,7 @@ class ReachFinder:
         deployed: Deployed,
         permanent_topics: Collection[str] = (),
     ) -> None:
-        """``permanent_topics`` are those to which ``kafka.retention_hours`` does not apply."""
+        """``permanent_topics`` are those from which nothing is deleted during a rebuild."""
         self._permanent_topics = permanent_topics
         self._settings = settings
         self._plan = plan

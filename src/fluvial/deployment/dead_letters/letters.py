@@ -18,6 +18,7 @@ from fluvial.base.transport.control import ControlTopic
 from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, RECEIVE_STAGE, ROW_TOO_LARGE
 from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.messages import Offsets, PlainRecord, columns_of
+from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.ranges import read_range
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
@@ -403,6 +404,26 @@ class DeadLetterLog:
                     self.unreadable += 1
                 else:
                     yield letter
+
+    def find_first_open(self, ends: Mapping[PartitionId, int]) -> dict[PartitionId, int]:
+        """Return the offset of the first open letter before the end of each partition of a dead-letter topic, if it has one.
+
+        A record that cannot be read counts as open. Raises like `letters`.
+        """
+        names = {name for name, _ in ends}
+        resolutions = self.resolutions(name.removesuffix(SUFFIX) for name in names)
+        erased = read_erased(self._kafka, names)
+        offsets = {}
+        for (name, partition), end in ends.items():
+            erased_offsets = frozenset(map(int, erased.get((name, partition), ())))
+            for _, record in read_range(self._kafka, name, {partition: (0, end)}):
+                if record.offset in erased_offsets or record.value is None:
+                    continue
+                letter = self._parse_letter(record, f"{name}[{partition}]")
+                if letter is None or state_of(letter, resolutions) in ("open", "failed again"):
+                    offsets[name, partition] = record.offset
+                    break
+        return offsets
 
     def _non_empty(self, topics: Mapping[str, int]) -> set[str]:
         """Return the topics that have dead letters. Most have none, and reading each of them would take time."""

@@ -36,7 +36,7 @@ from fluvial.stream_apps.plan.views.planned import SHUFFLE_SUFFIX
 
 Resource = Literal["topic", "group", "transactional-id"]
 # Read and Write imply Describe.
-Operation = Literal["Read", "Write", "Create", "Describe", "DescribeConfigs", "AlterConfigs"]
+Operation = Literal["Read", "Write", "Create", "Delete", "Describe", "DescribeConfigs", "AlterConfigs"]
 
 TIMEOUT_SECONDS = 30.0
 # Consumers that read fixed partitions use these names. They join no group, but librdkafka looks up its coordinator.
@@ -49,6 +49,7 @@ _OPERATIONS = {
     "Read": AclOperation.READ,
     "Write": AclOperation.WRITE,
     "Create": AclOperation.CREATE,
+    "Delete": AclOperation.DELETE,
     "Describe": AclOperation.DESCRIBE,
     "DescribeConfigs": AclOperation.DESCRIBE_CONFIGS,
     "AlterConfigs": AclOperation.ALTER_CONFIGS,
@@ -133,6 +134,7 @@ def _list_division_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple
         "worker": (
             prefixed(tasks + shuffles, "Read", "Write", "DescribeConfigs"),
             _topics(table_topics, "Write"),
+            prefixed(tasks, "Delete"),
             routing,
         ),
         "sink": (prefixed(tasks + shuffles, "Describe"),),
@@ -182,6 +184,10 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
     starts = [kafka.topic(starts_topic(worker))] if marked else []
     specs = topic_specs(catalog, kafka, worker)
     provisioned = [*names, *(spec.name for spec in specs)]
+    # Those of changing tables are left to the operator: workers cannot wait for a consumer group that they may not see.
+    trimmed_topics = [step.table.topic for plan in plans.values() for step in plan.tables if not step.table.primary_key]
+    letter_topics = [topic for plan in plans.values() for topic in plan.kept_dead_letter_topics]
+    trimming = (_topics([*trimmed_topics, *letter_topics], "Delete"), _topics([*letter_topics, handled], "Read"))
     retained_topics = [spec.name for spec in specs if spec.required_retention]
     copied = catalog.external_topics(settings.worker.pipelines)
     sources, copiers = [t.source.topic for t in copied if t.source], [copier_id(kafka, t.name) for t in copied]
@@ -210,7 +216,7 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
             "init",
             (
                 _topics(provisioned, "Create", "Describe", "DescribeConfigs"),
-                _topics(retained_topics, "AlterConfigs"),
+                _topics(provisioned, "AlterConfigs"),
                 *(state_readers if catalog.tables else ()),
                 _topics(sources, "Describe"),
             ),
@@ -248,6 +254,7 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
                 _topics(worker_output, "Write"),
                 *(copier_progress if any(view.has_clock for view in catalog.views) and copied else ()),
                 *([_topics(retained_topics, "DescribeConfigs")] if retained_topics else []),
+                *(trimming if letter_topics else ()),
                 _topics([checkpoints, *segments, deployment, *starts], "Read", "Write"),
                 _groups([worker], "Read"),
                 _groups([checkpoint_readers, readers["topics"], *([sink] if watched else [])], "Describe"),

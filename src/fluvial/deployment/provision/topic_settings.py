@@ -1,18 +1,27 @@
 """Raise the settings of existing topics that would lose data with lower ones: the retention, and the replicas in sync.
 
-These are the only settings that fluvial alters in a topic that it uses. All functions block, and raise `TransportError` if
+These are the only settings that fluvial alters in an existing topic. All functions block, and raise `TransportError` if
 Kafka does not answer.
 """
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.fencing import require_lease
 from fluvial.deployment.provision import Finding
 from fluvial.deployment.provision.replication import MIN_INSYNC, choose_min_insync
-from fluvial.deployment.provision.topics import TOMBSTONE_RETENTION, RequiredRetention, TopicSpec
+from fluvial.deployment.provision.topics import (
+    TOMBSTONE_RETENTION,
+    RequiredRetention,
+    TopicSpec,
+    choose_retention_hours,
+    retention_ms,
+)
 from fluvial.errors import TransportError
+from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +90,14 @@ def raise_settings(admin: KafkaAdmin, unsafe_topics: Iterable[UnsafeTopic]) -> l
             log.info("topic %s now has %s", unsafe.topic, unsafe.assignments)
             findings.append(Finding("topic", unsafe.topic, "altered", notes=(f"it now has {unsafe.assignments}",)))
     return findings
+
+
+def restore_retentions(admin: KafkaAdmin, kafka: KafkaSettings, topics: Collection[str]) -> None:
+    """Let Kafka's retention apply again to those of some topics that exist, because no worker will trim them."""
+    for topic in sorted(admin.find_partition_counts(topics)):
+        hours = choose_retention_hours(kafka, "dead-letter" if topic.endswith(DEAD_LETTER_SUFFIX) else "events")
+        require_lease()
+        admin.alter_topic_config(topic, {"retention.ms": str(retention_ms(hours))})
 
 
 def _find_low_min_insync(admin: KafkaAdmin, specs: Sequence[TopicSpec]) -> list[UnsafeTopic]:

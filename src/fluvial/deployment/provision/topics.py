@@ -56,12 +56,11 @@ class RequiredRetention:
     risk: str
 
 
-# Compaction would keep the last record of a key instead of its greatest version, and would remove the marks of views.
-# Workers delete what they have stored instead (`fluvial.stream_apps.views.scheduling.trimming`).
-KEEP_ROWS = RequiredRetention(
-    {"cleanup.policy": "delete", "retention.ms": "-1", SIZE_RETENTION: "-1"},
-    "Kafka deletes current rows of this changing table",
-)
+# Workers delete what is no longer needed instead (`fluvial.deployment.trimming`). Compaction would keep the last record of a key
+# instead of its greatest version, and would remove the marks of views.
+_UNLIMITED = {"cleanup.policy": "delete", "retention.ms": "-1", SIZE_RETENTION: "-1"}
+KEEP_RECORDS = RequiredRetention(_UNLIMITED, "Kafka also deletes records that no worker has stored")
+KEEP_DEAD_LETTERS = RequiredRetention(_UNLIMITED, "Kafka also deletes open dead letters")
 # The key of a segment is never written again, so only its tombstone removes it from a replica.
 KEEP_TOMBSTONES = RequiredRetention(
     {TOMBSTONE_RETENTION: str(7 * 24 * HOUR_MS)},
@@ -167,8 +166,9 @@ def _list_sql_topics(catalog: Catalog) -> set[str]:
 
 def required_retentions(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> dict[str, RequiredRetention]:
     """Return what some topics must keep whatever the settings say, by topic."""
-    retentions = dict.fromkeys(sorted(catalog.changing_topics), KEEP_ROWS)
-    retentions |= {topic: KEEP_ROWS for topic, table in catalog.routed_tables.items() if table.primary_key}
+    retentions = dict.fromkeys([*sorted(catalog.table_topics), *catalog.routed_tables], KEEP_RECORDS)
+    for plan in catalog.plans_with(()).values():
+        retentions |= dict.fromkeys(sorted(plan.kept_dead_letter_topics), KEEP_DEAD_LETTERS)
     if catalog.tables:
         retentions[kafka.topic(f"{worker_group}.checkpoints.segments")] = KEEP_TOMBSTONES
     return retentions
@@ -252,10 +252,14 @@ def retention_ms(hours: int) -> int:
     return hours * HOUR_MS if hours >= 0 else -1
 
 
+def choose_retention_hours(kafka: KafkaSettings, role: Role) -> int:
+    """Return for how long a kind of topic keeps its records; negative if that is unlimited."""
+    is_side_topic = role in ("alerts", "late", "dead-letter") and kafka.retention_hours >= 0
+    return max(kafka.retention_hours, SIDE_TOPIC_HOURS) if is_side_topic else kafka.retention_hours
+
+
 def _config(role: Role, kafka: KafkaSettings, added_hours: int) -> dict[str, str]:
-    hours = kafka.retention_hours + (added_hours if kafka.retention_hours >= 0 else 0)
-    if role in ("alerts", "late", "dead-letter") and hours >= 0:
-        hours = max(hours, SIDE_TOPIC_HOURS)
+    hours = choose_retention_hours(kafka, role) + (added_hours if kafka.retention_hours >= 0 else 0)
     config = {
         "cleanup.policy": "delete",
         "retention.ms": str(retention_ms(hours)),
@@ -420,7 +424,9 @@ def _compared(spec: TopicSpec, actual: Any, config: Mapping[str, str]) -> Findin
         found = config.get(name, UNSET)
         if found == declared or (spec.required_retention and name in spec.required_retention.config):
             continue
-        if name in OPTIONAL or (name == MIN_INSYNC and (found == UNSET or int(declared) < int(found) <= replicas)):
+        if (name, found) == ("retention.ms", "-1"):  # another worker group may store it as a table
+            notes.append(f"{name} is -1, declared {declared}; Kafka itself deletes no records")
+        elif name in OPTIONAL or (name == MIN_INSYNC and (found == UNSET or int(declared) < int(found) <= replicas)):
             notes.append(
                 f"{name} is {found}, declared {declared}; change it with kafka-configs if the server allows it"
             )

@@ -56,7 +56,7 @@ def _check_kafka_settings(settings: Settings) -> Iterator[Advice]:
     if 0 <= kafka.retention_hours < 24:
         yield Advice(
             "warning", "settings", f"kafka.retention_hours is {kafka.retention_hours}",
-            "a worker that is stopped for longer misses events", "set at least 72 (a weekend)",
+            "pipelines and sinks that are stopped for longer miss records", "set at least 72 (a weekend)",
         )  # fmt: skip
 
 

@@ -4,17 +4,19 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from fluvial.base.formats.durations import HOUR_MS
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms
 from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.deployment.provision.topics import choose_retention_hours
 from fluvial.secret_texts import mask_credentials
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
 
 # Kafka's default, for services that do not show the setting.
 SEGMENT_MS = 7 * 86_400_000
 UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next compaction"
 UNTIL_REDECLARED = f"their pipelines are declared again, {UNTIL_REPROCESSING}"
 INDEFINITELY = "indefinitely: the topic has no retention"
-UNTIL_TRIMMED = "running workers delete its records, after kafka.retention_hours (never if that is unlimited)"
 UNTIL_DELETED = "you delete these files"
 UNTIL_DECLARED = "it is declared again and this command is repeated, or `fluvial apply --drop-removed`"
 UNTIL_INCLUDED = "this command has run with settings that include it"
@@ -63,6 +65,17 @@ def remaining_in_topics(kafka: KafkaSettings, last_published_ms: Mapping[str, in
     """
     admin = KafkaAdmin.connect(kafka)
     return [Remaining(topic, deletion_date(admin.topic_config(topic), ms)) for topic, ms in last_published_ms.items()]
+
+
+def describe_trimming(kafka: KafkaSettings, topic: str, published_ms: int) -> str:
+    """Return when workers delete a record in the topic of a table, or among the dead letters of a table or view."""
+    has_letters = topic.endswith(DEAD_LETTER_SUFFIX)
+    hours = choose_retention_hours(kafka, "dead-letter" if has_letters else "events")
+    if hours < 0:
+        return INDEFINITELY
+    condition = "no earlier dead letter is open" if has_letters else "all earlier records are stored"
+    # Workers look once an hour.
+    return f"{date_text(published_ms + (hours + 1) * HOUR_MS)}, if workers run and {condition}"
 
 
 def deletion_date(config: Mapping[str, str | None], published_ms: int) -> str:

@@ -33,6 +33,7 @@ from fluvial.base.transport.messages import write_records
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.provision.topics import KEEP_DEAD_LETTERS, KEEP_RECORDS, required_retentions
 from fluvial.deployment.snapshots.kept_erasures import ErasureScope
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
 from fluvial.operations.erase.engine import EraseFacet
@@ -41,10 +42,10 @@ from fluvial.operations.erase.remaining import (
     UNTIL_COMPACTION,
     UNTIL_REDECLARED,
     UNTIL_REPROCESSING,
-    UNTIL_TRIMMED,
     Found,
     Remaining,
     date_text,
+    describe_trimming,
     list_server_copies,
     remaining_in_topics,
 )
@@ -302,10 +303,13 @@ class Erasure:
                 if topic.source is not None and topic.name in self._topics_with_id
             ),
         ]
-        # If a changing table still has a retention, the next start of a worker removes that.
-        trimmed_topics = self._catalog.changing_topics
+        # If such a topic still has a retention, the next start of a worker removes that.
+        kafka = self._settings.kafka
+        trimmed_topics = required_retentions(self._catalog, kafka, self._settings.worker.group)
         return [
-            replace(one, until=UNTIL_TRIMMED) if remove_division_number(one.place) in trimmed_topics else one
+            replace(one, until=describe_trimming(kafka, one.place, published_ms.get(one.place, now_ms)))
+            if trimmed_topics.get(remove_division_number(one.place)) in (KEEP_RECORDS, KEEP_DEAD_LETTERS)
+            else one
             for one in places
         ]
 

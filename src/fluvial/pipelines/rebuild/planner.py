@@ -162,4 +162,4 @@ class RebuildPlanner:
 
     def _finder(self, topic: str) -> ReachFinder:
         decoder = Decoder(self._catalog.schema_of(topic), self._registry)
-        return ReachFinder(self._settings, self._plans[topic], decoder, self._deployed, self._catalog.changing_topics)
+        return ReachFinder(self._settings, self._plans[topic], decoder, self._deployed, self._catalog.table_topics)

@@ -104,7 +104,13 @@ def test_doctor_names_what_each_service_lacks(shop: Catalog) -> None:
 
 @pytest.mark.parametrize("user", ["User:shared", "User:plant-worker"])
 def test_doctor_accepts_implied_permissions_and_unused_services(shop: Catalog, user: str) -> None:
-    allowed = [("topic", "read"), ("topic", "write"), ("topic", "alter_configs"), ("group", "read")]
+    allowed = [
+        ("topic", "read"),
+        ("topic", "write"),
+        ("topic", "delete"),
+        ("topic", "alter_configs"),
+        ("group", "read"),
+    ]
     acls = [AclBinding(kind, "*", "literal", user, "*", operation, "allow") for kind, operation in allowed]
     assert ask_doctor(shop, acls) == []
 

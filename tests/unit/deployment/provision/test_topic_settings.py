@@ -1,11 +1,11 @@
-"""The retention that changing tables and segments need."""
+"""The retention that tables, dead letters and segments need."""
 
 from dataclasses import dataclass
 
 import pytest
 
 from fluvial.deployment.provision.topic_settings import find_short_retentions, raise_settings
-from fluvial.deployment.provision.topics import KEEP_ROWS, KEEP_TOMBSTONES, topic_specs
+from fluvial.deployment.provision.topics import KEEP_RECORDS, KEEP_TOMBSTONES, topic_specs
 from fluvial.errors import TransportError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_undeployed_catalog
@@ -40,21 +40,23 @@ def raise_retentions(admin, requirements):
     return raise_settings(admin, find_short_retentions(admin, requirements))
 
 
-def test_all_kinds_of_changing_tables_are_created_without_limits(tmp_path):
+def test_all_kinds_of_tables_and_their_dead_letters_are_created_without_limits(tmp_path):
     (tmp_path / "views.sql").write_text(SQL)
     settings = Settings(worker={"declarations": str(tmp_path / "views.sql"), "shipped": False})
     configs = {spec.name: spec.config for spec in topic_specs(load_undeployed_catalog(settings), settings.kafka, "w")}
-    unlimited = {name for name, config in configs.items() if config.items() >= KEEP_ROWS.config.items()}
-    assert unlimited == {"unread", "copied", "captured"}
+    unlimited = {name for name, config in configs.items() if config.items() >= KEEP_RECORDS.config.items()}
+    tables = {"events", "unread", "copied", "captured"}
+    with_letters = {*tables, "copied.source", "captured.source", "fluvial.ids"}
+    assert unlimited == tables | {f"{topic}.dead-letter" for topic in with_letters}
     assert configs["w.checkpoints.segments"]["delete.retention.ms"] == "604800000"
 
 
 @pytest.mark.parametrize("limit", [{"retention.ms": "1"}, {"retention.bytes": "1"}, {"cleanup.policy": "compact"}])
-def test_each_limit_of_a_changing_table_is_removed_once(limit):
-    admin = OneTopic({**KEEP_ROWS.config, **limit})
-    requirements = {"topic": KEEP_ROWS, "missing": KEEP_ROWS}
+def test_each_limit_of_a_table_is_removed_once(limit):
+    admin = OneTopic({**KEEP_RECORDS.config, **limit})
+    requirements = {"topic": KEEP_RECORDS, "missing": KEEP_RECORDS}
     assert [finding.state for finding in raise_retentions(admin, requirements)] == ["altered"]
-    assert admin.config == KEEP_ROWS.config
+    assert admin.config == KEEP_RECORDS.config
     assert raise_retentions(admin, requirements) == []
 
 
@@ -67,5 +69,5 @@ def test_the_retention_of_tombstones_is_never_lowered(before, after):
 
 @pytest.mark.parametrize("denied", ["DescribeConfigs", "AlterConfigs"])
 def test_a_missing_permission_is_only_a_warning(denied, caplog):
-    assert raise_retentions(OneTopic({"retention.ms": "1"}, denied), {"topic": KEEP_ROWS}) == []
-    assert "Kafka deletes current rows" in caplog.text
+    assert raise_retentions(OneTopic({"retention.ms": "1"}, denied), {"topic": KEEP_RECORDS}) == []
+    assert "Kafka also deletes records that no worker has stored" in caplog.text

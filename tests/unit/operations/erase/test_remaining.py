@@ -7,7 +7,7 @@ import pytest
 from fluvial import Declaration
 from fluvial.base.formats.division import Division
 from fluvial.operations.erase import Erasure, remaining, run
-from fluvial.settings import Settings
+from fluvial.settings import Clients, Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from support.stages import Stages
 
@@ -26,7 +26,7 @@ def test_changing_tables_and_left_out_pipelines_are_listed(left_out_pipelines, m
     monkeypatch.setattr(run, "read_all_checkpoints", lambda settings: [checkpoints])
     admin = mock.Mock(topic_config=lambda topic: {"retention.ms": "604800000"})  # as 0.3 has created it
     monkeypatch.setattr(remaining.KafkaAdmin, "connect", lambda kafka: admin)
-    erasure = Erasure(Settings(), Catalog([declaration]), "name", "ada")
+    erasure = Erasure(Settings().with_clients(Clients(wall_clock=lambda: 0.0)), Catalog([declaration]), "name", "ada")
     erasure._topics_with_id.add("customers")
     task_topic = Division(number=1, tasks=2).name_task_topic("customers")
     monkeypatch.setattr(
@@ -35,7 +35,8 @@ def test_changing_tables_and_left_out_pipelines_are_listed(left_out_pipelines, m
 
     until_by_place = {one.place: one.until for one in erasure.remaining()}
 
-    assert until_by_place.pop("customers") == until_by_place.pop(task_topic) == remaining.UNTIL_TRIMMED
+    until_trimmed = "1970-01-08, if workers run and all earlier records are stored"
+    assert until_by_place.pop("customers") == until_by_place.pop(task_topic) == until_trimmed
     assert list(until_by_place.values()) == [remaining.UNTIL_REDECLARED] * len(left_out_pipelines) + [
         remaining.UNTIL_CLEARED
     ]

@@ -170,6 +170,7 @@ class Alterations:
         lost_topics: those whose checkpoints do not fit their logs, or are no longer needed.
         dropped_tables: of removed pipelines and views.
         dropped_topics: those of these views, and the task topics of dropped stored tables.
+        released_topics: those of the dropped tables and views that stay, and whose records Kafka may then expire.
         copies: what happens to the changed external topics.
         tables_to_validate: those that get a NOT NULL without a rebuild; see `edits.required_columns`.
     """
@@ -177,6 +178,7 @@ class Alterations:
     lost_topics: tuple[str, ...] = ()
     dropped_tables: tuple[str, ...] = ()
     dropped_topics: tuple[str, ...] = ()
+    released_topics: tuple[str, ...] = ()
     copies: tuple[CopyChange, ...] = ()
     tables_to_validate: tuple[str, ...] = ()
 

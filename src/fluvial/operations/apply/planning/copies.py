@@ -280,7 +280,7 @@ class CopyPlanner:
         plans = sources.catalog.with_division(Division()).plans()  # no stage reads the own topic of a routed table
         plan = replace(plans[self._topic.name], event_time=former.event_time)
         decoder = Decoder(dict(former.schema), sources.registry)
-        finder = ReachFinder(self._settings, plan, decoder, sources.deployed, sources.catalog.changing_topics)
+        finder = ReachFinder(self._settings, plan, decoder, sources.deployed, sources.catalog.table_topics)
         return asyncio.run(finder.find_reach("", partial(sources.rows.newest_deleted, plan.pipelines))).cut
 
     # --- the source

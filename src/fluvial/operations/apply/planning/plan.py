@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from fluvial.base.cassandra import connected
 from fluvial.base.cassandra.future_timestamps import require_writable_generation
-from fluvial.base.formats.division import is_task_topic
+from fluvial.base.formats.division import is_task_topic, remove_division_number
 from fluvial.base.transport.deployment import Rebuild, Status, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.registry import open_registry
@@ -44,6 +44,8 @@ from fluvial.operations.apply.views.running_views import RunningViews
 from fluvial.operations.apply.views.unchanged_views import PresentStates, add_sharing_views
 from fluvial.operations.apply.views.view_history import ViewHistories
 from fluvial.settings import Settings
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
+from fluvial.stream_apps.plan.copy_names import letter_topic
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import SHUFFLE_SUFFIX
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
@@ -246,6 +248,7 @@ class _ChangePlanner:
             lost_topics=(*findings.lost_topics, *sorted(abandoned_topics)),
             dropped_tables=tuple(dropped),
             dropped_topics=(*view_topics, *self._list_task_topics(discarded)),
+            released_topics=self._list_released_topics(discarded, view_topics),
             copies=tuple(findings.copies),
             tables_to_validate=tuple(name for name, table in tables.items() if table.needs_validation),
         )
@@ -397,6 +400,16 @@ class _ChangePlanner:
         states = (state for name in steps if name.startswith(TABLE_PREFIX) for state in self._deployed.stored(name))
         topics = {state.topic for state in states} - self._catalog.routed_tables.keys()
         return sorted(topic for topic in topics if is_task_topic(topic))
+
+    def _list_released_topics(self, steps: Sequence[str], view_topics: Sequence[str]) -> tuple[str, ...]:
+        """Return the topics that workers have trimmed for some dropped tables, and for the topics of dropped views."""
+        topics = set()
+        for name in (name for name in steps if name.startswith(TABLE_PREFIX)):
+            stored_topics = {remove_division_number(state.topic) for state in self._deployed.stored(name)}
+            topics |= stored_topics or {self._settings.kafka.topic(name.removeprefix(TABLE_PREFIX))}
+        topics -= self._catalog.table_topics
+        letter_topics = (remove_division_number(topic) + DEAD_LETTER_SUFFIX for topic in (*topics, *view_topics))
+        return tuple(sorted({*topics, *letter_topics, *map(letter_topic, topics)}))
 
     def _list_view_topics(self, name: str) -> list[str]:
         """Its dead letters stay until they expire, like the notes of which ones were handled."""

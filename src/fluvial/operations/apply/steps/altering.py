@@ -9,6 +9,7 @@ from fluvial.base.cassandra.names import protect_name
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.diagnostics.progress import ProgressUpdate
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes import UnfinishedError
 from fluvial.deployment.changes.deployed import delete_checkpoints
@@ -18,6 +19,7 @@ from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.table_grants import read_pending_grants, restore_grants
 from fluvial.deployment.provision.table_subjects import register_as_latest, withdraw_incompatible_versions
 from fluvial.deployment.provision.tables import change_schema
+from fluvial.deployment.provision.topic_settings import restore_retentions
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.deployment.snapshots.schema_ids import list_settled_topics, read_recorded_schemas
 from fluvial.operations.apply.executor import Step
@@ -62,6 +64,8 @@ class DiscardFormerState(Step[Run]):
         run.report(ProgressUpdate("tables", "altering tables, topics and schemas"))
         used_topics = [run.catalog.shuffle_topic] if run.deployment.live_former_views else []
         lost_topics = [topic for topic in self.alterations.lost_topics if topic not in used_topics]
+        # First, because the checkpoints show a repeated command which topics these are.
+        restore_retentions(KafkaAdmin.connect(run.settings.kafka), run.settings.kafka, self.alterations.released_topics)
         delete_checkpoints(run.settings, [*self.rewritten_topics, *lost_topics])
         if self.alterations.dropped_topics and run.settings.storage.url:
             drop_saved_rows(run.settings, self.alterations.dropped_tables)

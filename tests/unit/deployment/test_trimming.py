@@ -9,10 +9,11 @@ from confluent_kafka import KafkaError
 from fluvial.base.formats.division import Division
 from fluvial.base.transport import group_kinds
 from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.deployment import trimming
 from fluvial.errors import TransportError
+from fluvial.services import trimming as trimming_task
 from fluvial.settings import Clients, Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
-from fluvial.stream_apps.views.scheduling import trimming
 
 PLACE = ("meters", 0)
 WORKERS = Settings().worker.group
@@ -27,6 +28,16 @@ def checkpoints_at(*offsets_by_component, generation=0, topic_id="id"):
     return Mock(place=StateId(*PLACE, generation), complete=lambda: manifests)
 
 
+def tasks_at(division, origin_offsets, origin_id="id"):
+    """Return the checkpoints of some tasks, each of which has passed an offset of the partition."""
+    tasks = [checkpoints_at({"table:meters": 9}) for _ in origin_offsets]
+    for task, stored in enumerate(tasks):
+        stored.place = StateId(f"meters.fluvial-tasks.{division}", task, 0)
+        component = stored.complete()[0].manifest.values["components"]["table:meters"]
+        component["history"] = {"origin_offsets": [origin_offsets[task]], "origin_id": origin_id}
+    return tasks
+
+
 class Brokers:
     """A partition of 100 records, of which 80 are old and 90 are stored. The other attributes are by group."""
 
@@ -34,17 +45,17 @@ class Brokers:
         self.commits = {WORKERS: {PLACE: 100}, "unrelated": {}}
         self.checkpoints = {WORKERS: [checkpoints_at({"table:meters": 90})]}
         self.rebuilding = set()
+        self.primary_key = ["id"]
         self.division = Division()
         self.protocols = {}
         self.share_offsets = {}
         self.listing_error = 0
         self.offsets_partition = SimpleNamespace(id=7, leader=1)
         self.requests = {
-            "partition_counts": Mock(side_effect=self._count_partitions),
             "find_partition_counts": Mock(side_effect=self._count_partitions),
-            "first_offsets": Mock(return_value={PLACE: 0}),
-            "end_offsets": Mock(return_value={PLACE: 100}),
-            "first_since": Mock(return_value={PLACE: (80, 0)}),
+            "first_offsets": Mock(side_effect=lambda places: dict.fromkeys(places, 0)),
+            "end_offsets": Mock(side_effect=lambda places: dict.fromkeys(places, 100)),
+            "first_since": Mock(side_effect=lambda places: dict.fromkeys(places, (80, 0))),
             "topic_ids": Mock(return_value={"meters": "id"}),
             "list_group_protocols": Mock(side_effect=self._list_group_protocols),
             "read_share_offsets": Mock(side_effect=lambda group, places: self.share_offsets[group]),
@@ -77,13 +88,14 @@ class Brokers:
         return KafkaAdmin(client, "", kafka=Settings().kafka).list_group_protocols()
 
     def _read_deployment(self, settings):
-        return Mock(
-            division=self.division, rebuilds={"v": Mock(is_unfinished=settings.worker.group in self.rebuilding)}
-        )
+        rebuilds = {"v": Mock(is_unfinished=settings.worker.group in self.rebuilding)}
+        return Mock(division=self.division, rebuilds=rebuilds, is_removed="removed".__eq__)
 
     def trim(self):
         """Return the first remaining offset."""
-        trimming.trim_topics(Settings(), ["meters"], 0)
+        step = Mock(table=Mock(primary_key=self.primary_key))
+        plan = Mock(topic="meters", origin_topic="meters", tables=[step], kept_dead_letter_topics=set())
+        trimming.trim_topics(Settings(), [plan], 0)
         return self.admin.delete_records_before.call_args.args[0][PLACE]
 
     def assert_refusal(self, reason):
@@ -105,11 +117,8 @@ def brokers(monkeypatch):
 def test_routed_topic_keeps_what_any_task_has_not_stored(brokers, group, commit, offsets, origin_id, expected):
     brokers.division = Division(2, 2)
     brokers.commits[f"{group}.router.meters.fluvial-tasks.1"] = {PLACE: commit}
-    brokers.checkpoints[group] = [checkpoints_at({"table:meters": 9}) for _ in offsets]
-    for task, stored in enumerate(brokers.checkpoints[group]):
-        stored.place = StateId("meters.fluvial-tasks.2", task, 0)
-        component = stored.complete()[0].manifest.values["components"]["table:meters"]
-        component["history"] = {"origin_offsets": [offsets[task]], "origin_id": origin_id}
+    brokers.checkpoints[WORKERS] = tasks_at(2, [90, 90])
+    brokers.checkpoints[group] = tasks_at(2, offsets, origin_id)
 
     assert brokers.trim() == expected
 
@@ -121,7 +130,7 @@ CHECKPOINTS = {
     "previous one": ([checkpoints_at({"table:meters": 70}, {"table:meters": 60})], 60),
     "none": ([], 0),
     "incomplete": ([checkpoints_at()], 0),
-    "without the table": ([checkpoints_at({"v": 90})], 0),
+    "removed view": ([checkpoints_at({"table:meters": 70, "removed": 30})], 70),
     "of a former topic": ([checkpoints_at({"table:meters": 90}, topic_id="former")], 0),
     "of a former generation": ([checkpoints_at(generation=1), checkpoints_at({"table:meters": 90})], 0),
 }
@@ -129,7 +138,9 @@ CHECKPOINTS = {
 
 @pytest.mark.parametrize("group", [WORKERS, "other-workers"])
 @pytest.mark.parametrize("case", CHECKPOINTS)
-def test_records_stay_from_where_workers_would_recover(brokers, group, case):
+@pytest.mark.parametrize("primary_key", [[], ["id"]])
+def test_records_stay_from_where_workers_would_recover(brokers, group, case, primary_key):
+    brokers.primary_key = primary_key
     brokers.commits[group] = {PLACE: 100}
     brokers.checkpoints[group], first_offset = CHECKPOINTS[case]
     assert brokers.trim() == first_offset
@@ -141,6 +152,33 @@ def test_all_records_stay_during_a_rebuild(brokers, group):
     brokers.checkpoints[group] = brokers.checkpoints[WORKERS]
     brokers.rebuilding.add(group)
     assert brokers.trim() == 0
+
+
+@pytest.mark.parametrize(("group", "expected"), [(WORKERS, 0), ("other-workers", 70)])
+def test_checkpoint_of_pipelines_is_not_one_of_the_own_table(brokers, group, expected):
+    brokers.commits[group] = {PLACE: 100}
+    brokers.checkpoints[group] = [checkpoints_at({"minutes": 70})]
+    assert brokers.trim() == expected
+
+
+@pytest.mark.parametrize(("pipeline", "expected"), [({"minutes": 20}, 20), ({"minutes": 70}, 60), ({"removed": 5}, 60)])
+def test_routed_topic_keeps_what_its_pipelines_have_not_read(brokers, pipeline, expected):
+    brokers.division = Division(1, 1)
+    brokers.checkpoints[WORKERS] = [*tasks_at(1, [60]), checkpoints_at(pipeline)]
+    assert brokers.trim() == expected
+
+
+def test_workers_that_have_dropped_the_table_keep_nothing(brokers):
+    brokers.commits["other-workers"] = {PLACE: 10}
+    brokers.checkpoints["other-workers"] = [Mock(place=StateId("another-table", 0, 0))]
+    assert brokers.trim() == 80
+
+
+def test_other_applications_keep_no_old_events(brokers):
+    brokers.primary_key = []
+    brokers.commits["billing"] = {PLACE: 10}
+    brokers.share_offsets["queue"] = {PLACE: 10}
+    assert brokers.trim() == 80
 
 
 def test_slowest_group_decides(brokers):
@@ -184,15 +222,11 @@ def test_nothing_is_deleted_while_groups_have_no_coordinator(brokers):
     brokers.assert_refusal(r"__consumer_offsets\[7\] has no leader")
 
 
-async def test_worker_trims_only_changing_tables_whose_first_partition_it_has(monkeypatch):
-    def new_stage(topic, partition, primary_key):
-        return Mock(
-            partition=partition,
-            plan=Mock(topic=topic, origin_topic=topic, tables=[Mock(table=Mock(primary_key=primary_key))]),
-        )
-
-    stages = [new_stage("meters", 0, ["id"]), new_stage("sites", 1, ["id"]), new_stage("readings", 0, [])]
+async def test_worker_trims_the_tables_and_views_whose_first_partition_it_has(monkeypatch):
+    stages = [Mock(partition=0), Mock(partition=1), Mock(partition=0, plan=Mock(tables=(), views=()))]
     context = Mock(stages=dict(enumerate(stages)), clients=Clients(wall_clock=lambda: 5.0))
-    monkeypatch.setattr(trimming, "trim_topics", Mock())
-    await trimming.TopicTrimmer(Mock(context=context), Settings())._trim()
-    trimming.trim_topics.assert_called_once_with(Settings(), ["meters"], 5_000)
+    monkeypatch.setattr(trimming_task, "trim_topics", Mock())
+    trimming_task.TopicTrimmer(Mock(context=context), Settings())
+    _, _, trim, _ = context.tasks.repeat.call_args.args
+    await trim()
+    trimming_task.trim_topics.assert_called_once_with(Settings(), [stages[0].plan], 5_000)
