@@ -82,7 +82,7 @@ jobs:
 #                 which views use at most 90 %. With a `storageClass`, each pod claims a volume. Otherwise it is on the node's
 #                 disk, and the pod requests that size and 1 GiB more as ephemeral storage
 #   autoscale     starts more pods when the lag per pod exceeds `lag` events: up to kafka.partitions, and workers of views up to
-#                 worker.parallelism. It needs KEDA 2.19, names in kafka.brokers that resolve in KEDA's namespace, and a
+#                 worker.parallelism. It needs KEDA 2.20, names in kafka.brokers that resolve in KEDA's namespace, and a
 #                 TriggerAuthentication if Kafka requires a login or TLS
 services:
   worker:
@@ -115,12 +115,13 @@ services:
     args: [gateway]
     replicas: 2
     graceSeconds: 60
-    resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 1Gi}}
+    # Enough for settings.gateway.max_connections with TLS (docs/reference/gateway.md#limits).
+    resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 3Gi}}
   api:
     args: [api]
     replicas: 2
     graceSeconds: 30
-    resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 2Gi}}
+    resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 3Gi}}
   # Needs settings.alerts.webhook_url, or FLUVIAL_ALERTS__WEBHOOK_URL in a Secret.
   notifier:
     args: [alerts, notify]

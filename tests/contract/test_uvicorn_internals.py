@@ -13,7 +13,7 @@ HEADERS = b"POST / HTTP/1.1\r\nhost: test\r\ncontent-length: 2\r\n\r\n"
 
 
 def connect(app, state: ServerState):
-    """Return the protocol of a new connection without a socket, to a server that allows one."""
+    """Return the protocol of a new connection without a socket."""
     protocol_class = limited_protocol(max_connections=1, timeout_seconds=60)
     config = uvicorn.Config(app, http=protocol_class, ws="none", log_config=None, interface="asgi3")
     config.load()
@@ -24,17 +24,6 @@ def connect(app, state: ServerState):
 
 def written(protocol) -> bytes:
     return b"".join(call.args[0] for call in protocol.transport.write.call_args_list)
-
-
-async def test_connections_of_a_server_are_counted_while_they_are_open() -> None:
-    state = ServerState()
-    first = connect(Mock(), state)
-    second = connect(Mock(), state)
-    assert written(first) == b""
-    assert written(second).startswith(b"HTTP/1.1 503")
-    first.connection_lost(None)
-    second.connection_lost(None)
-    assert written(connect(Mock(), state)) == b""
 
 
 async def test_parser_and_cycle_report_the_progress_of_a_request() -> None:

@@ -168,6 +168,18 @@ def test_probes_need_no_client_certificate(tmp_path: Path) -> None:
         assert container_of(objects, "worker")[probe]["httpGet"]["scheme"] == "HTTP"
 
 
+def test_servers_have_the_memory_for_all_their_tls_connections(tmp_path: Path) -> None:
+    idle_mib, connection_kib = 313, 82  # docs/benchmarks.md
+    objects = render(tmp_path, {})
+    settings = settings_in(variables(pod_of(objects, "api")))
+    for name, connections, work_mib in (
+        ("gateway", settings.gateway.max_connections, settings.gateway.max_in_flight_bytes >> 20),
+        ("api", settings.api.max_connections, settings.sql.concurrency * settings.sql.memory_mb),
+    ):
+        limit_gib = int(container_of(objects, name)["resources"]["limits"]["memory"].removesuffix("Gi"))
+        assert idle_mib + connections * connection_kib / 1024 + work_mib < limit_gib * 1024
+
+
 def test_ports_follow_from_the_settings(tmp_path: Path) -> None:
     api = {"url": "https://[::]:8443/", "mysql_url": "mysql://0.0.0.0:3307"}
     objects = render(tmp_path, {"settings": {"api": api}})

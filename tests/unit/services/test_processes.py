@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from fluvial.base.diagnostics.metrics import WORKER_TASK_LAG, MetricFamily, ServiceCollector
 from fluvial.base.process_share import SHARE_VARIABLE, ProcessShare
 from fluvial.deployment.monitoring.health import Heartbeat, MonitoringServer
 from fluvial.deployment.monitoring.merged_health import MergedMonitoringServer
@@ -108,7 +109,12 @@ def test_one_port_has_the_health_and_the_metrics_of_all():
     ):
         assert merged.respond("/healthz")[0] == 200
         assert b'"why": "process 1: no Kafka"' in merged.respond("/readyz")[2]
+        for server, lag in ((ready, 3), (waiting, 4)):
+            server.registry.register(ServiceCollector(lambda lag=lag: [MetricFamily(WORKER_TASK_LAG, {(): lag})]))
         text = merged.respond("/metrics")[2].decode()
+        assert [line for line in text.splitlines() if line.startswith(WORKER_TASK_LAG.name)] == [
+            "fluvial_worker_task_lag 7.0"
+        ]
         assert text.count("# TYPE fluvial_ready gauge") == 1
         assert 'fluvial_ready{process="0",service="worker"} 1.0' in text
         assert 'fluvial_ready{process="1",service="worker"} 0.0' in text

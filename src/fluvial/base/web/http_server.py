@@ -5,6 +5,7 @@ limit, and accepts every connection. tests/contract/test_uvicorn_internals.py ve
 """
 
 import asyncio
+import asyncio.sslproto
 import contextlib
 import json
 import ssl
@@ -20,6 +21,12 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from fluvial.settings import ApiSettings, GatewaySettings
 
 MAX_HEADER_BYTES = 64 << 10
+# What asyncio reads from a TLS connection at a time: one record. Each connection has a buffer of that size, by default 256 KiB.
+TLS_READ_BYTES = 16 << 10
+# A full server still answers these requests. Otherwise a supervisor would restart it, and its clients would fill the others.
+PROBES = tuple(f"GET {path} ".encode() for path in ("/healthz", "/readyz", "/metrics"))
+# So many connections beyond the limit may wait for so long to send one of them.
+SPARE_CONNECTIONS, SPARE_SECONDS = 64, 2.0
 
 
 class HttpServer(uvicorn.Server):
@@ -32,6 +39,8 @@ class HttpServer(uvicorn.Server):
         self, app: Any, url: str, settings: ApiSettings | GatewaySettings, ready: Callable[[], None] = lambda: None
     ) -> None:
         address = urlsplit(url)
+        if settings.tls_cert is not None:
+            asyncio.sslproto.SSLProtocol.max_size = TLS_READ_BYTES  # asyncio has no option for it
         super().__init__(
             uvicorn.Config(
                 app,
@@ -88,23 +97,33 @@ def limited_protocol(*, max_connections: int, timeout_seconds: float) -> type[Ht
 
     ``timeout_seconds`` is how long a request with headers and body may take to arrive, from its first byte or the start
     of the connection (otherwise 408), and how long a client may pause reading its response. More than
-    ``max_connections`` at a time get 503, and headers of more than 64 KiB get 431.
+    ``max_connections`` at a time get 503, except for one of the `PROBES`. Headers of more than 64 KiB get 431.
     """
+    admitted: set[HttpToolsProtocol] = set()
+    spare: dict[LimitedProtocol, None] = {}  # oldest first
 
     class LimitedProtocol(HttpToolsProtocol):
         _request_timer: asyncio.TimerHandle | None = None
         _response_timer: asyncio.TimerHandle | None = None
         # Size of the headers that have arrived; None while the body arrives.
         _header_bytes: int | None = 0
+        _is_spare = False
 
         def connection_made(self, transport: Any) -> None:
             super().connection_made(transport)
-            if len(self.connections) > max_connections:
-                self._reject(503, "too-many-connections", f"{max_connections:,} connections are open")
-            else:
+            if len(admitted) < max_connections:
+                admitted.add(self)
                 self._start_request_timer()
+                return
+            if len(spare) >= SPARE_CONNECTIONS:  # silent clients must not keep a probe out
+                next(iter(spare))._reject_spare()
+            spare[self] = None
+            self._is_spare = True
+            self._request_timer = self.loop.call_later(SPARE_SECONDS, self._reject_spare)
 
         def connection_lost(self, exc: Exception | None) -> None:
+            admitted.discard(self)
+            spare.pop(self, None)
             self._stop_request_timer()
             self._stop_response_timer()
             super().connection_lost(exc)
@@ -118,6 +137,9 @@ def limited_protocol(*, max_connections: int, timeout_seconds: float) -> type[Ht
             super().resume_writing()
 
         def data_received(self, data: bytes | memoryview) -> None:
+            if self._is_spare and not self._header_bytes and not bytes(data).startswith(PROBES):
+                self._reject_spare()
+                return
             if self._header_bytes is not None:
                 if self._request_timer is None:
                     self._start_request_timer()
@@ -129,6 +151,8 @@ def limited_protocol(*, max_connections: int, timeout_seconds: float) -> type[Ht
         def on_headers_complete(self) -> None:
             self._header_bytes = None
             super().on_headers_complete()
+            if self._is_spare and self.cycle is not None:
+                self.cycle.keep_alive = False
 
         def on_message_complete(self) -> None:
             self._header_bytes = 0
@@ -163,6 +187,10 @@ def limited_protocol(*, max_connections: int, timeout_seconds: float) -> type[Ht
             if self.cycle is not None and self.cycle.response_started and not self.cycle.response_complete:
                 return
             self._reject(408, "too-slow", f"the request did not arrive within {timeout_seconds:g} s")
+
+        def _reject_spare(self) -> None:
+            spare.pop(self, None)
+            self._reject(503, "too-many-connections", f"{max_connections:,} connections are open")
 
         def _reject(self, status: int, kind: str, detail: str) -> None:
             self._stop_request_timer()

@@ -10,6 +10,7 @@ from http.client import HTTPConnection, HTTPException
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
+from prometheus_client.samples import Sample
 
 from fluvial.base.diagnostics import metrics
 from fluvial.deployment.monitoring.health import HealthServer
@@ -22,7 +23,7 @@ ANSWER_SECONDS = 8.0
 class MergedMonitoringServer(HealthServer, Collector):
     """Is alive or ready if all processes are, and has their metrics with the label ``process``.
 
-    ``ports`` has the current loopback port of each, or 0.
+    The lag for autoscalers is their sum instead. ``ports`` has the current loopback port of each, or 0.
     """
 
     def __init__(self, settings: WatchSettings, ports: Sequence[int]) -> None:
@@ -41,6 +42,8 @@ class MergedMonitoringServer(HealthServer, Collector):
                 target = merged.setdefault(family.name, Metric(family.name, family.documentation, family.type))
                 for sample in family.samples:
                     target.add_sample(sample.name, sample.labels | {"process": str(number)}, sample.value)
+        if lag := merged.get(metrics.WORKER_TASK_LAG.name):  # KEDA reads only the first series of a metric
+            lag.samples = [Sample(lag.name, {}, sum(sample.value for sample in lag.samples))]
         return merged.values()
 
     def _not_alive_reason(self) -> str | None:
