@@ -51,6 +51,15 @@ x-cassandra: &cassandra
     CASSANDRA_SEEDS: cassandra-1
     MAX_HEAP_SIZE: 1G
     HEAP_NEWSIZE: 256M
+    # As in `fluvial up`: a write is on disk before it is acknowledged, and occupies a thread until then. Cassandra refuses the
+    # period of the image's own configuration with that mode. Automatic snapshots of dropped tables would keep erased rows.
+    JVM_EXTRA_OPTS: >-
+      -Dcassandra.config.allow_system_properties=true
+      -Dcassandra.settings.commitlog_sync=group
+      -Dcassandra.settings.commitlog_sync_group_window=5ms
+      -Dcassandra.settings.commitlog_sync_period=0ms
+      -Dcassandra.settings.concurrent_writes=128
+      -Dcassandra.settings.auto_snapshot=false
   healthcheck:
     test: ["CMD", "cqlsh", "-e", "SELECT release_version FROM system.local"]
     interval: 10s
@@ -76,7 +85,7 @@ x-fluvial: &fluvial
     interval: 10s
     timeout: 10s
     start_period: 60s
-  environment:
+  environment: &environment
     PYTHONPATH: /declarations
     FLUVIAL_WORKER__DECLARATIONS: ${DECLARATIONS:-}
     FLUVIAL_CASSANDRA__BULK_LOAD: 1
@@ -86,11 +95,8 @@ x-fluvial: &fluvial
     FLUVIAL_WORKER__VIEW_CACHE_DIR: views # on a disk: /tmp would count as memory
     FLUVIAL_STORAGE__URL: /home/fluvial/storage
     FLUVIAL_KAFKA__BROKERS: ${KAFKA_BROKERS:-kafka-1:19092}
-    FLUVIAL_KAFKA__REPLICATION_FACTOR: ${REPLICAS:-1}
-    FLUVIAL_KAFKA__MIN_INSYNC_REPLICAS: ${MIN_INSYNC_REPLICAS:-1}
     FLUVIAL_REGISTRY__URL: http://registry:8080/apis/ccompat/v7
     FLUVIAL_CASSANDRA__CONTACT_POINTS: ${CASSANDRA_HOSTS:-cassandra-1}
-    FLUVIAL_CASSANDRA__REPLICATION_FACTOR: ${REPLICAS:-1}
     FLUVIAL_LOG_FORMAT: json
     FLUVIAL_WATCH__HOST: 0.0.0.0
     FLUVIAL_WATCH__PORT: 9464
@@ -247,7 +253,11 @@ services:
   notifier:
     <<: *fluvial
     profiles: [notify]
-    command: [alerts, notify, --url, "${WEBHOOK_URL:-}"]
+    command: [alerts, notify]
+    environment: # every user of the machine can read a command line
+      <<: *environment
+      FLUVIAL_ALERTS__WEBHOOK_URL: ${WEBHOOK_URL:-}
+      FLUVIAL_ALERTS__WEBHOOK_SECRET: # from your environment, if it is set
     depends_on: *after-init
 
   # `docker compose --profile watch up`: alerts at http://localhost:9090/alerts, a dashboard at http://localhost:3000.

@@ -122,7 +122,7 @@ services:
     replicas: 2
     graceSeconds: 30
     resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 3Gi}}
-  # Needs settings.alerts.webhook_url, or FLUVIAL_ALERTS__WEBHOOK_URL in a Secret.
+  # Needs FLUVIAL_ALERTS__WEBHOOK_URL in a Secret: the URLs of chat services contain a token.
   notifier:
     args: [alerts, notify]
     replicas: 0

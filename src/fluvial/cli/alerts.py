@@ -82,7 +82,9 @@ def list_(
 
 @alerts.command()
 def notify(
-    url: Annotated[str | None, typer.Option(help="The URL of the webhook. [setting: alerts.webhook_url]")] = None,
+    url: Annotated[
+        str | None, typer.Option(help="The URL of the webhook, unless it is a secret. [setting: alerts.webhook_url]")
+    ] = None,
     http_port: HttpPortOption = None,
 ) -> None:
     """Post every change of an alert to a webhook.
@@ -92,7 +94,7 @@ def notify(
     then kept in fluvial.alerts.dead-letter with the response. Ctrl-C or SIGTERM
     waits for current requests; queued alerts are posted after the next start.
 
-    Example: fluvial alerts notify --url https://example.org/alerts
+    Example: fluvial alerts notify --url http://127.0.0.1:9000/alerts
     """
     from fluvial.services.lifecycle import run_service
     from fluvial.services.notifier import run_notifier

@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,8 @@ import yaml
 
 from fluvial.cli import OMITTED_PACKAGES, SERVICES
 from fluvial.operations.cluster.lock_jars import REGISTRY, ROOTS
+from fluvial.operations.cluster.servers.cassandra import CassandraNode
+from fluvial.operations.cluster.servers.kafka import KafkaBroker
 from fluvial.settings import load_settings
 from support import containers
 from support.container_engine import compose_program
@@ -52,16 +55,50 @@ def test_containers_and_local_servers_have_the_same_version(image: str, version:
 
 @pytest.mark.parametrize("variables", [{}, _three()])
 def test_environment_of_the_services_is_valid(variables: dict[str, str]) -> None:
-    variables_of_services = dict(
-        re.findall(r"^ +(FLUVIAL_\w+): (\S*)$", _substituted(_compose(), variables), re.MULTILINE)
-    )
+    text = _substituted(_compose(), variables | {"WEBHOOK_URL": "https://example.org/alerts"})
+    variables_of_services = dict(re.findall(r"^ +(FLUVIAL_\w+): (\S*)$", text, re.MULTILINE))
     settings = load_settings(
         environ=variables_of_services, config_file=Path("none.toml"), cluster_file=Path("none.json")
     )
-    replicas = 3 if variables else 1
-    assert len(settings.kafka.brokers.split(",")) == settings.kafka.replication_factor == replicas
-    assert len(settings.cassandra.contact_points.split(",")) == settings.cassandra.replication_factor == replicas
-    assert settings.kafka.min_insync_replicas == (2 if variables else 1)
+    servers = 3 if variables else 1
+    assert len(settings.kafka.brokers.split(",")) == len(settings.cassandra.contact_points.split(",")) == servers
+
+
+@pytest.mark.parametrize(("variables", "brokers"), [({}, 1), (_three(), 3)])
+def test_kafka_is_as_durable_as_that_of_fluvial_up(variables: dict[str, str], brokers: int) -> None:
+    local = KafkaBroker(1, Path(), 9092, (9093,) * brokers, "id", Path("java"), (), 512).properties()
+    expected = _select_durability(line.split("=", 1) for line in local.splitlines())
+    assert "min.insync.replicas" in expected
+    for name in ("kafka-1", "kafka-2", "kafka-3"):
+        environment = yaml.safe_load(_substituted(_compose(), variables))["services"][name]["environment"]
+        properties = ((key.removeprefix("KAFKA_").lower().replace("_", "."), one) for key, one in environment.items())
+        assert _select_durability(properties) == expected
+
+
+def test_cassandra_is_as_durable_as_that_of_fluvial_up() -> None:
+    local = CassandraNode(1, 1, Path(), 9042, 7000, 7199, Path("java"), (), 1024).configuration()
+    # The image's own configuration has a period, and 0 removes it.
+    expected = {"commitlog_sync_period": "0ms"} | _select_durability(yaml.safe_load(local).items())
+    assert {"commitlog_sync", "auto_snapshot"} <= expected.keys()
+    for name in ("cassandra-1", "cassandra-2", "cassandra-3"):
+        options = yaml.safe_load(_compose())["services"][name]["environment"]["JVM_EXTRA_OPTS"]
+        assert "-Dcassandra.config.allow_system_properties=true" in options.split()
+        assert _select_durability(re.findall(r"-Dcassandra\.settings\.(\w+)=(\S+)", options)) == expected
+
+
+def _select_durability(settings: Iterable[Sequence[Any]]) -> dict[str, str]:
+    """Return the settings of a server that decide which writes survive a failure, and which deleted rows stay."""
+    durability = re.compile(r"sync|flush|snapshot|\.replica|\.isr|unclean|retention|concurrent_writes")
+    return {name: str(value).lower() for name, value in settings if durability.search(name)}
+
+
+def test_no_variable_of_the_user_reaches_a_command_line() -> None:
+    services = yaml.safe_load(_compose())["services"]
+    for name, service in services.items():
+        command_lines = [service.get(key) for key in ("command", "entrypoint", "healthcheck")]
+        assert "${" not in str(command_lines), name
+    assert services["notifier"]["environment"]["FLUVIAL_ALERTS__WEBHOOK_URL"] == "${WEBHOOK_URL:-}"
+    assert services["notifier"]["environment"].items() > services["worker"]["environment"].items()
 
 
 @pytest.mark.parametrize(("variables", "tasks"), [({}, 2), ({"PARALLELISM": ""}, None)])

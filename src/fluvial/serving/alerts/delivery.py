@@ -27,6 +27,7 @@ from fluvial.base.formats.avro.schema import DatumReader, load_schema
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.base.transport.alert_consumer import AlertRecord, PendingAlert
 from fluvial.errors import FluvialError, SettingsError
+from fluvial.secret_texts import FOUND_SECRETS, MASKED
 from fluvial.settings import AlertSettings
 from fluvial.stream_apps.declare.alerts import ALERT, ALERT_ROW, ALERTS_TOPIC, ROW_HEADER, SUPPRESSED
 
@@ -125,7 +126,8 @@ class Webhook:
     def __init__(self, settings: AlertSettings, transport: httpx.AsyncBaseTransport | None = None) -> None:
         url = settings.secret("webhook_url")
         assert url is not None
-        self._url = url
+        self._url = httpx.URL(url)
+        FOUND_SECRETS.add(str(self._url))  # it may contain a token, and httpx logs it
         self._settings = settings
         settings.secret("webhook_secret")  # a file that cannot be read is an error at the start
         self._timeout_seconds = settings.timeout_seconds
@@ -155,7 +157,13 @@ class Webhook:
             return RetryLater(f"no complete response within {self._timeout_seconds:g} s")
         except (httpx.TransportError, httpx.DecodingError) as e:
             return RetryLater(f"{type(e).__name__}: {e}")
-        return outcome(answer.status_code, answer.headers, answer.text, datetime.now(UTC))
+        return outcome(answer.status_code, answer.headers, self._mask_path(answer.text), datetime.now(UTC))
+
+    def _mask_path(self, text: str) -> str:
+        """Error pages often repeat the request's path and query, which would reach the log and the dead letters."""
+        for part in {self._url.path, self._url.query.decode()} - {"", "/"}:
+            text = text.replace(part, MASKED)
+        return text
 
     async def close(self) -> None:
         """Close the connections."""

@@ -19,6 +19,7 @@ from aiokafka import TopicPartition
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fluvial.base.diagnostics.logs import set_up_logging
 from fluvial.base.formats.avro.schema import DatumWriter, load_schema
 from fluvial.base.transport.alert_consumer import AlertConsumer, PendingAlert
 from fluvial.base.transport.fetch import FinishedPrefix
@@ -39,6 +40,7 @@ from fluvial.serving.alerts.delivery import (
 )
 from fluvial.settings import AlertSettings, KafkaSettings
 from fluvial.stream_apps.declare.alerts import ALERT, ROW_HEADER
+from support.commands import restored_logging
 from support.transport import eventually
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -61,6 +63,19 @@ def record(n: int, key: str) -> Any:
     return SimpleNamespace(
         topic="fluvial.alerts", partition=0, offset=n, key=key.encode(), value=value, timestamp=5, headers=()
     )
+
+
+async def test_token_in_the_url_reaches_neither_the_log_nor_a_dead_letter(capsys: pytest.CaptureFixture[str]) -> None:
+    transport = httpx.MockTransport(lambda request: httpx.Response(400, text=f"cannot POST {request.url}"))
+    hook = Webhook(AlertSettings(webhook_url="http://127.0.0.1/hooks/t0ken?key=t0ken"), transport)
+    with restored_logging():
+        set_up_logging("debug", "json")
+        rejection = await hook.post(alert(), 1)
+        await hook.close()
+    logged = capsys.readouterr().err
+    assert "HTTP Request: POST" in logged
+    assert "cannot POST" in rejection.reason
+    assert "t0ken" not in logged + rejection.reason
 
 
 def test_alert_is_posted_as_signed_json_with_stable_idempotency_key() -> None:
