@@ -107,7 +107,6 @@ x-fluvial: &fluvial
     FLUVIAL_GATEWAY__MQTT_BIRTHS: mqtt/births.ndjson
     FLUVIAL_GATEWAY__MQTT_SUBSCRIPTIONS: mqtt/subscriptions.json
     FLUVIAL_API__URL: http://0.0.0.0:8080
-    FLUVIAL_API__AUTH: keys
     FLUVIAL_API__KEYS_FILE: keys/gateway.json
 
 services:

@@ -8,7 +8,8 @@ imagePullSecret: ""
 # settings.worker.declarations is set.
 declarations: {}
 
-# Where tables and views keep their files (docs/reference/storage.md). Set one of both; otherwise Kafka holds the files.
+# Where tables and views keep their files (docs/reference/storage.md). One of both is required: it also has the snapshots
+# that undo a change.
 #   url     s3://, gs://, az:// or hdfs://. Its credentials belong into `secrets.variables`, and its port into `network.egressPorts`
 #   claim   an existing PersistentVolumeClaim with ReadWriteMany. Workers and `init` mount it, and the API without write access
 storage:
@@ -29,14 +30,11 @@ settings:
   kafka:
     brokers: kafka:9092
     partitions: 12
-    replication_factor: 3
-    min_insync_replicas: 2
   registry:
     url: http://registry:8081
   cassandra:
     contact_points: cassandra
     local_datacenter: datacenter1
-    replication_factor: 3
   gateway:
     http_url: http://0.0.0.0:8070
     grpc_target: 0.0.0.0:8071
@@ -44,7 +42,6 @@ settings:
     pseudonym_keys: /etc/fluvial/fluvial-pseudonyms.keys
   api:
     url: http://0.0.0.0:8080
-    auth: keys
     keys_file: /etc/fluvial/fluvial-keys.json
     # mysql_url: mysql://0.0.0.0:3306     adds the port `mysql` to its Service; needs tls_cert, tls_key and an https URL
   sql: # statements run in the API's pods, and must fit into their memory
@@ -61,7 +58,8 @@ secrets:
   files: fluvial-files
 
 # `fluvial init` before each installation and upgrade. A service may have its own Secret with `variables`, for its own user.
-# To change declarations that are deployed, use `args: [apply, --no-wait, --yes]`.
+# To change declarations that are deployed, use `args: [apply, --no-wait]`. It stops at a plan that loses anything.
+# Accept that with `--set` for one upgrade, never in this file (docs/reference/deployment.md#kubernetes).
 init:
   enabled: true
   args: [init]
@@ -71,7 +69,7 @@ init:
 # They have the `variables` of `init`, and the `cache`, `resources` and `settings` of services.worker, unless they set their own.
 #   backup: {args: [storage, backup, "s3://backups/fluvial"], schedule: "17 3 * * *"}
 jobs:
-  apply: {args: [apply, --yes]}
+  apply: {args: [apply]} # fails, and changes nothing, if its plan loses anything
 
 # Each service has:
 #   args          the arguments of `fluvial`

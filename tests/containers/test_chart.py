@@ -91,7 +91,7 @@ def _values(office: Office, servers: Settings) -> dict[str, Any]:
         "api": {"url": f"http://127.0.0.1:{PORTS.pick()}", "mysql_url": f"mysql://127.0.0.1:{PORTS.pick()}"},
     }
     services = {name: {"replicas": 1, "settings": {"watch": {"port": PORTS.pick()}}} for name in SERVICES}
-    return {"image": IMAGE, "settings": settings, "services": services}
+    return {"image": IMAGE, "storage": {"claim": "tables"}, "settings": settings, "services": services}
 
 
 def _create_files_secret(plane: ControlPlane, folder: Path) -> str:

@@ -47,15 +47,12 @@ class Office:
                 "topic_prefix": self.prefix,
                 "id_prefix": self.prefix,
                 "partitions": 2,
-                "replication_factor": 1,
-                "min_insync_replicas": 1,
             },
             "registry": {"url": servers.registry.url},
             "cassandra": {
                 "contact_points": servers.cassandra.contact_points,
                 "port": servers.cassandra.port,
                 "keyspace": self.prefix.removesuffix("."),
-                "replication_factor": 1,
             },
             "worker": {"shipped": False},
         }

@@ -6,6 +6,7 @@ import socket
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import httpx
@@ -78,6 +79,10 @@ def _volume_options(plane: ControlPlane, engine: Engine, spec: Mapping[str, Any]
         if "emptyDir" in volume:
             options.append(f"--volume={engine.empty_volume()}:{mount['mountPath']}:nocopy")
             continue
+        if claim := volume.get("persistentVolumeClaim"):
+            name = _provision_claim(engine, claim["claimName"])
+            options.append(f"--volume={name}:{mount['mountPath']}:nocopy{',ro' * mount.get('readOnly', False)}")
+            continue
         if source := volume.get("secret"):
             files = _secret(plane, source["secretName"])
         else:
@@ -86,6 +91,12 @@ def _volume_options(plane: ControlPlane, engine: Engine, spec: Mapping[str, Any]
         name = engine.volume(files, source["defaultMode"], spec["securityContext"]["fsGroup"])
         options.append(f"--volume={name}:{mount['mountPath']}:ro")
     return options
+
+
+@cache
+def _provision_claim(engine: Engine, claim: str) -> str:
+    """Return the volume that all pods with this claim share."""
+    return engine.empty_volume()
 
 
 def _variables(plane: ControlPlane, name: str, spec: Mapping[str, Any]) -> dict[str, str]:

@@ -40,6 +40,9 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- if kindIs "slice" $value }}{{ $_ := set $entries $name (join "," $value) }}{{ end }}
 {{- end }}
 {{- end }}
+{{- if not (dig "storage" "url" "" $settings) }}
+{{- fail "set storage.url or storage.claim: without a storage, no snapshot can undo a change (docs/reference/storage.md)" }}
+{{- end }}
 {{- toJson $settings }}
 {{- end }}
 

@@ -21,6 +21,8 @@ spec:
       labels: {{- include "fluvial.labels" $job | nindent 8 }}
     spec:
       backoffLimit: 3
+      podFailurePolicy: # the command is unfinished, and its log names the next step. A repetition must not hide that
+        rules: [{action: FailJob, onExitCodes: {operator: In, values: [3]}}]
       template: {{- include "fluvial.pod" $job | nindent 8 }}
 ---
 {{ include "fluvial.networkPolicy" $job }}

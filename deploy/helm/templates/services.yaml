@@ -5,6 +5,10 @@
 {{- if and $own.stable (gt (int $own.replicas) (int $limit.pods)) }}
 {{- fail (printf "services.%s.replicas: %v pods cannot share %v %s" $name $own.replicas $limit.pods $limit.shared) }}
 {{- end }}
+{{- $hasBridge := and (eq (first $own.args) "gateway") (dig "gateway" "mqtt_url" "" (include "fluvial.settings" $service | fromJson)) }}
+{{- if and $hasBridge (gt (int $own.replicas) 1) }}
+{{- fail (printf "services.%s.replicas must be 1 with gateway.mqtt_url: its pods would take each other's session at the broker" $name) }}
+{{- end }}
 {{- $full := printf "%s-%s" $.Release.Name $name }}
 {{- $labels := include "fluvial.labels" $service }}
 {{- $ports := include "fluvial.ports" $service | fromJson }}

@@ -14,6 +14,7 @@ import yaml
 
 from fluvial.base.archive.profiles import choose_profile
 from fluvial.base.diagnostics import metrics
+from fluvial.cli.change import EXIT_UNFINISHED
 from fluvial.errors import SettingsError
 from fluvial.settings import Settings, load_settings
 from support.kubernetes import service_variables
@@ -26,7 +27,7 @@ OBJECTS_WITHOUT_SCHEMA = {"ScaledObject"}  # KEDA's
 def render(folder: Path, values: Mapping[str, Any], *options: str, code: int = 0) -> Any:
     """Return the rendered objects by kind and name, without the prefix of the release; or the error message."""
     helm = shutil.which("helm") or pytest.skip("helm is not installed")
-    (folder / "values.yaml").write_text(json.dumps(values))
+    (folder / "values.yaml").write_text(json.dumps({"storage": {"url": "hdfs://namenode/tables"}, **values}))
     command = [helm, "template", "x", str(CHART), "--values", str(folder / "values.yaml"), "--kube-version", "1.34.0"]
     done = subprocess.run([*command, *options], capture_output=True, text=True, check=False)
     assert done.returncode == code, done.stderr
@@ -302,7 +303,7 @@ def test_policy_of_init_exists_before_that_job(tmp_path: Path) -> None:
 
 def test_apply_runs_in_a_job_with_a_cache_of_its_own(tmp_path: Path) -> None:
     values = {
-        "init": {"args": ["apply", "--no-wait", "--yes"], "variables": "admin"},
+        "init": {"args": ["apply", "--no-wait"], "variables": "admin"},
         "storage": {"claim": "tables"},
         "settings": {"worker": {"parallelism": 8}},
         "jobs": {"apply": {"cache": {"gigabytes": 40}}},
@@ -317,7 +318,7 @@ def test_apply_runs_in_a_job_with_a_cache_of_its_own(tmp_path: Path) -> None:
         assert {"name": "cache", "emptyDir": {"sizeLimit": f"{gigabytes}Gi"}} in pod["spec"]["volumes"]
         assert container_of(objects, name)["resources"]["requests"]["ephemeral-storage"] == f"{gigabytes + 1}Gi"
     container = container_of(objects, "apply")
-    assert (container["args"], container["envFrom"]) == (["apply", "--yes"], [{"secretRef": {"name": "admin"}}])
+    assert (container["args"], container["envFrom"]) == (["apply"], [{"secretRef": {"name": "admin"}}])
     assert container["resources"]["limits"] == container_of(objects, "worker")["resources"]["limits"]
     assert "has the name of a service" in render(tmp_path, {"jobs": {"sink": {"args": ["doctor"]}}}, code=1)
 
@@ -351,6 +352,21 @@ def test_storage_is_an_object_store_or_a_shared_volume(tmp_path: Path) -> None:
     objects = render(tmp_path, {"storage": {"url": "s3://bucket/tables"}})
     assert settings_in(variables(pod_of(objects, "worker"))).storage.url == "s3://bucket/tables"
     assert "that all pods share" in render(tmp_path, {"storage": {"url": "/tables"}}, code=1)
+    assert "set storage.url or storage.claim" in render(tmp_path, {"storage": {}}, code=1)
+    assert render(tmp_path, {"storage": {}, "settings": {"storage": {"url": "s3://bucket/tables"}}})
+
+
+def test_jobs_accept_no_loss_by_default_and_fail_if_they_are_unfinished(tmp_path: Path) -> None:
+    objects = render(tmp_path, {"jobs": {"restore": {"args": ["storage", "restore", "s3://backups/fluvial", "--yes"]}}})
+    assert [container_of(objects, name)["args"] for name in ("init", "apply")] == [["init"], ["apply"]]
+    [rule] = objects["CronJob", "restore"]["spec"]["jobTemplate"]["spec"]["podFailurePolicy"]["rules"]
+    assert rule == {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [EXIT_UNFINISHED]}}
+
+
+def test_gateways_cannot_share_an_mqtt_session(tmp_path: Path) -> None:
+    values = {"settings": {"gateway": {"mqtt_url": "mqtt://broker:1883"}}}
+    assert "services.gateway.replicas must be 1" in render(tmp_path, values, code=1)
+    assert render(tmp_path, values | {"services": {"gateway": {"replicas": 1}}})
 
 
 @pytest.mark.parametrize(("worker", "tasks"), [({}, 4), ({"replicas": 6}, 6), ({"autoscale": SCALED}, 12)])
