@@ -29,8 +29,11 @@ UNKNOWN_TYPE, BOOLEAN_ARRAY, STRING_ARRAY, TIME_ARRAY = 0, 32, 33, 34
 # The bits of the signed types, which travel as unsigned integers of 32 or 64 bits.
 SIGNED = {1: 8, 2: 16, 3: 32, 4: 64}
 INTEGER_FIELD_BITS = {"int_value": 32, "long_value": 64}
+# The fields whose values mean the same with any datatype.
+PLAIN_FIELDS = frozenset({"float_value", "double_value", "boolean_value", "string_value"})
 # The items of the arrays of numbers, as codes of `struct`: Int8 to Int64, UInt8 to UInt64, Float, Double and DateTime.
 ARRAY_ITEMS = dict(zip((*range(22, 32), TIME_ARRAY), "bhiqBHIQfdq", strict=True))
+ARRAY_TYPES = frozenset({*ARRAY_ITEMS, BOOLEAN_ARRAY, STRING_ARRAY})
 # A few bytes of booleans would otherwise become millions of readings.
 MAX_BOOLEANS = 1 << 16
 GOOD_QUALITY = 192
@@ -109,16 +112,18 @@ def read_metrics(
             continue
         own_time_ms = metric.timestamp if metric.HasField("timestamp") else time_ms
         try:
-            value = None
-            if not metric.is_null:
-                _require_good_quality(metric)
-                if kind == "template_value":
-                    _require_short(path)
-                    yield from read_metrics(_list_members(metric), definitions, sensor, own_time_ms, f"{path}/")
-                    continue
-                value = _read_value(metric, metric.datatype or announced_type)
-                if isinstance(value, list):
-                    _require_short(path)
+            if not metric.is_null and metric.HasField("properties"):
+                _require_good_quality(metric.properties)
+            if metric.is_null:
+                value = None
+            elif kind in PLAIN_FIELDS:
+                value = getattr(metric, kind)
+            elif kind == "template_value":
+                _require_short(path)
+                yield from read_metrics(_list_members(metric), definitions, sensor, own_time_ms, f"{path}/")
+                continue
+            else:
+                value = _read_value(metric, path, metric.datatype or announced_type)
             yield {SENSOR_ID: sensor, METRIC: path, EVENT_TIME: EpochMs(own_time_ms), VALUE: value}
         except _UnreadableError as error:
             yield UnparsedEvent(f'{error}: "{path[:MAX_NAME_LENGTH]}"')
@@ -131,7 +136,7 @@ def split_readings(readings: Iterable[Any]) -> list[Any]:
     """
     single_readings: list[Any] = []
     for reading in readings:
-        if isinstance(reading, UnparsedEvent):
+        if isinstance(reading, UnparsedEvent) or type(reading[VALUE]) in (int, float):
             single_readings.append(reading)
         elif isinstance(value := reading[VALUE], list | dict):
             items = enumerate(value) if isinstance(value, list) else value.items()
@@ -195,10 +200,8 @@ def _require_short(name: str | bytes) -> None:
         raise _UnreadableError(TOO_DEEP)
 
 
-def _require_good_quality(metric: Metric) -> None:
-    if not metric.HasField("properties"):
-        return
-    for name, quality in zip(metric.properties.keys, metric.properties.values, strict=False):
+def _require_good_quality(properties: pb.Payload.PropertySet) -> None:
+    for name, quality in zip(properties.keys, properties.values, strict=False):
         if name == "Quality" and not quality.is_null:
             kind = quality.WhichOneof("value")
             code: Any = getattr(quality, kind) if kind else "unknown"
@@ -206,17 +209,19 @@ def _require_good_quality(metric: Metric) -> None:
                 raise _UnreadableError(f"a value whose quality is {QUALITY_NAMES.get(code, code)}")
 
 
-def _read_value(metric: Metric, datatype: int) -> Any:
+def _read_value(metric: Metric, path: str, datatype: int) -> Any:
     if datatype == UNKNOWN_TYPE and _needs_type(metric):
         what = "a value that may be an array" if metric.HasField("bytes_value") else "an integer that may be negative"
         raise _UnreadableError(f"{what}: no birth has stated its datatype")
-    if metric.HasField("dataset_value"):
-        return _read_data_set(metric.dataset_value)
-    if metric.HasField("bytes_value") and (datatype in ARRAY_ITEMS or datatype in (BOOLEAN_ARRAY, STRING_ARRAY)):
+    if datatype in ARRAY_TYPES and metric.HasField("bytes_value"):
+        _require_short(path)
         try:
             return _read_array(metric.bytes_value, datatype)
         except struct.error, ValueError:
             raise _UnreadableError("an array whose bytes do not fit its datatype, or that is too long") from None
+    if metric.HasField("dataset_value"):
+        _require_short(path)
+        return _read_data_set(metric.dataset_value)
     return _read_scalar(metric, datatype)
 
 
