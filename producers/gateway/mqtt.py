@@ -177,6 +177,10 @@ class SubscriptionFile:
     def __init__(self, path: Path) -> None:
         self._path = path
 
+    def exists(self) -> bool:
+        """Return whether the gateway has subscribed before."""
+        return self._path.exists()
+
     def update(self, filters: Collection[str]) -> list[str]:
         """Add the current filters to the file. Return the others, to which the session may still be subscribed."""
         try:
@@ -420,6 +424,11 @@ class MqttBridge:
                 self._unacknowledged = {}
             self._drop_redelivered()
         self._counts.connected = True
+        if not flags.session_present and self._subscriptions and self._subscriptions.exists():
+            log.error(
+                "mqtt: the broker no longer has this gateway's session, so the messages since its last connection are lost;"
+                " a session expires after a day, and a broker without persistence forgets it at a restart"
+            )
         earlier = self._subscriptions.update(self._filters) if self._subscriptions else []
         client.subscribe([(f, 1) for f in self._filters])
         if earlier:  # otherwise messages arrive twice, or are missing in the gateways that have these routes now

@@ -13,7 +13,7 @@ import pytest
 
 from fluvial.errors import SettingsError
 from fluvial.producers.gateway.metrics import BridgeCounts
-from fluvial.producers.gateway.mqtt import MqttBridge
+from fluvial.producers.gateway.mqtt import MqttBridge, SubscriptionFile
 from fluvial.producers.gateway.mqtt_client import PublishPacket, parse_publishes
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
 from fluvial.services.gateway import _run_bridge
@@ -130,6 +130,14 @@ async def test_log_names_the_error_that_has_ended_a_connection(
             proxy.reset()
             await eventually(lambda: "connection lost" in caplog.text)
     assert "Connection reset by peer" in caplog.text
+
+
+async def test_lost_session_is_logged(broker: Mosquitto, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    subscriptions = SubscriptionFile(tmp_path / "subscriptions")
+    for client_id, is_lost in (("c", False), ("c", False), ("unknown", True)):
+        async with bridged(broker.url, client_id=client_id, subscriptions=subscriptions) as (_, counts):
+            await eventually(lambda: counts.problem is None)
+        assert ("no longer has this gateway's session" in caplog.text) == is_lost
 
 
 async def test_primary_host_needs_a_sparkplug_route() -> None:
