@@ -113,7 +113,9 @@ def test_all_readers_have_the_order_and_the_time_of_a_view(views, api):
     by_revenue = ["tea", None, "<b>jam"]
     assert print_items("query", "best") == print_items("sql", "FROM best") == by_revenue
     assert request_items() == asyncio.run(query_items()) == by_revenue
-    with mysql.connect(httpx.URL(views.settings.api.mysql_url).port) as connection:
+    with mysql.connect(
+        httpx.URL(views.settings.api.mysql_url).port, api.headers["Authorization"].split()[1]
+    ) as connection:
         assert mysql.fetch(connection, "SELECT item FROM best LIMIT 2") == [("tea",), (None,)]
 
     assert print_items("query", "best", "--latest", "1") == [None]
@@ -167,7 +169,9 @@ def test_the_api_and_the_mysql_protocol(views, api):
     assert second["next"] is None
     (series,) = api.get("/v1/query?table=shop_hour&key=a&format=columns").json()["series"]
     assert series["columns"]["timestamp"][0] == NOON.timestamp() * 1000
-    with mysql.connect(httpx.URL(views.settings.api.mysql_url).port) as connection:
+    with mysql.connect(
+        httpx.URL(views.settings.api.mysql_url).port, api.headers["Authorization"].split()[1]
+    ) as connection:
         assert mysql.fetch(connection, "SELECT * FROM rare WHERE item IS NULL") == [(None, Decimal("5.20"))]
         assert mysql.fetch(connection, "SHOW COLUMNS FROM rare")[1][:2] == ("generation", "decimal(38,2)")
 

@@ -15,27 +15,27 @@ import threading
 from types import ModuleType
 
 PRELOADED_MODULES = (
-    "run.together",
-    "run.deployed",
-    "run.api",
-    "run.gateway",
-    "stream_apps.views.declare.statements",
-    "stream_apps.views.plan.planner",
+    "services.together",
+    "services.deployed",
+    "services.api",
+    "services.gateway",
+    "stream_apps.declare.sql.statements",
+    "stream_apps.plan.views.planner",
     "stream_apps.views.runtime.view_operator",
     "stream_apps.views.runtime.table_operator",
     "stream_apps.views.scheduling.cache_tasks",
-    "operations.rebuild.plan",
-    "run.applying",
+    "operations.apply.planning.plan",
+    "operations.apply.run",
 )
 # HTTP clients import them when the first is created.
 PRELOADED_PACKAGES = ("httpcore", "httpcore2")
 # What views and sinks need, besides the kernels of the shipped pipelines.
 KERNEL_MODULES = (
-    "formats.columnar.arrow",
-    "formats.columnar.hashing",
-    "formats.columnar.ipc_kernels",
-    "formats.columnar.keys",
-    "formats.columnar.strings",
+    "base.formats.columnar.arrow",
+    "base.formats.columnar.hashing",
+    "base.formats.columnar.ipc_kernels",
+    "base.formats.columnar.keys",
+    "base.formats.columnar.strings",
     "sinks.row_kernels",
     "stream_apps.views.storage.kernels",
 )

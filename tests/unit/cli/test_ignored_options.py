@@ -52,7 +52,7 @@ def test_options_without_effect_are_listed(
 ) -> None:
     for name in (
         "sinks.series_catalogue.rebuild_series",
-        "stream_apps.pipelines.replay.run.ReplayRun",
+        "pipelines.replay.run.ReplayRun",
         "operations.audit.auditor.Auditor",
     ):
         monkeypatch.setattr(f"fluvial.{name}", stop)
