@@ -11,8 +11,10 @@ import pytest
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.transport.admin import KafkaAdmin, admin_client
 from fluvial.base.transport.deployment import deployment_topic, open_worker_records, read_deployment
+from fluvial.base.transport.topic_deletion import request_deletion
 from fluvial.deployment.provision import lease
-from fluvial.deployment.provision.topics import TopicSpec, ensure_topics
+from fluvial.deployment.provision.topics import TopicSpec, delete_topics, ensure_topics
+from fluvial.settings import Clients
 from support.deployment import separate_deployment
 from support.view_deployments import deployed_views
 from support.waiting import until
@@ -65,6 +67,29 @@ def test_commands_wait_for_the_living_and_replace_the_suspended_and_the_dead(clu
             assert killed.wait(120) == -signal.SIGKILL
         assert "waiting for `fluvial apply`" not in commands.run("apply", "--yes").err
         assert views.differences() == {}
+
+
+def test_late_deletion_spares_a_topic_that_was_created_again(cluster_settings):
+    def delete_late(*request):
+        """The command is suspended after its last check, while another one replaces the topic."""
+        admin.client.delete_topics([replaced.name])[replaced.name].result(60)
+        until(lambda: not admin.find_partition_counts([replaced.name]), 60)
+        ensure_topics(admin.client, [replaced])
+        return request_deletion(*request)
+
+    with separate_deployment(cluster_settings, "late") as settings:
+        admin = KafkaAdmin.connect(settings.kafka)
+        specs = [TopicSpec(settings.kafka.topic(f"topic-{number}"), 1, 1, {}) for number in range(8)]
+        names = [spec.name for spec in specs]
+        replaced = specs[0]
+        ensure_topics(admin.client, specs)
+        with lease.hold_command_lease(settings.with_clients(Clients(delete_topics=delete_late)), "a zombie") as held:
+            assert held.delete_topics(names)
+        until(lambda: admin.find_partition_counts(names).keys() == {replaced.name}, 60)
+
+        with lease.hold_command_lease(settings, "a command"):
+            delete_topics(admin.client, names)
+        assert not admin.find_partition_counts(names)
 
 
 def test_commands_that_start_together_on_a_new_kafka_take_turns(cluster_settings):

@@ -36,9 +36,10 @@ class Clients:
     file_client: Factory = None  # `open_file_client`
     #: Replaces `batch_app` for workers and sinks.
     app: Factory = None
-    #: These replace `request_description` and `request_protocols`, which use no driver.
+    #: These replace `request_description`, `request_protocols` and `request_deletion`, which use no driver.
     describe_group: Factory = None
     list_group_protocols: Factory = None
+    delete_topics: Factory = None
     #: These replace a worker's reading of the checkpoint topics.
     read_checkpoints: ReadRanges | None = None
     read_segments: ReadRanges | None = None

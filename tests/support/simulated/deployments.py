@@ -290,6 +290,7 @@ class SimulatedDeployment(Simulation):
             kafka_producer=partial(kafka_clients.SimulatedProducer, self.brokers),
             log_reader=partial(kafka_clients.SimulatedLogReader, self.brokers, self.fetching),
             describe_group=partial(kafka_clients.describe_group, self.brokers),
+            delete_topics=partial(kafka_clients.delete_topics, self.brokers),
             list_group_protocols=partial(kafka_clients.list_group_protocols, self.brokers),
             registry=lambda settings, **options: self.registry,
             cassandra=partial(cql_session.CqlSession, self.cassandra),

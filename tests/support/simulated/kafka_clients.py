@@ -109,6 +109,14 @@ def list_group_protocols(brokers: Brokers, *_) -> dict[str, str]:
     return dict.fromkeys(sorted({*brokers.group_names, *brokers.memberless_groups}), "consumer")
 
 
+def delete_topics(brokers: Brokers, kafka, controller, topic_ids, timeout_seconds) -> bool:
+    """Replaces `request_deletion`."""
+    brokers.wait_for_answer()
+    for topic in [topic for topic, topic_id in brokers.topic_ids.items() if topic_id in topic_ids]:
+        brokers.delete(topic)
+    return True
+
+
 class SimulatedAdmin:
     """Replaces confluent-kafka's `AdminClient`."""
 
@@ -119,7 +127,9 @@ class SimulatedAdmin:
         self._brokers.wait_for_answer()
         names = [name for name in self._brokers.topic_ids if topic in (None, name)]
         topics = {name: self._describe(name) for name in names}
-        return SimpleNamespace(topics=topics, brokers={}, cluster_id="simulated")
+        return SimpleNamespace(
+            topics=topics, brokers={1: SimpleNamespace(host="broker", port=1)}, controller_id=1, cluster_id="simulated"
+        )
 
     def describe_topics(self, topics, **options):
         return self._answer_each(topics.topic_names, self._describe)

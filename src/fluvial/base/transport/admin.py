@@ -39,6 +39,7 @@ from confluent_kafka.admin import (
 
 from fluvial.base.transport.client_pool import CLIENT_POOL
 from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.fencing import require_lease
 from fluvial.base.transport.group_kinds import request_protocols, request_share_offsets
 from fluvial.base.transport.group_members import GroupDescription, request_description
 from fluvial.base.transport.offsets import PartitionId, list_offsets
@@ -309,6 +310,7 @@ class KafkaAdmin:
 
     def delete_groups(self, groups: Collection[str]) -> None:
         """Delete some consumer groups, as far as they exist. They must have no members."""
+        require_lease()
         deletions = self.client.delete_consumer_groups(sorted(groups), request_timeout=self.timeout_seconds)
         for group, deletion in deletions.items():
             with kafka_errors(f"delete group {group}", KafkaError.GROUP_ID_NOT_FOUND):

@@ -7,16 +7,45 @@ import asyncio
 from collections.abc import AsyncIterator, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from io import BytesIO
 from typing import Any
 
 from aiokafka import errors
 from aiokafka.client import CoordinationType
 from aiokafka.conn import collect_hosts, create_conn
 from aiokafka.protocol.coordination import FindCoordinatorRequest
+from aiokafka.protocol.types import CompactString, Schema
 from confluent_kafka import KafkaError, KafkaException
 
 from fluvial.base.transport.connection import aiokafka_config
 from fluvial.settings import KafkaSettings
+
+TEXT = CompactString("utf-8")
+_UUID_BYTES = 16
+
+
+class Uuid:
+    """The type of topic ids, which aiokafka lacks."""
+
+    @classmethod
+    def encode(cls, value: bytes) -> bytes:
+        """Return the bytes of an id."""
+        return value
+
+    @classmethod
+    def decode(cls, data: BytesIO) -> bytes:
+        """Read an id."""
+        return data.read(_UUID_BYTES)
+
+    @classmethod
+    def repr(cls, value: bytes) -> str:
+        """Format an id for aiokafka's log."""
+        return value.hex()
+
+
+def define_struct(*fields: tuple[str, Any]) -> Any:
+    """Return the schema of a structure in a flexible version of a request. None of its tagged fields is needed."""
+    return Schema(*fields, tagged_fields=())
 
 
 def ask_broker(kafka: KafkaSettings, address: tuple[str, int], request: Any, timeout_seconds: float) -> Any:

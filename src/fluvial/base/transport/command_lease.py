@@ -13,17 +13,18 @@ after an outage of Kafka. `fluvial.deployment.provision.lease` holds a lease dur
 
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 
 from fluvial.base.diagnostics import failpoints
-from fluvial.base.transport.admin import KafkaRequestError, kafka_errors
+from fluvial.base.transport.admin import KafkaAdmin, KafkaRequestError, kafka_errors
 from fluvial.base.transport.connection import librdkafka_producer_config
 from fluvial.base.transport.drivers import open_producer
 from fluvial.base.transport.lease_topic import LeaseHolder, LeaseTopic, name_lease_topic
 from fluvial.base.transport.producer import START_LOOKUP_SECONDS, START_LOOKUPS
+from fluvial.base.transport.topic_deletion import request_deletion
 from fluvial.errors import LeaseHeldError, LeaseLostError, TransportError
 from fluvial.settings import Settings
 
@@ -159,6 +160,22 @@ class CommandLease:
                     raise
             else:
                 return
+
+    def delete_topics(self, topics: Collection[str]) -> bool:
+        """Delete some topics by their ids. Return False, and delete nothing, if the brokers are too old for that.
+
+        Raises:
+            LeaseLostError: see `renew`.
+        """
+        admin = KafkaAdmin.connect(self._kafka)
+        topic_ids = [shape.id for shape in admin.topic_shapes(topics).values()]
+        metadata = admin.metadata()
+        # After the ids were read, so that none of them is that of a successor's topic.
+        self.require()
+        controller = metadata.brokers.get(metadata.controller_id) or next(iter(metadata.brokers.values()))
+        request = self._kafka.clients.delete_topics or request_deletion
+        with kafka_errors(f"delete {', '.join(sorted(topics))}"):
+            return request(self._kafka, (controller.host, controller.port), topic_ids, admin.timeout_seconds)
 
     def raise_if_lost(self) -> None:
         """Raise `LeaseLostError` if a renewal has shown the loss of the lease. It never blocks."""

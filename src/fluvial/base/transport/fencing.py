@@ -4,7 +4,7 @@ The lease belongs to the context of the command, which its tasks and `asyncio.to
 which all changes pass can check it, whichever step calls them. Services and commands that only read have no lease.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextvars import ContextVar
 from typing import Protocol
 
@@ -17,6 +17,9 @@ class Fence(Protocol):
 
     def write(self, topic: str, values: Mapping[str, bytes]) -> None:
         """Store values by key, unless another command has taken the lease."""
+
+    def delete_topics(self, topics: Collection[str]) -> bool:
+        """Delete topics, but none that another command creates later. Return False if Kafka cannot tell these apart."""
 
 
 CURRENT_LEASE: ContextVar[Fence | None] = ContextVar("lease", default=None)

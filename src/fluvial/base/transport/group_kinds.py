@@ -1,15 +1,21 @@
 """Requests about the kinds of groups that librdkafka leaves out of its list, such as share groups and Kafka Streams' own."""
 
 from collections.abc import Collection, Iterable
-from io import BytesIO
 from typing import Any
 
 from aiokafka.protocol.admin import ListGroupsRequest
 from aiokafka.protocol.api import Request, RequestStruct, Response
-from aiokafka.protocol.types import CompactArray, CompactString, Int16, Int32, Int64, Schema
+from aiokafka.protocol.types import CompactArray, Int16, Int32, Int64
 from confluent_kafka import KafkaError
 
-from fluvial.base.transport.broker_requests import ask_broker, ask_coordinator, require_success
+from fluvial.base.transport.broker_requests import (
+    TEXT,
+    Uuid,
+    ask_broker,
+    ask_coordinator,
+    define_struct,
+    require_success,
+)
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.settings import KafkaSettings
 
@@ -17,45 +23,24 @@ from fluvial.settings import KafkaSettings
 SHARE_PROTOCOL = "share"
 
 _DESCRIBE_SHARE_GROUP_OFFSETS = 90
-_TEXT = CompactString("utf-8")
-_UUID_BYTES = 16
-
-
-class _Uuid:
-    """The type of topic ids, which aiokafka lacks."""
-
-    @classmethod
-    def decode(cls, data: BytesIO) -> bytes:
-        return data.read(_UUID_BYTES)
-
-    @classmethod
-    def repr(cls, value: bytes) -> str:
-        return value.hex()
-
-
-def _define_struct(*fields: tuple[str, Any]) -> Any:
-    """In this request and its response, each structure ends with tagged fields. None of them is needed."""
-    return Schema(*fields, tagged_fields=())
-
-
-_ERROR_FIELDS = (("error_code", Int16), ("error_message", _TEXT))
-_PARTITION = _define_struct(("partition", Int32), ("start_offset", Int64), ("leader_epoch", Int32), *_ERROR_FIELDS)
-_TOPIC = _define_struct(("topic", _TEXT), ("topic_id", _Uuid), ("partitions", CompactArray(_PARTITION)))
-_GROUP = _define_struct(("group", _TEXT), ("topics", CompactArray(_TOPIC)), *_ERROR_FIELDS)
-_REQUESTED_GROUP = _define_struct(("group", _TEXT), ("topics", CompactArray(_TEXT)))
+_ERROR_FIELDS = (("error_code", Int16), ("error_message", TEXT))
+_PARTITION = define_struct(("partition", Int32), ("start_offset", Int64), ("leader_epoch", Int32), *_ERROR_FIELDS)
+_TOPIC = define_struct(("topic", TEXT), ("topic_id", Uuid), ("partitions", CompactArray(_PARTITION)))
+_GROUP = define_struct(("group", TEXT), ("topics", CompactArray(_TOPIC)), *_ERROR_FIELDS)
+_REQUESTED_GROUP = define_struct(("group", TEXT), ("topics", CompactArray(TEXT)))
 
 
 class _ShareOffsetsResponse(Response):  # type: ignore[misc]
     API_KEY = _DESCRIBE_SHARE_GROUP_OFFSETS
     API_VERSION = 0
-    SCHEMA = _define_struct(("throttle_time_ms", Int32), ("groups", CompactArray(_GROUP)))
+    SCHEMA = define_struct(("throttle_time_ms", Int32), ("groups", CompactArray(_GROUP)))
 
 
 class _ShareOffsetsMessage(RequestStruct):  # type: ignore[misc]
     API_KEY = _DESCRIBE_SHARE_GROUP_OFFSETS
     API_VERSION = 0
     RESPONSE_TYPE = _ShareOffsetsResponse
-    SCHEMA = _define_struct(("groups", CompactArray(_REQUESTED_GROUP)))
+    SCHEMA = define_struct(("groups", CompactArray(_REQUESTED_GROUP)))
 
 
 class _ShareOffsetsRequest(Request[_ShareOffsetsMessage]):  # type: ignore[misc]

@@ -17,7 +17,7 @@ from fluvial.base.transport.admin import RIGHTS_HINT
 from fluvial.base.transport.dead_letters import WRAPPED_BYTES
 from fluvial.base.transport.deployment import deployment_topic
 from fluvial.base.transport.erased import ERASED_TOPIC
-from fluvial.base.transport.fencing import require_lease
+from fluvial.base.transport.fencing import CURRENT_LEASE, require_lease
 from fluvial.deployment.provision import Finding, SettingDifference, compared_finding
 from fluvial.deployment.provision.replication import (
     MAX_DEFAULT_REPLICAS,
@@ -223,22 +223,29 @@ def delete_topics(admin: AdminClient, names: Sequence[str], timeout_seconds: flo
     """Delete some topics, as far as they exist, and wait until the brokers no longer list them.
 
     Raises:
-        ProvisioningError: Kafka is unavailable, or refuses it.
+        ProvisioningError, TransportError: Kafka is unavailable, or refuses it.
     """
-    existing = [name for name in names if name in _existing(admin, set(), timeout_seconds)]
+    existing = sorted(_existing(admin, set(), timeout_seconds).keys() & names)
+    lease = CURRENT_LEASE.get()
+    if existing and not (lease and lease.delete_topics(existing)):
+        _delete_by_name(admin, existing, timeout_seconds)
+    deadline = time.monotonic() + timeout_seconds
+    while existing and (listed := _existing(admin, set(), timeout_seconds).keys() & existing):
+        require_lease()  # a successor may have created it again
+        if time.monotonic() > deadline:
+            raise ProvisioningError(f"topic {min(listed)} is deleted, but still listed", hint="retry in a moment")
+        time.sleep(0.05)
+
+
+def _delete_by_name(admin: AdminClient, names: list[str], timeout_seconds: float) -> None:
     require_lease()
-    for name, future in admin.delete_topics(existing, operation_timeout=timeout_seconds).items() if existing else ():
+    for name, future in admin.delete_topics(names, operation_timeout=timeout_seconds).items():
         try:
             future.result(timeout=timeout_seconds + 5)
         except (KafkaException, TimeoutError) as e:
             raise ProvisioningError(
                 f"cannot delete topic {name}: {_reason(e)}", hint="check the user's permissions and delete.topic.enable"
             ) from e
-    deadline = time.monotonic() + timeout_seconds
-    while existing and (listed := _existing(admin, set(), timeout_seconds).keys() & existing):
-        if time.monotonic() > deadline:
-            raise ProvisioningError(f"topic {min(listed)} is deleted, but still listed", hint="retry in a moment")
-        time.sleep(0.05)
 
 
 def topic_spec(name: str, kafka: KafkaSettings, config: Mapping[str, str]) -> TopicSpec:
