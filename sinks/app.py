@@ -595,7 +595,9 @@ class Sink:
         if self._catalogue is None or not target.time:
             return None
         plan = self._plans[topic.name]
-        return self._catalogue.find_new(plan, target.time, columns, rows, target.series_key, target.catalogued_ms)
+        return self._catalogue.find_new(
+            plan, target.time, columns, rows, target.series_key, target.catalogued_ms, target.indexed_bucket
+        )
 
     def _warn_expired(self, name: str, topic: SinkTopic, expired: int) -> None:
         """Warn once per topic about rows that are too old for their table; `CassandraWriter.counts` has their number."""

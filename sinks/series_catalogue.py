@@ -3,6 +3,8 @@
 Both hours are registers that converge: the last one is written with a timestamp that grows with it, the first one with
 one that falls. So it does not matter how often and in which order they are written. Both timestamps are below the current
 time, so that an ordinary DELETE removes a series. The catalogue can be rebuilt from the tables.
+
+Its table also holds the index of the buckets of views; see `sinks.bucket_entries`.
 """
 
 import asyncio
@@ -38,8 +40,10 @@ from fluvial.base.query.tables import (
     no_answer,
 )
 from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.query.views.bucket_index import GROUPS, name_index
 from fluvial.base.results.layout import CATALOGUED_MS
 from fluvial.settings import CassandraSettings
+from fluvial.sinks.bucket_entries import NO_ENTRIES, WrittenEntries, format_entries, list_entries, scan_entries
 from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.bulk.series_rows import SeriesRows, build_series_sstable
 from fluvial.sinks.rows import (
@@ -61,7 +65,7 @@ from fluvial.sinks.writer import CassandraWriter, create_writer
 log = logging.getLogger(__name__)
 
 ROWS_PER_BATCH = 100
-# The capacity of the cache of written series, at 32 bytes each.
+# The capacity of the cache of written series, at 40 bytes each.
 MAX_REMEMBERED = 5_000_000
 MAX_RECENT = 30_000
 # Greater than any number of hours since the epoch, so that the write timestamps of first hours are positive.
@@ -86,17 +90,20 @@ class NewSeries:
         texts: the `key_text` of each, in UTF-8.
         seen: the array of these series, to cache after the write.
         is_new: bool[2, n], whether the first and the last hour must be written.
+        entries: the new entries for the index of buckets, also those of other series.
     """
 
     table: str
     texts: list[bytes]
     seen: I64
     is_new: Mask
+    entries: I64
 
 
-# The rows of an array of series, int64[4, n]. Hours are epoch ms.
-_HASH, _FIRST, _LAST, _REJECTED = range(4)
-_NO_SERIES = np.empty((4, 0), np.int64)
+# The rows of an array of series, int64[_FIELDS, n]. Hours are epoch ms, and the group is that in the index of buckets.
+_FIELDS = 5
+_HASH, _FIRST, _LAST, _REJECTED, _GROUP = range(_FIELDS)
+_NO_SERIES = np.empty((_FIELDS, 0), np.int64)
 
 
 class _SeriesCache:
@@ -108,7 +115,7 @@ class _SeriesCache:
 
     def get(self, hashes: I64) -> I64:
         """Return the series with these hashes; unknown ones have an empty range of hours."""
-        series = np.zeros((4, len(hashes)), np.int64)
+        series = np.zeros((_FIELDS, len(hashes)), np.int64)
         series[_HASH], series[_FIRST], series[_LAST] = hashes, MAX_TIME_MS, -MAX_TIME_MS
         for cached in (self._older, self._recent):
             if cached.size:
@@ -144,8 +151,8 @@ def _find(cached: I64, hashes: I64) -> tuple[Mask, I64]:
 def _merged(cached: I64, new: I64) -> I64:
     new = new[:, np.argsort(new[_HASH])]
     at = np.searchsorted(cached[_HASH], new[_HASH])
-    merged = np.empty((4, cached.shape[1] + new.shape[1]), np.int64)
-    for row in range(4):
+    merged = np.empty((_FIELDS, cached.shape[1] + new.shape[1]), np.int64)
+    for row in range(_FIELDS):
         merged[row] = np.insert(cached[row], at, new[row])
     return merged
 
@@ -159,6 +166,7 @@ class SeriesCatalogue:
         self.writer = writer
         self._owner = owner
         self._seen = _SeriesCache()
+        self._written_entries = WrittenEntries()
         self._lock = Lock()
         self._loader: BulkLoader | None = None
 
@@ -180,10 +188,12 @@ class SeriesCatalogue:
         rows: I64,
         names: Sequence[str] | None = None,
         catalogued: range | None = None,
+        bucket: str | None = None,
     ) -> NewSeries | None:
         """Return the series and hours in the given rows that are not in the cache; None if there are none.
 
         ``names`` are the columns of a series. A time outside of ``catalogued`` would make readers ask for 2,000 years.
+        ``bucket`` is the column whose values are indexed, if any.
         """
         times = columns[time]
         if not len(rows) or not isinstance(times, Longs):
@@ -214,16 +224,59 @@ class SeriesCatalogue:
         # After a rejection, both rows are written again with the next hour, not with every batch: most causes persist.
         earlier = (first < known[_FIRST]) | (later & (known[_REJECTED] == 1))
         new = np.flatnonzero(earlier | later)
-        if not len(new):
+        texts = _texts(keys, rows[sample[new]]) if len(new) else []
+        # Also without a bucket, which an edit may add while the series is cached.
+        known[_GROUP, new] = _find_groups(texts)
+        entries = NO_ENTRIES
+        if bucket is not None and isinstance(days := columns[bucket], Longs):
+            entries = self._select_new_entries(plan.name, list_entries(days.values[rows], groups, known[_GROUP]))
+        if not len(new) and not len(entries):
             return None
-        texts = _texts(keys, rows[sample[new]])
         low, high = np.minimum(first[new], known[_FIRST, new]), np.maximum(last[new], known[_LAST, new])
-        seen = np.stack([known[_HASH, new], low, high, np.zeros_like(low)])
-        return NewSeries(plan.name, texts, seen, np.stack([earlier[new], later[new]]))
+        seen = np.stack([known[_HASH, new], low, high, np.zeros_like(low), known[_GROUP, new]])
+        return NewSeries(plan.name, texts, seen, np.stack([earlier[new], later[new]]), entries)
+
+    def _select_new_entries(self, table: str, entries: I64) -> I64:
+        with self._lock:
+            return self._written_entries.select_new(table, entries)
+
+    async def write_entries(self, table: str, entries: I64, now_ms: int | None = None) -> int:
+        """Write the new ones among ascending entries for the index of buckets; return how many Cassandra rejects.
+
+        With ``now_ms``, many entries are streamed.
+
+        Raises:
+            SinkError: Cassandra returns a permanent error.
+        """
+        if not len(entries := self._select_new_entries(table, entries)):
+            return 0
+        texts = (
+            format_entries(entries)
+            if len(entries) <= SMALL_RECORDS
+            else await asyncio.to_thread(format_entries, entries)
+        )
+        shards = entries % SHARDS
+        hours = np.zeros((2, len(texts)), np.int64)
+        is_streamed = False
+        if now_ms is not None and self._loader is not None and self._loader.accepts(len(texts)):
+            rows = SeriesRows(
+                name_index(table), shards, pa.array(texts, pa.large_binary()), hours, _compute_timestamps(hours)
+            )
+            is_streamed = await self._loader.try_stream(len(texts), partial(build_series_sstable, rows, now_ms=now_ms))
+        rejected: set[int] = set()
+        if not is_streamed:
+            only_first = np.stack([np.ones(len(texts), np.bool_), np.zeros(len(texts), np.bool_)])
+            rejected = await self._write_hours(name_index(table), texts, shards, hours, only_first)
+        with self._lock:
+            self._written_entries.add(table, np.delete(entries, list(rejected)))
+        return len(rejected)
 
     async def try_load(self, parts: Sequence[NewSeries], now_ms: int) -> bool:
         """Stream new series of one table, if they are many. Return False if they are left to `write`."""
-        if self._loader is None or not self._loader.accepts(sum(len(part.texts) for part in parts)):
+        if self._loader is None or not parts:
+            return False
+        await self.write_entries(parts[0].table, np.unique(np.concatenate([part.entries for part in parts])), now_ms)
+        if not self._loader.accepts(sum(len(part.texts) for part in parts)):
             return False
         rows, seen = await asyncio.to_thread(_combine, parts)
         if not await self._loader.try_stream(len(rows.series), partial(build_series_sstable, rows, now_ms=now_ms)):
@@ -242,14 +295,16 @@ class SeriesCatalogue:
         Raises:
             SinkError: Cassandra returns a permanent error.
         """
-        rejected = await self._write_hours(new.table, new.texts, new.seen[[_FIRST, _LAST]], new.is_new)
+        await self.write_entries(new.table, new.entries)
+        shards = new.seen[_GROUP] % SHARDS
+        rejected = await self._write_hours(new.table, new.texts, shards, new.seen[[_FIRST, _LAST]], new.is_new)
         new.seen[_REJECTED] = np.isin(np.arange(len(new.texts)), list(rejected))
         self._remember(new.seen)
         return len(rejected)
 
-    async def _write_hours(self, table: str, texts: list[bytes], hours: I64, is_new: Mask) -> set[int]:
+    async def _write_hours(self, table: str, texts: list[bytes], shards: I64, hours: I64, is_new: Mask) -> set[int]:
         """Return the numbers of the series of which Cassandra rejects a row."""
-        encode = partial(self._batches, table, texts, hours, is_new)
+        encode = partial(self._batches, table, texts, shards, hours, is_new)
         encoded = encode() if len(texts) <= SMALL_RECORDS else await asyncio.to_thread(encode)
         errors = [e for batches in encoded for e in await self.writer.try_write(batches)]
         rejected = {e.row for e in errors}
@@ -268,12 +323,14 @@ class SeriesCatalogue:
         """
         hours = np.stack([first_ms, last_ms]) // HOUR_MS * HOUR_MS
         texts = [key_text(key).encode() for key in keys]
-        return len(await self._write_hours(table, texts, hours, np.ones(hours.shape, np.bool_)))
+        return len(
+            await self._write_hours(table, texts, _find_groups(texts) % SHARDS, hours, np.ones(hours.shape, np.bool_))
+        )
 
-    def _batches(self, table: str, texts: list[bytes], hours: I64, is_new: Mask) -> tuple[RowBatches, ...]:
+    def _batches(self, table: str, texts: list[bytes], shards: I64, hours: I64, is_new: Mask) -> tuple[RowBatches, ...]:
         columns: dict[str, Column] = {
             "table_name": repeat_text(table, len(texts)),
-            "shard": longs(_choose_shards(texts)),
+            "shard": longs(shards),
             "series": spans_from_strings(texts),
             "first_seen": longs(hours[0]),
             "last_seen": longs(hours[1]),
@@ -293,8 +350,9 @@ class SeriesCatalogue:
         )
 
 
-def _choose_shards(texts: Sequence[bytes]) -> I64:
-    return np.fromiter(map(crc32, texts), np.int64, len(texts)) % SHARDS
+def _find_groups(texts: Sequence[bytes]) -> I64:
+    """Return the `find_group` of each series. The number of groups is a multiple of `SHARDS`, so it gives the shard too."""
+    return np.fromiter(map(crc32, texts), np.int64, len(texts)) % GROUPS
 
 
 def _compute_timestamps(hours: I64) -> I64:
@@ -312,7 +370,7 @@ def _combine(parts: Sequence[NewSeries]) -> tuple[SeriesRows, I64]:
     np.maximum.at(seen[_LAST], groups, all_seen[_LAST])
     hours = seen[[_FIRST, _LAST]]
     series = pa.array(texts, pa.large_binary()).take(first_places)
-    shards = _choose_shards(texts)[first_places]
+    shards = seen[_GROUP] % SHARDS
     return SeriesRows(parts[0].table, shards, series, hours, _compute_timestamps(hours)), seen
 
 
@@ -421,9 +479,29 @@ def rebuild_series(
                     times = np.array(first, np.int64), np.array(last, np.int64)
                     lacking = runner.run(catalogue.write_all(table.name, keys, *times))
                     written, rejected = written + len(keys) - lacking, rejected + lacking
+                if isinstance(table, ViewQueryTable) and table.bucket:
+                    rejected += runner.run(_index_partitions(session, catalogue, table))
             except DRIVER_ERRORS as e:
                 raise no_answer(table.name, e) from None
             yield Rebuilt(table.name, written, partitions, rejected)
+
+
+def index_stored_buckets(session: Any, cassandra: CassandraSettings, view: str) -> bool:
+    """Add all partitions of a view to its index of buckets; return whether Cassandra has accepted every entry. Blocking.
+
+    Raises:
+        QueryError: the view does not exist.
+        SinkError, DRIVER_ERRORS: Cassandra does not answer.
+    """
+    table = describe_table(session, cassandra.keyspace, view)
+    catalogue = open_catalogue(session, cassandra, replica_owner(session, cassandra.keyspace), max_in_flight=AHEAD)
+    if catalogue is None or table.bucket is None:
+        return False
+    return not asyncio.run(_index_partitions(session, catalogue, table))
+
+
+async def _index_partitions(session: Any, catalogue: SeriesCatalogue, table: QueryTable) -> int:
+    return sum([await catalogue.write_entries(table.name, entries) for entries in scan_entries(session, table)])
 
 
 def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[list[_Series], int]:

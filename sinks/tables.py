@@ -162,6 +162,7 @@ class TableTarget:
     has_final_rows: bool = True
     series_key: tuple[str, ...] | None = None
     catalogued_ms: range | None = None
+    indexed_bucket: str | None = None
 
     def rows(self, columns: Columns) -> tuple[Columns, RowTimestamps]:
         """Return all columns of the table and the stamps of the rows."""
@@ -204,6 +205,7 @@ def declared_target(result: ResultTable) -> TableTarget:
         has_final_rows=result.has_final_rows,
         series_key=result.series_key,
         catalogued_ms=result.catalogued_ms,
+        indexed_bucket=result.indexed_bucket,
     )
 
 

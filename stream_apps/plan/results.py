@@ -44,6 +44,7 @@ class ResultTable(ABC):
         has_final_rows: whether rows have the column ``final``. If not, any row can change or be deleted at any time.
         version_cql: the selectors for `read_version`.
         catalogued_ms: the times that the catalogue of series covers, if there are others that stand for null.
+        indexed_bucket: the column of the time bucket, if the table has an index of buckets.
     """
 
     name: str
@@ -57,6 +58,7 @@ class ResultTable(ABC):
     has_final_rows: ClassVar[bool]
     version_cql: ClassVar[str]
     catalogued_ms: ClassVar[range | None] = None
+    indexed_bucket: str | None = None
 
     @property
     @abstractmethod

@@ -15,6 +15,7 @@ import pyarrow as pa
 import pytest
 
 from fluvial.base.cassandra import connected
+from fluvial.base.query.views.bucket_index import BucketIndex
 from fluvial.base.transport.deployment import open_worker_records, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.messages import write_records
@@ -276,6 +277,10 @@ def test_deployment_continues_in_its_tasks_with_its_pipeline_its_snapshot_and_it
     first_check, *_ = follow_upgrade_steps(views.commands, replace_services=views.catch_up)
     assert "No changes" in first_check
     assert read_deployment(views.settings).rebuilds == old_rebuilds
+    # The first meter was idle at the start of each batch of readings, and lookups skip the days between these.
+    index = BucketIndex(views.session, views.settings.cassandra.keyspace, "idle")
+    idle_days = [(NOW - timedelta(days=age_days)).date() for age_days in (90, 70, 10)]
+    assert index.find_buckets([METERS[0]], idle_days[0], NOW.date()) == idle_days
 
     import_rows(run, views, "readings", list_readings(5, 50), {"unit": "W"})
     import_rows(run, views, "meters", [{"meter": METERS[0], "amperes": 32}], {})

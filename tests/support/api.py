@@ -104,6 +104,9 @@ class FakeReader:
         finally:
             self.closed += 1
 
+    def name_series(self, table: QueryTable, listed: pa.Table, consistency: str | None) -> pa.Table:
+        return listed
+
     def series(self, table: str, prefix: str, after: str | None, limit: int, consistency: str | None) -> pa.Table:
         self._respond()
         definition = next(t for t in self.tables() if t.name == table)

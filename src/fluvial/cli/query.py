@@ -1,5 +1,6 @@
 """Commands that read results: ``fluvial query``, ``plot``, ``tables`` and ``series``."""
 
+import shlex
 import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -440,13 +441,14 @@ def _as_plotted(rows: "pa.Table", table: "QueryTable") -> "pa.Table":
 
     from fluvial.base.output.plotting import PlotError
     from fluvial.base.output.tabular import is_number
-    from fluvial.base.results.layout import CATALOGUED_MS, NULL_KEY
+    from fluvial.base.results.key_names import name_value
+    from fluvial.base.results.layout import CATALOGUED_MS
 
     if not table.time:
         raise PlotError(f"{table.name} has no time column", hint=f"fluvial query {table.name}")
     columns = {f.name: rows[f.name].cast(pa.float64(), safe=False) for f in rows.schema if is_number(f.type)}
     for name in dict(table.key).keys() & rows.column_names:
-        columns[name] = [NULL_KEY if part is None else str(part) for part in rows[name].to_pylist()]
+        columns[name] = list(map(name_value, rows[name].to_pylist()))
     times = columns[table.time] = rows[table.time].cast(pa.timestamp("ms"), safe=False).cast(pa.int64())
     return pa.table(columns).filter(pc.and_(pc.greater(times, CATALOGUED_MS.start), pc.less(times, CATALOGUED_MS.stop)))
 
@@ -545,11 +547,14 @@ def series(
             warn_without_effect({"--after": after, "--limit": limit != SERIES}, "without a view")
             _show(_counts(session, keyspace, [t.name for t in describe_tables(session, keyspace)]), fmt)
         else:
-            describe_table(session, keyspace, table)
+            from fluvial.base.query.views.listed_keys import name_series
+
+            described = describe_table(session, keyspace, table)
             found = listed(session, keyspace, table=table, prefix=prefix, after=after, limit=limit)
-            _show(_with_text(found), fmt)
+            _show(_with_text(name_series(session, described, found)), fmt)
             if len(found) == limit:
-                typer.echo(f"Showing the first {limit:,}; continue with --after, or use --limit for more.", err=True)
+                last = shlex.quote(_with_text(found)["key"][-1].as_py())
+                typer.echo(f"Showing the first {limit:,}; continue with --after {last}, or use --limit.", err=True)
 
 
 def _rebuild_series(settings: "Settings", table: str | None) -> None:

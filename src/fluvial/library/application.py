@@ -18,9 +18,10 @@ from fluvial.base.formats.quoting import part_text
 from fluvial.base.query import TimeRange, describe_table, plan, read
 from fluvial.base.query.key_lookups.statements import LoopSession
 from fluvial.base.query.key_lookups.views import KeyLookups
-from fluvial.base.query.plan import DroppedColumnError, Order
+from fluvial.base.query.plan import DroppedColumnError, Order, Query, QueryTable
 from fluvial.base.query.tables import reload_tables
-from fluvial.base.results.layout import NULL_KEY
+from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.results.key_names import name_value
 from fluvial.deployment.changes.views.new_views import check_new_views
 from fluvial.deployment.provision import ProvisioningReport
 from fluvial.deployment.provision.deployment import provision
@@ -233,18 +234,14 @@ class Fluvial:
         """
         now = datetime.now(UTC)
         span = None if start is None and end == "now" else _time_range(start, end, now)
-        texts = [
-            [
-                NULL_KEY if part is None else part_text(part)
-                for part in (key if isinstance(key, list | tuple) else [key])
-            ]
-            for key in keys
-        ]
+        values = [key if isinstance(key, list | tuple) else [key] for key in keys]
+        texts = [list(map(name_value, key)) for key in values]
         selected = [columns] if isinstance(columns, str) else columns
 
-        plan_on = partial(
-            plan, keys=texts, span=span, columns=selected, order=order, limit=limit, default_order="oldest"
-        )
+        def plan_on(described: QueryTable) -> Query:
+            # The keys of pipelines have no nulls, so their texts need no escapes.
+            names = texts if isinstance(described, ViewQueryTable) else [list(map(part_text, key)) for key in values]
+            return plan(described, names, span, columns=selected, order=order, limit=limit, default_order="oldest")
 
         def read_rows() -> pa.Table:
             session = self._ensure_session()

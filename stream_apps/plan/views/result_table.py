@@ -33,6 +33,7 @@ class ViewResult(ResultTable):
         self.table = Table(view.name, layout.partition_key, None, layout.clustering, retention_days)
         self.key = view.key
         self.series_key = layout.key
+        self.indexed_bucket = layout.bucket_column
         self.time = layout.time if layout.time in layout.identifying_columns else ""
         self.routed_topics = tuple(table.topic for table in view.tables.values() if table.division.is_routed)
         self.source_topics = list(dict.fromkeys([*self.routed_topics, *view.route]))

@@ -352,7 +352,7 @@ def plan(
 
     With several keys, the result always starts with the columns of the key. A table of latest events needs no ``span``,
     and neither does a query for the newest rows with a ``limit``. A view never needs one, and only with buckets does it
-    need a key. A null part of its key is written ``(null)``.
+    need a key. A null part of its key is written ``(null)``, and that very text with a backslash before it.
 
     Without an ``order``, the rows of a view come in its own order, and all others in the ``default_order``.
 

@@ -14,6 +14,7 @@ from fluvial.base.query.plan import ALL_TIME, Query, QueryError, QueryTable, che
 from fluvial.base.query.views.hints import ReadingHints, SortKey, list_times
 from fluvial.base.query.views.ordering import choose_sort
 from fluvial.base.results.key_cells import BEYOND_ALL_NUMBERS
+from fluvial.base.results.key_names import name_value
 from fluvial.base.results.layout import NULL_KEY, ROW, SHARD, ViewLayout
 from fluvial.base.results.plain_keys import find_plain_cells
 
@@ -118,16 +119,18 @@ class ViewQueryTable(QueryTable):
         return query.range.begin == ALL_TIME.begin or query.range.end == ALL_TIME.end
 
     def parse_keys(self, keys: Sequence[Sequence[str]]) -> list[tuple[Any, ...]]:
-        """Null parts stay `NULL_KEY`."""
+        """Return the names of the keys in their normal form. These are their cells, unless other keys share them."""
         plain_keys = [cells for key in keys if (cells := find_plain_cells(self.layout, key))]
         if len(plain_keys) == len(keys):
             return plain_keys
-        return [
-            tuple(
-                NULL_KEY if part == NULL_KEY else cell for part, cell in zip(self._parse_parts(key), cells, strict=True)
-            )
-            for key, cells in zip(keys, self._find_cells(keys), strict=True)
-        ]
+        from fluvial.base.results.values import normalize_names
+
+        return normalize_names(self.layout, list(map(self._parse_parts, keys)))
+
+    def parse_cells(self, texts: Sequence[str]) -> tuple[Any, ...]:
+        """Return the cells of a series that is listed by their texts, as in the catalogue."""
+        [cells] = self._find_cells([[text if text == NULL_KEY else name_value(text) for text in texts]])
+        return cells
 
     def normalize_keys(self, keys: Sequence[tuple[Any, ...]]) -> Sequence[tuple[Any, ...]]:
         return self._find_cells(keys) if self.key else keys

@@ -4,6 +4,9 @@ from fluvial.base.results.layout import FIRST_MS, LAST_MS, NULL_KEY, ViewLayout
 
 # A longer value is shortened: Cassandra allows 64 KiB for the partition key, and as much for the clustering columns.
 MAX_KEY_BYTES = 1024
+# The cell of such a key has so many of its characters or bytes, and then its MD5 digest.
+KEPT_CHARACTERS = 200
+EMPTY_KEY = "(empty)"
 BEYOND_ALL_NUMBERS = 10**39
 # The least and the greatest cell, which stand for null. They may equal real values, because the id tells the rows apart.
 _EXTREME_CELLS = {
@@ -41,9 +44,9 @@ def write_key_cell(layout: ViewLayout, name: str, cell: str) -> str:
 
 def _write_key_text(layout: ViewLayout, cql_type: str, cell: str) -> str:
     if cql_type == "text":
-        shortened = f"WHEN strlen({cell}) > {MAX_KEY_BYTES} THEN left({cell}, 200) || md5({cell})"
+        shortened = f"WHEN strlen({cell}) > {MAX_KEY_BYTES} THEN left({cell}, {KEPT_CHARACTERS}) || md5({cell})"
     else:
-        shortened = f"WHEN octet_length({cell}) > {MAX_KEY_BYTES} THEN {cell}[:200] || unhex(md5({cell}))"
+        shortened = f"WHEN octet_length({cell}) > {MAX_KEY_BYTES} THEN {cell}[:{KEPT_CHARACTERS}] || unhex(md5({cell}))"
     # Cassandra accepts an empty value only as one of several parts.
-    empty = f"WHEN {cell} = '' THEN '(empty)'" if len(layout.partition_key) == 1 else ""
+    empty = f"WHEN {cell} = '' THEN '{EMPTY_KEY}'" if len(layout.partition_key) == 1 else ""
     return f"coalesce(CASE {empty} {shortened} ELSE {cell} END, '{NULL_KEY}')"

@@ -7,6 +7,7 @@ from datetime import date
 from typing import Any
 
 from fluvial.base.results.key_cells import MAX_KEY_BYTES
+from fluvial.base.results.key_names import LONG_KEY
 from fluvial.base.results.layout import NULL_KEY, ViewLayout
 
 INTEGER_RANGES = {
@@ -34,7 +35,7 @@ def find_plain_cells(layout: ViewLayout, key: Sequence[Any]) -> tuple[Any, ...] 
 def _find_cell(text: str, sql_type: str, cql_type: str) -> Any:
     if sql_type == "VARCHAR" or (sql_type.startswith("ENUM(") and sql_type.endswith(")")):
         with suppress(UnicodeEncodeError):
-            return text if text != NULL_KEY and 0 < len(text.encode()) <= MAX_KEY_BYTES else None
+            return text if not text.endswith((NULL_KEY, LONG_KEY)) and 0 < len(text.encode()) <= MAX_KEY_BYTES else None
     elif sql_type in INTEGER_RANGES:
         if _INTEGER.fullmatch(text) and int(text) in INTEGER_RANGES[sql_type]:
             return text if cql_type in ("text", "varint") else int(text)

@@ -132,8 +132,13 @@ def store_keys(layout: ViewLayout, keys: pa.Table) -> pa.Table:
     Raises:
         KeyTextError: a text is no value of its column.
     """
+    return store_exact_keys(layout, keys).drop_columns(EXACT)
+
+
+def store_exact_keys(layout: ViewLayout, keys: pa.Table) -> pa.Table:
+    """Return the result of `store_keys` with the column `EXACT`, which tells keys with the same cells apart."""
     try:
-        return _build_table(layout, _store_columns(layout, keys, keys.schema.names)).drop_columns(EXACT)
+        return _build_table(layout, _store_columns(layout, keys, keys.schema.names))
     except (duckdb.ConversionException, duckdb.InvalidInputException) as error:
         reason = str(error).splitlines()[0].partition(" when casting from")[0]
         raise KeyTextError(f"{', '.join(keys.schema.names)}: {reason}", hint="correct the key") from None

@@ -8,10 +8,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.base.formats.columnar.arrow import KeyTextError, arrow_type
-from fluvial.base.formats.quoting import part_text
-from fluvial.base.results.layout import ALL_EXACT, EXACT, NULL_KEY, ROW, ViewLayout
+from fluvial.base.results.key_names import is_long_name, name_key, parse_name
+from fluvial.base.results.layout import EXACT, ROW, ViewLayout
 from fluvial.base.results.plain_keys import find_plain_cells
-from fluvial.base.results.rows import convert_for_readers, print_values, restore_rows, store_keys
+from fluvial.base.results.rows import convert_for_readers, print_values, restore_rows, store_exact_keys
 
 
 @cache
@@ -49,7 +49,7 @@ def _identify_rows(layout: ViewLayout, cells: pa.Table) -> pa.ChunkedArray:
 
 
 def key_cells(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[Any, ...]]:
-    """Return the cells of keys whose parts are texts, or cells already. A key without parts stays as it is.
+    """Return the cells of keys, which are given by their names (`results.key_names`). A key without parts stays as it is.
 
     Raises:
         KeyTextError: a text is no value of its column.
@@ -59,22 +59,32 @@ def key_cells(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[A
     plain_keys = [cells for key in keys if (cells := find_plain_cells(layout, key))]
     if len(plain_keys) == len(keys):
         return plain_keys
-    texts = {
-        name: [None if key[number] == NULL_KEY else part_text(key[number]) for key in keys]
-        for number, name in enumerate(layout.key)
-    }
-    try:
-        cells = store_keys(layout, pa.table(texts, pa.schema(dict.fromkeys(texts, pa.string()))))
-    except UnicodeEncodeError as error:
-        raise KeyTextError(f"{error.object!r} is not a valid key", hint="write it in UTF-8") from None
-    return list(zip(*cells.to_pydict().values(), strict=True))
+    return list(zip(*_store_named_keys(layout, keys).drop_columns(EXACT).to_pydict().values(), strict=True))
+
+
+def normalize_names(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[Any, ...]]:
+    """Return the names of keys as `name_key` gives them for their rows. Raises like `key_cells`."""
+    if not any(keys):
+        return [()] * len(keys)
+    stored = _store_named_keys(layout, keys)
+    all_cells = zip(*(stored[name].to_pylist() for name in layout.key), strict=True)
+    names = (name_key(layout, *row) for row in zip(all_cells, stored[EXACT].to_pylist(), strict=True))
+    # Only the cell of a long text is known here, which would be taken for a short text.
+    return [
+        tuple(given if is_long_name(given) else part for given, part in zip(key, name, strict=True))
+        for key, name in zip(keys, names, strict=True)
+    ]
 
 
 def key_values(layout: ViewLayout, key: Sequence[Any]) -> list[pa.Scalar]:
-    """Return the values that the cells of a key stand for. A part may be `NULL_KEY`."""
-    cells = {
-        name: pa.array([None if part == NULL_KEY else part], arrow_type(layout.cql_types[name]))
-        for name, part in zip(layout.key, key, strict=True)
-    }
-    values = read_values(layout, pa.table(cells | {EXACT: [ALL_EXACT]}), layout.key) if cells else {}
+    """Return the values of the key with a name."""
+    values = read_values(layout, _store_named_keys(layout, [key]), layout.key) if layout.key else {}
     return [values[name][0] for name in layout.key]
+
+
+def _store_named_keys(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> pa.Table:
+    texts = {name: [parse_name(key[number]) for key in keys] for number, name in enumerate(layout.key)}
+    try:
+        return store_exact_keys(layout, pa.table(texts, pa.schema(dict.fromkeys(texts, pa.string()))))
+    except UnicodeEncodeError as error:
+        raise KeyTextError(f"{error.object!r} is not a valid key", hint="write it in UTF-8") from None

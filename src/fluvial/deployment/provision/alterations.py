@@ -12,7 +12,13 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.formats.row_versions import last_version
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.provision.table_grants import read_pending_grants, record_grants, restore_grants
-from fluvial.deployment.provision.tables import CqlSession, change_schema, create_statement, stored_table
+from fluvial.deployment.provision.tables import (
+    CqlSession,
+    begin_bucket_index,
+    change_schema,
+    create_statement,
+    stored_table,
+)
 from fluvial.errors import ProvisioningError, SchemaError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.results import TableSpec
@@ -83,7 +89,8 @@ def alter_table(settings: Settings, session: CqlSession, spec: TableSpec, genera
     change = compare_table(session, keyspace, stored, spec, generation)
     table = protect_name(spec.name)
     statements = [f"DROP TABLE {table}"] if change.replaced_because else []
-    statements += [create_statement(spec)] if change.replaced_because or change.is_missing else []
+    creation = create_statement(spec)
+    statements += [creation] if change.replaced_because or change.is_missing else []
     statements += [f"ALTER TABLE {table} ADD {protect_name(name)} {kind}" for name, kind in change.added.items()]
     # Readers select the columns that the comment lists, so all of these must exist at any moment.
     if stored is not None and not change.replaced_because and spec.note not in stored.note:
@@ -99,6 +106,8 @@ def alter_table(settings: Settings, session: CqlSession, spec: TableSpec, genera
     for statement in statements:
         try:
             change_schema(session, statement)
+            if statement == creation:
+                begin_bucket_index(session, spec)
         except DRIVER_ERRORS as e:
             raise ProvisioningError(
                 f"table {spec.name}: {type(e).__name__}: {e}", hint="correct that, and run `fluvial apply` again"

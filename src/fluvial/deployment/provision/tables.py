@@ -16,6 +16,7 @@ from cassandra.metadata import protect_value
 from cassandra.protocol import ConfigurationException
 
 from fluvial.base.cassandra.names import protect_name
+from fluvial.base.query.views.bucket_index import mark_complete
 from fluvial.base.results.layout import ViewLayout
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.fencing import require_lease
@@ -297,6 +298,8 @@ def ensure_table(session: CqlSession, tables: TableDefinitions, spec: TableSpec)
         statement = f"ALTER TABLE {protect_name(spec.name)} WITH comment = {protect_value(spec.own_comment)}"
     try:
         change_schema(session, statement)
+        if stored is None:
+            begin_bucket_index(session, spec)
     except FluvialError:
         raise
     except Exception as e:
@@ -304,6 +307,13 @@ def ensure_table(session: CqlSession, tables: TableDefinitions, spec: TableSpec)
             f"table {spec.name}: {type(e).__name__}: {e}", hint="correct the declaration and run `fluvial init` again"
         ) from e
     return finding
+
+
+def begin_bucket_index(session: Any, spec: TableSpec) -> None:
+    """Mark the index of a view's buckets as complete, because its table in the session's keyspace has just been created."""
+    layout = ViewLayout.from_comment(spec.note)
+    if layout is not None and layout.bucket:
+        mark_complete(session, session.keyspace, spec.name)
 
 
 def stored_table(session: CqlSession, keyspace: str, table: str) -> TableSpec | None:

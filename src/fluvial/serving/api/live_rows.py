@@ -1,14 +1,21 @@
 """The rows of live streams, and the interface of their source."""
 
 from bisect import bisect_left, bisect_right
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol
+
+from fluvial.base.query import key_text
 
 Positions = Mapping[int, int]
 ERASED_GAP = '{"reason":"an erasure has removed deletions after your last event"}'
+
+
+def name_cells(cells: Sequence[Any]) -> str:
+    """Return the ``key`` of a deletion that only has the cells of its key. It goes to the subscribers of all keys with these."""
+    return key_text(cells) + "%cells"
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,8 @@ from fluvial.base.output.json_values import json_rows
 from fluvial.base.query import key_text
 from fluvial.base.query.plan import limited
 from fluvial.base.results.expiry import compute_expiries
-from fluvial.base.results.layout import GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
+from fluvial.base.results.key_names import are_cells_ambiguous, name_key
+from fluvial.base.results.layout import ALL_EXACT, EXACT, GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.deletions import blank_fields, is_deletion
 from fluvial.base.transport.erased import ErasedRowFilter, ErasedWindows
@@ -29,7 +30,7 @@ from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.reading import LogReader, open_log_reader
 from fluvial.errors import TransportError
-from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow
+from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow, name_cells
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.outlines import PipelineOutline
@@ -157,17 +158,17 @@ class LiveViewEncoder(_Encoder):
         cells = fields_to_cells(layout, {name: take(column, good) for name, column in events.columns.items()})
         versions = version_of(*(events.longs(version_field).values[good] for version_field in VERSION_FIELDS))
         batch = _read_view_values(layout, cells, versions)
-        rows = _list_view_rows(layout, cells, batch, records.offset[good] + 1, versions)
+        is_deleted = is_deletion(records)[good]
+        rows = _list_view_rows(_name_keys(layout, cells, is_deleted), batch, records.offset[good] + 1, versions)
         blank = [name for name, _ in layout.columns if name not in layout.identifying_columns]
-        return LiveBatch(
-            records.partition, _mark_deletions(rows, is_deletion(records)[good], batch, blank), next_offset
-        )
+        return LiveBatch(records.partition, _mark_deletions(rows, is_deleted, batch, blank), next_offset)
 
 
 def encode_stored_rows(layout: ViewLayout, cells: pa.Table, versions: I64) -> list[LiveRow]:
     """Return rows of a view's table like those of its topic, but without offsets. Blocking."""
     batch = _read_view_values(layout, cells, versions)
-    return _list_view_rows(layout, cells, batch, np.zeros(len(cells), np.int64), versions)
+    keys = _name_keys(layout, cells, np.zeros(len(cells), np.bool_))
+    return _list_view_rows(keys, batch, np.zeros(len(cells), np.int64), versions)
 
 
 def _read_view_values(layout: ViewLayout, cells: pa.Table, versions: I64) -> pa.RecordBatch:
@@ -178,10 +179,21 @@ def _read_view_values(layout: ViewLayout, cells: pa.Table, versions: I64) -> pa.
     return batch.append_column(GENERATION, pa.array(generations)).append_column(OFFSET, pa.array(offsets))
 
 
-def _list_view_rows(
-    layout: ViewLayout, cells: pa.Table, batch: pa.RecordBatch, next_offsets: I64, versions: I64
-) -> list[LiveRow]:
-    keys = _list_key_texts([cells[name] for name in layout.key], len(cells))
+def _name_keys(layout: ViewLayout, cells: pa.Table, is_deleted: Mask) -> list[str]:
+    if not layout.key:
+        return [""] * len(cells)
+
+    def name_row(key: tuple[Any, ...], exact: str, is_deletion: bool) -> str:
+        # The deletions of `fluvial apply` and `erase` have no exact values.
+        if is_deletion and exact == ALL_EXACT and are_cells_ambiguous(layout, key):
+            return name_cells(key)
+        return key_text(name_key(layout, key, exact))
+
+    keys = zip(*(cells[name].to_pylist() for name in layout.key), strict=True)
+    return list(map(name_row, keys, cells[EXACT].to_pylist(), is_deleted.tolist(), strict=True))
+
+
+def _list_view_rows(keys: list[str], batch: pa.RecordBatch, next_offsets: I64, versions: I64) -> list[LiveRow]:
     columns = (next_offsets.tolist(), json_rows(batch).to_pylist(), batch[ROW].to_pylist(), versions.tolist())
     return [
         LiveRow(key, next_offset, json, "row", identity, version)

@@ -90,7 +90,7 @@ def _digest(query: str) -> str:
 
 
 Consistency = Literal["ONE", "LOCAL_ONE", "TWO", "THREE", "QUORUM", "LOCAL_QUORUM", "ALL"]
-MAX_KEY_LENGTH = 1_024
+MAX_KEY_LENGTH = 16_384
 MAX_NAME_LENGTH = 100
 AUTO = ":auto"
 

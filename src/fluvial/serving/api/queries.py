@@ -26,7 +26,7 @@ from fluvial.base.formats.parsing.timestamps import datetime_from_ms, ms_from_da
 from fluvial.base.formats.quoting import part_text
 from fluvial.base.output.json_values import dumps, json_rows
 from fluvial.base.output.tabular import in_zone
-from fluvial.base.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, plan
+from fluvial.base.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, key_text, plan
 from fluvial.base.query.fill import (
     Fill,
     FillingReader,
@@ -40,6 +40,7 @@ from fluvial.errors import FluvialError
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.capacity import ThreadShare
 from fluvial.serving.api.formats import MEDIA_TYPES, Format, join_texts, json_columns
+from fluvial.serving.api.live_rows import name_cells
 from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
@@ -284,14 +285,14 @@ def check_keys(table: str, names: Sequence[str], keys: Sequence[tuple[str, ...]]
             )  # fmt: skip
 
 
-def stored_keys(table: QueryTable, keys: Sequence[tuple[str, ...]]) -> Sequence[tuple[Any, ...]]:
-    """Return keys as a table has them.
+def live_keys(table: QueryTable, keys: Sequence[tuple[str, ...]]) -> list[str]:
+    """Return each ``key`` that a `LiveRow` of some keys of a view can have.
 
     Raises:
         ApiError: a text is no value of its column.
     """
     try:
-        return table.normalize_keys(keys)
+        return [*map(key_text, table.parse_keys(keys)), *map(name_cells, table.normalize_keys(keys))]
     except KeyTextError as e:
         raise ApiError("bad-key", e.message[:300], where="key", hint=e.hint) from None
 

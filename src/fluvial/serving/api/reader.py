@@ -29,6 +29,7 @@ from fluvial.base.query.key_lookups.statements import LoopSession
 from fluvial.base.query.key_lookups.views import KeyLookups
 from fluvial.base.query.plan import NoAnswerError
 from fluvial.base.query.tables import reload_tables, tabulate_series
+from fluvial.base.query.views.listed_keys import name_series
 from fluvial.errors import FluvialError
 from fluvial.serving.alerts.stored import list_alert_ranges, rules_with_alerts
 from fluvial.serving.sql.views.key_search import KeySearch, search_keys
@@ -66,6 +67,10 @@ class ApiReader(Protocol):
 
     def series(self, table: str, prefix: str, after: str | None, limit: int, consistency: str | None) -> pa.Table:
         """Return series of a table, ordered by their text; columns key, first_seen, last_seen."""
+        ...
+
+    def name_series(self, table: QueryTable, listed: pa.Table, consistency: str | None) -> pa.Table:
+        """Return a result of `series` with the keys as queries name them."""
         ...
 
     def alert_ranges(self) -> dict[str, list[TimeRange]]:
@@ -194,6 +199,10 @@ class CassandraReader:
             if keys is not None:
                 return tabulate_series([(key, None, None) for key in keys])
         return series(at, self._keyspace, table=table, prefix=prefix, after=after, limit=limit)
+
+    def name_series(self, table: QueryTable, listed: pa.Table, consistency: str | None) -> pa.Table:
+        """Return a result of `series` with the keys as queries name them."""
+        return name_series(self._session.at(consistency), table, listed)
 
 
 def only_select(cql: str) -> str:

@@ -4,7 +4,7 @@ import asyncio
 import dataclasses
 import json
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack
 from datetime import datetime
 from functools import partial
@@ -82,9 +82,10 @@ async def series(
             return '{"series":[],"next":null}'
         try:
             found = api.reader.series(table.name, prefix, after, parameters.limit + 1, parameters.consistency)
+            listed = found.slice(0, parameters.limit)
+            shown = api.reader.name_series(table, listed, parameters.consistency).combine_chunks()
         except QueryError as e:
             raise queries.unavailable(e, f"the series of {table.name}", parameters.consistency) from e
-        shown = found.slice(0, parameters.limit).combine_chunks()
         keys = shown.column("key").to_pylist()
         more = found.num_rows > parameters.limit
         columns = (_texts(shown, "first_seen"), _texts(shown, "last_seen"))
@@ -92,7 +93,7 @@ async def series(
             f'{{"key":{dumps(key)},"first_seen":{first},"last_seen":{last}}}'
             for key, first, last in zip(keys, *columns, strict=True)
         )
-        cursor = api.cursors.make(canonical, key_text(keys[-1])) if more else None
+        cursor = api.cursors.make(canonical, key_text(listed["key"][-1].as_py())) if more else None
         return f'{{"series":[{",".join(rows)}],"next":{dumps(cursor)}}}'
 
     content = await api.run_query(request, access, answer, is_scan=True)
@@ -243,11 +244,10 @@ async def live(
     key_texts = [key_text(k) for k in parts]
     if parts and any(view.name == parameters.table for view in api.declaration.views):
 
-        def find_stored_keys() -> Sequence[tuple[Any, ...]]:
-            return queries.stored_keys(queries.find_table(queries.tables(api.reader), parameters.table, access), parts)
+        def find_live_keys() -> list[str]:
+            return queries.live_keys(queries.find_table(queries.tables(api.reader), parameters.table, access), parts)
 
-        stored_keys = await api.capacity.queries.run(api.access_control.key_name(access), find_stored_keys)
-        key_texts = [key_text(key) for key in stored_keys]
+        key_texts = await api.capacity.queries.run(api.access_control.key_name(access), find_live_keys)
     if not parameters.snapshot:
         named = request.headers.get("last-event-id")
         after = parse_last_event_id(named) if named else None

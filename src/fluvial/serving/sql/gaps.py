@@ -80,11 +80,12 @@ class _FilledScan(TableScan):
             return seen[key]
 
         reader = FillingReader(self._source.fill, self._source.stored.store.pages, seen_range)
-        parsed_keys = self._source.stored.parse_listed_keys(keys)
+        parsed_keys = list(map(self._source.stored.list_keys_of, keys))
         ranges = sorted(zip(series.begin.tolist(), series.end.tolist(), range(len(keys)), strict=True))
         for (begin, end), members in groupby(ranges, lambda entry: entry[:2]):
             span = TimeRange(datetime_from_ms(begin), datetime_from_ms(end))
             query = Query(self._source.table, (), span, self._columns, "oldest")
-            for page in reader.pages(replace(query, keys=tuple(parsed_keys[i] for _, _, i in members))):
+            named_keys = tuple(key for _, _, i in members for key in parsed_keys[i])
+            for page in reader.pages(replace(query, keys=named_keys)) if named_keys else ():
                 advance(page.batch.num_rows / self.most_rows)
                 yield page.batch

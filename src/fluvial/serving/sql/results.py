@@ -61,9 +61,9 @@ class ResultSource(Source):
         """Return a condition on the stored cells, for a caller with this prefix."""
         return condition
 
-    def parse_listed_keys(self, keys: Sequence[tuple[Any, ...]]) -> Sequence[tuple[Any, ...]]:
-        """Return the stored keys of some series as a query has them."""
-        return keys
+    def list_keys_of(self, cells: tuple[Any, ...]) -> Sequence[tuple[Any, ...]]:
+        """Return the keys of a stored series, as a query names them."""
+        return [cells]
 
 
 class _Reads:

@@ -1,5 +1,6 @@
 """What SQL needs from Cassandra: the series of a table, and many of its partitions at once. All calls block."""
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -36,6 +37,9 @@ from fluvial.base.query.tables import (
     from_driver,
     no_answer,
 )
+from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.query.views.bucket_index import BucketIndex
+from fluvial.base.query.views.listed_keys import find_keys
 from fluvial.base.results.layout import BUCKET_DTYPES
 
 SERIES_SCHEMA = pa.schema([("key", pa.string()), ("first_seen", UTC_MS), ("last_seen", UTC_MS)])
@@ -45,6 +49,9 @@ ROWS_PER_REQUEST = 2_000
 MAX_UNLISTED_PARTITIONS = 50_000
 _CATALOGUE_COLUMNS = (("series", "text"), ("first_seen", "timestamp"), ("last_seen", "timestamp"))
 _LAST_CHARACTER = "\U0010ffff"
+
+# See `BucketIndex.find_buckets`.
+FindBuckets = Callable[[Sequence[Any], date, date], list[date] | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +107,12 @@ class Store(Protocol):
     def scan(self, table: QueryTable, columns: Sequence[str]) -> Iterator[tuple[pa.Table, float]]:
         """Yield some cells of all rows of a view, and the share of the table that has been read with them."""
 
+    def find_keys(self, table: QueryTable, cells: tuple[Any, ...]) -> Sequence[tuple[Any, ...]]:
+        """Return the names of all keys of a view that have some cells."""
+
+    def open_bucket_index(self, table: QueryTable) -> FindBuckets:
+        """Return what reads a view's index of buckets, for one statement."""
+
 
 class CassandraStore:
     """Implements `Store`."""
@@ -127,6 +140,15 @@ class CassandraStore:
                 if len(cells):
                     share = (cells[RANK][-1].as_py() - FIRST_TOKEN) / 2**64
                 yield cells, share
+
+    def find_keys(self, table: QueryTable, cells: tuple[Any, ...]) -> Sequence[tuple[Any, ...]]:
+        """Return the names of all keys of a view that have some cells."""
+        assert isinstance(table, ViewQueryTable)
+        return find_keys(self._session, table, cells, math.inf)
+
+    def open_bucket_index(self, table: QueryTable) -> FindBuckets:
+        """Return what reads a view's index of buckets, for one statement."""
+        return _answered(CATALOGUE)(BucketIndex(self._session, self._keyspace, table.name).find_buckets)
 
     def series(self, table: QueryTable, selection: SeriesFilter) -> Iterator[pa.Table]:
         """Yield series from the catalogue, shard by shard; from the table itself if the catalogue has none of it."""

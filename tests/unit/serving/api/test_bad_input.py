@@ -80,7 +80,7 @@ async def problem_of(http: httpx.AsyncClient, path: str, params: Any, headers: A
         ({"key": "s1"}, "bad-key", "key"),
         ({"key": "s1,temperature,x"}, "bad-key", "key"),
         ({"key": "s1,%FF"}, "bad-key", "key"),
-        ({"key": "k" * 2_000}, "bad-parameter", "key"),
+        ({"key": "k" * 20_000}, "bad-parameter", "key"),
         ({"key": [f"s{i},t" for i in range(21)]}, "too-much", "key"),
         ({"columns": "median"}, "bad-parameter", "columns"),
         ({"columns": "mean, count) FROM system.local --"}, "bad-parameter", "columns"),

@@ -2,11 +2,11 @@
 
 import math
 import operator
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from datetime import date
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from fluvial.base.cassandra import max_in_values
@@ -29,6 +29,7 @@ from fluvial.base.query.key_lookups.rows import LookupRows, PlainColumn
 from fluvial.base.query.key_lookups.statements import BlockingSession, Select
 from fluvial.base.query.plan import ALL_TIME, Position, Query
 from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.query.views.bucket_index import FEW_BUCKETS
 from fluvial.base.query.views.ordering import choose_sort, list_position_columns, scans_table
 from fluvial.base.query.views.partitions import DirectedSlice, list_open_ranges
 from fluvial.base.query.views.queries import CELLS_POSITION
@@ -43,6 +44,8 @@ MAX_REQUESTS = 4
 MAX_POSITION_BYTES = 2_000
 # Rows that are read beyond a limit, so that the group of the last wanted one is probably complete.
 _SPARE_ROWS = 8
+# How many buckets are expected to reach a limit, until a lookup has shown it.
+_FIRST_BUCKETS = 16
 # Python orders the values of these types as SQL does, apart from NaN.
 _SORTED_TYPES = frozenset(
     ("tinyint", "smallint", "int", "bigint", "varint", "decimal", "float", "double", "boolean", "date", "timestamp")
@@ -52,6 +55,8 @@ _SORTED_TYPES = frozenset(
 _Ranges = Sequence[tuple[int, int]]
 # Returns the first and the last hour of a key in the catalogue, in epoch ms.
 FindHours = Callable[[tuple[Any, ...], int | None], Awaitable[tuple[int, int] | None]]
+# Returns the buckets in a range that can have rows of a key, ascending; None if they are unknown or many.
+FindBuckets = Callable[[tuple[Any, ...], date, date, int | None], Awaitable[list[date] | None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +71,9 @@ class _KeyRows:
 class PreparedLookup:
     """A lookup by key, prepared once for a view and the shape of a query."""
 
-    def __init__(self, session: BlockingSession, query: Query, find_hours: FindHours) -> None:
+    def __init__(
+        self, session: BlockingSession, query: Query, find_hours: FindHours, find_buckets: FindBuckets
+    ) -> None:
         """Prepare for queries like this one.
 
         Raises:
@@ -77,6 +84,7 @@ class PreparedLookup:
         self._table = table = query.table
         self._layout = layout = table.layout
         self._find_hours = find_hours
+        self._find_buckets = find_buckets
         # A view without a key, such as a total, is spread over many partitions. It is only read while it is small.
         self._scans_table = scans_table(layout, query)
         self._is_too_large = False
@@ -100,7 +108,7 @@ class PreparedLookup:
         self._checked_types: tuple[tuple[str, Any], ...] = ()
         self._max_buckets = max_in_values(session.driver)
         # How many buckets the last lookup has needed to reach its limit. Further ones would cost Cassandra's time.
-        self._expected_buckets = self._max_buckets
+        self._expected_buckets = min(_FIRST_BUCKETS, self._max_buckets)
         self._last_ranges: _Ranges = []
         self._are_ranges_steady = False
 
@@ -176,7 +184,7 @@ class PreparedLookup:
         if self._layout.shards and not self._scans_table:
             partition.append(0)
         if self._layout.bucket:
-            fetch = partial(self._fetch_buckets, partition, times, wanted, level, stops_early=stops_early)
+            fetch = partial(self._fetch_buckets, key, partition, times, wanted, level, stops_early=stops_early)
             is_open = query.is_open_ended
             cells = await (self._fetch_catalogued(key, level, fetch) if is_open else fetch([(times.begin, times.end)]))
         else:
@@ -221,6 +229,7 @@ class PreparedLookup:
 
     async def _fetch_buckets(
         self,
+        key: tuple[Any, ...],
         partition: list[Any],
         times: DirectedSlice,
         wanted: int,
@@ -234,7 +243,10 @@ class PreparedLookup:
         cells: list[Cell] = []
         requested: list[date] = []
         count = self._expected_buckets if stops_early else self._max_buckets
-        for _ in range(MAX_REQUESTS):
+        for request in range(MAX_REQUESTS):
+            # Most lookups with a limit end with their first request, and need not wait for the index.
+            if request == (1 if stops_early else 0):
+                buckets = await self._skip_empty_buckets(key, buckets, ranges, times, level)
             some = list(islice(buckets, count))
             if not some:
                 return cells
@@ -249,6 +261,20 @@ class PreparedLookup:
         if next(buckets, None):
             raise UnusualValueError
         return cells
+
+    async def _skip_empty_buckets(
+        self, key: tuple[Any, ...], buckets: Iterator[date], ranges: _Ranges, times: DirectedSlice, level: int | None
+    ) -> Iterator[date]:
+        """Return the remaining buckets that can have rows. The index is only asked if they are many."""
+        assert self._layout.bucket
+        upcoming = list(islice(buckets, FEW_BUCKETS + 1))
+        if len(upcoming) <= FEW_BUCKETS:
+            return iter(upcoming)
+        final = next(list_buckets(self._layout.bucket, ranges, replace(times, is_ascending=not times.is_ascending)))
+        occupied = await self._find_buckets(key, min(upcoming[0], final), max(upcoming[0], final), level)
+        if occupied is None:
+            return chain(upcoming, buckets)
+        return iter(occupied if times.is_ascending else occupied[::-1])
 
     def _note_last_bucket(self, cells: list[Cell], requested: list[date]) -> None:
         assert self._layout.bucket

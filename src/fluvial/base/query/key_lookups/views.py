@@ -1,6 +1,7 @@
 """The lookups of a keyspace. They are prepared at their first use, and again when their view has been edited."""
 
 from collections.abc import Mapping, Sequence
+from datetime import date
 from functools import lru_cache, partial
 from typing import Any
 
@@ -13,13 +14,16 @@ from fluvial.base.query.key_lookups.prepared import PreparedLookup
 from fluvial.base.query.key_lookups.rows import LookupRows
 from fluvial.base.query.key_lookups.statements import BlockingSession, Select, run_blocking
 from fluvial.base.query.plan import Query, key_text
-from fluvial.base.query.tables import catalogues_of, describe_stored, find_catalogue_shard, no_answer
+from fluvial.base.query.tables import CATALOGUE, catalogues_of, describe_stored, find_catalogue_shard, no_answer
 from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.query.views import bucket_index
 from fluvial.base.results.plain_keys import find_plain_cells
 
 # Of one view. Clients can name any columns in any order.
 MAX_SHAPES = 200
 _CACHED_SESSIONS = 8
+# Of the index of buckets.
+_MAX_ENTRIES = 400
 
 
 class ViewLookup:
@@ -38,6 +42,8 @@ class ViewLookup:
             )
             for catalogue in catalogues_of(session.driver, table.keyspace)
         ]
+        has_index = CATALOGUE in catalogues_of(session.driver, table.keyspace)
+        self._index = Select(session, f"{bucket_index.write_select(table.keyspace)} LIMIT ?") if has_index else None
 
     def accepts_keys(self, keys: Sequence[Sequence[Any]]) -> bool:
         """Return whether a query of these keys can be a lookup. It can then also be planned without blocking."""
@@ -66,7 +72,7 @@ class ViewLookup:
     def _prepare(self, shape: tuple[Any, ...], query: Query) -> PreparedLookup:
         if len(self._prepared) >= MAX_SHAPES:
             self._prepared = {}
-        prepared = self._prepared[shape] = PreparedLookup(self._session, query, self._find_hours)
+        prepared = self._prepared[shape] = PreparedLookup(self._session, query, self._find_hours, self._find_buckets)
         return prepared
 
     async def _find_hours(self, key: tuple[Any, ...], level: int | None) -> tuple[int, int] | None:
@@ -81,6 +87,18 @@ class ViewLookup:
         first = min((hour for hour in hours[0::2] if hour is not None), default=None)
         last = max((hour for hour in hours[1::2] if hour is not None), default=None)
         return None if first is None or last is None or first > last else (first, last)
+
+    async def _find_buckets(
+        self, key: tuple[Any, ...], first: date, last: date, level: int | None
+    ) -> list[date] | None:
+        """Return what `BucketIndex.find_buckets` does, or None if that is more than a lookup would read."""
+        name = self.table.name
+        if self._index is None or not (await self._index.execute((*bucket_index.bind_marker(name), 1), level)).rows:
+            return None
+        page = await self._index.execute((*bucket_index.bind_entries(name, key, first, last), _MAX_ENTRIES), level)
+        if page.rows == _MAX_ENTRIES:
+            return None
+        return [bucket_index.parse_bucket(entry.decode()) for entry in split_cells(page) if entry]
 
 
 class KeyLookups:

@@ -18,6 +18,7 @@ from fluvial.base.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
 from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader, read_ahead
 from fluvial.base.query.tables import find_seen_hours
 from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.query.views.bucket_index import FEW_BUCKETS, BucketIndex
 from fluvial.base.query.views.sorting import RANK
 from fluvial.base.results.layout import BUCKET_DTYPES, FIRST_MS, LAST_MS, PARTITION, ROW_ID
 
@@ -92,6 +93,7 @@ class CqlPartitionReader:
         self._selection = selection
         self._ahead = ahead
         self._reader = KeyRangeReader(session, selection)
+        self._index = BucketIndex(session, query.table.keyspace, query.table.name)
         self.clustering = self._reader.clustering
 
     def list_partitions(self, key: tuple[Any, ...], times: DirectedSlice) -> Iterator[KeyRange]:
@@ -132,6 +134,10 @@ class CqlPartitionReader:
             first, last = edges.astype(unit).view(np.int64)
             numbers = np.union1d(numbers, np.arange(first, last + 1))
         buckets = numbers.astype(unit)
+        if len(buckets) > FEW_BUCKETS:
+            occupied = self._index.find_buckets(key, buckets[0].item(), buckets[-1].item())
+            if occupied is not None:
+                buckets = np.intersect1d(buckets, np.array(occupied, "datetime64[D]").astype(unit))
         return (bucket.item() for bucket in (buckets if times.is_ascending else buckets[::-1]))
 
     def _read_shard(self, shard: int, ranges: Sequence[KeyRange]) -> Iterator[RawPage]:

@@ -9,6 +9,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from functools import cached_property
 from typing import Any, Literal
 
 import numpy as np
@@ -33,8 +34,9 @@ from fluvial.base.query.views.partitions import (
 )
 from fluvial.base.query.views.sorting import KEY_NUMBER, RANK, SORT_KEY, add_sort_keys, sort_groups
 from fluvial.base.results.cell_values import convert_cells
-from fluvial.base.results.layout import BUCKET_DTYPES, EXACT, FIRST_MS, LAST_MS, NULL_KEY
-from fluvial.base.results.values import key_cells, read_values
+from fluvial.base.results.key_names import are_cells_ambiguous, name_key
+from fluvial.base.results.layout import ALL_EXACT, BUCKET_DTYPES, EXACT, FIRST_MS, LAST_MS
+from fluvial.base.results.values import key_cells, normalize_names, read_values
 
 CELLS_POSITION = "cells:"
 # A page for a small limit has room for rows that are skipped.
@@ -110,12 +112,17 @@ class _ViewReader(ABC):
 
     def _select_key(self, number: int, cells: pa.Table) -> pa.Table:
         """Return the rows that have exactly the key with this number."""
-        is_selected = np.ones(len(cells), np.bool_)
-        for name, part in zip(self._layout.key, self._query.keys[number], strict=False):
-            # Null shares its partition with false, or with the least value. Only as a text can it not be told from that.
-            if part is False or (part == NULL_KEY and self._layout.cql_types[name] != "text"):
-                is_selected &= self._find_nulls(cells, name) == (part == NULL_KEY)
-        return cells.append_column(KEY_NUMBER, [np.full(len(cells), number)]).filter(pa.array(is_selected))
+        key = self._keys[number]
+        if are_cells_ambiguous(self._layout, key):
+            exact = cells[EXACT].fill_null(ALL_EXACT)
+            name = self._names[number]
+            own = [text for text in exact.unique().to_pylist() if name_key(self._layout, key, text) == name]
+            cells = cells.filter(pc.is_in(exact, pa.array(own, exact.type)))
+        return cells.append_column(KEY_NUMBER, [np.full(len(cells), number)])
+
+    @cached_property
+    def _names(self) -> list[tuple[Any, ...]]:
+        return normalize_names(self._layout, self._query.keys)
 
     def _find_nulls(self, cells: pa.Table, name: str) -> Mask:
         return np.asarray(read_values(self._layout, cells.select([name, EXACT]), [name])[name].is_null())

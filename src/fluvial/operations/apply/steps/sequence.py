@@ -64,6 +64,9 @@ class _Sequence:
             yield starting.NoteLastErasure()
         if self._options.survey is not None:
             yield starting.ContinueBackups(self._options.survey)
+        views = self._catalog.select_views(self._settings.worker.pipelines)
+        if bucketed_names := [view.name for view in views if view.layout.bucket and view.name in plan.unchanged]:
+            yield starting.IndexBuckets(bucketed_names)
         unchanged_views = () if self._options.restored else plan.unchanged
         yield starting.RecordDeclarations(read_declaration_files(self._settings), unchanged_views)
 

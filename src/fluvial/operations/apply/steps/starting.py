@@ -10,6 +10,7 @@ from fluvial.deployment.provision.topics import create_missing_topics, topic_spe
 from fluvial.deployment.snapshots.erasures import spread_erasure_number
 from fluvial.deployment.snapshots.records import record_declarations
 from fluvial.deployment.snapshots.schema_ids import record_schemas
+from fluvial.deployment.upgrade.bucket_indexes import complete_bucket_indexes
 from fluvial.operations.apply.continuing import ContinuedViews
 from fluvial.operations.apply.executor import Step
 from fluvial.operations.apply.loading.present import add_present_views
@@ -149,6 +150,16 @@ class ContinueBackups(Step[Run]):
 
     def run(self, run: Run) -> None:
         self.survey.record_lineage()
+
+
+@dataclass(frozen=True)
+class IndexBuckets(Step[Run]):
+    """Completes the index of buckets for views whose rows are older than it. A new Cassandra table has one from the start."""
+
+    views: Sequence[str]
+
+    def run(self, run: Run) -> None:
+        complete_bucket_indexes(run.settings, self.views, run.report)
 
 
 @dataclass(frozen=True)

@@ -141,7 +141,9 @@ class _TableWriter:
         self.rejected_count += len(await self._writer.try_write(batches))
         self.row_count += batches.rows
         if self._catalogue is not None and target.time:
-            series = self._catalogue.find_new(plan, target.time, columns, rows, target.series_key, target.catalogued_ms)
+            series = self._catalogue.find_new(
+                plan, target.time, columns, rows, target.series_key, target.catalogued_ms, target.indexed_bucket
+            )
             if series is not None:
                 await self._catalogue.write(series)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -18,12 +19,13 @@ from fluvial.base.query.views.hints import SortKey
 from fluvial.base.query.views.ordering import choose_sort
 from fluvial.base.query.views.sorting import readable_type
 from fluvial.base.results.cell_values import convert_cells
+from fluvial.base.results.key_cells import KEPT_CHARACTERS
+from fluvial.base.results.key_names import are_cells_ambiguous
 from fluvial.base.results.layout import (
     DELETED,
     EXACT,
     GENERATION,
     LAST_MS,
-    NULL_KEY,
     OFFSET,
     ROW,
     SHARD,
@@ -31,7 +33,6 @@ from fluvial.base.results.layout import (
     ViewLayout,
 )
 from fluvial.base.results.rows import store_keys
-from fluvial.base.results.values import key_cells
 from fluvial.serving.sql.archives import ArchiveFiles, NewestGenerationScan
 from fluvial.serving.sql.conditions import (
     ALWAYS,
@@ -48,12 +49,11 @@ from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.results import ResultScan, ResultSource
 from fluvial.serving.sql.series import DistinctSeries, has_prefix
 from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
-from fluvial.serving.sql.store import Store
+from fluvial.serving.sql.store import FindBuckets, Store
+from fluvial.serving.sql.views.occupied_buckets import skip_empty_buckets
 from fluvial.serving.sql.views.saved_readers import LazyViewReader
 from fluvial.serving.sql.views.saved_scans import SelectedRowsScan, WholeViewScan
 
-# The cell of a long key begins with at least so many of its characters.
-_STORED_CHARACTERS = 200
 # The length of the first and of the last possible bucket.
 _EDGE_BUCKET_DAYS = {"day": 1, "month": 31, "year": 365}
 _FIRST_ROWS = 2_048
@@ -102,19 +102,18 @@ class ViewTable(ResultSource):
         return scan
 
     def spread_series(self, series: DistinctSeries) -> DistinctSeries:
-        return spread_series(self.layout, series)
+        spread = spread_series(self.layout, series)
+        return skip_empty_buckets(self.layout, spread, self._find_buckets) if self.layout.bucket else spread
+
+    @cached_property
+    def _find_buckets(self) -> FindBuckets:
+        return self.store.open_bucket_index(self.table)
 
     def translate_condition(self, condition: Condition, prefix: str) -> Condition:
         return _condition_on_cells(self.layout, condition, prefix)
 
-    def parse_listed_keys(self, keys: Sequence[tuple[Any, ...]]) -> Sequence[tuple[Any, ...]]:
-        [nulls] = key_cells(self.layout, [[NULL_KEY] * len(self.key)])
-        return [
-            tuple(
-                NULL_KEY if part == null and part is not False else part for part, null in zip(key, nulls, strict=True)
-            )
-            for key in keys
-        ]
+    def list_keys_of(self, cells: tuple[Any, ...]) -> Sequence[tuple[Any, ...]]:
+        return self.store.find_keys(self.table, cells) if are_cells_ambiguous(self.layout, cells) else [cells]
 
     def _choose_order(self, demand: Demand, keys: Sequence[tuple[Any, ...]] | None) -> tuple[SortKey, ...]:
         """SQL promises no order for a ranking. So a sample of its keys need not read all of them."""
@@ -126,6 +125,9 @@ class ViewTable(ResultSource):
     ) -> Query | None:
         """Return the query for the rows of a single key, if Cassandra has them in the view's order."""
         if keys is None or len(keys) != 1 or not condition:
+            return None
+        # These are cells, but a query takes names. Only for false are they the same if other keys share the cells.
+        if are_cells_ambiguous(self.layout, [cell is False or cell for cell in keys[0]]):
             return None
         span = TimeRange(*map(datetime_from_ms, time_hull(condition)))
         if self.layout.bucket and span != ALL_TIME:  # there may be very many empty buckets
@@ -188,7 +190,7 @@ def _test_cells(layout: ViewLayout, alternative: Alternative) -> Iterator[KeyTes
             cells = store_keys(layout, pa.table({name: pa.array(map(str, values), pa.string())}))
             yield KeyTest(name, "in", frozenset(cells[name].to_pylist()))
         elif sql_type == "VARCHAR" and (prefix := alternative.prefix_of(name)):
-            yield KeyTest(name, "prefix", prefix[:_STORED_CHARACTERS])
+            yield KeyTest(name, "prefix", prefix[:KEPT_CHARACTERS])
         elif layout.cql_types[name] in ("tinyint", "smallint", "int", "bigint"):
             yield from (test for test in alternative.tests if test.column == name)
 

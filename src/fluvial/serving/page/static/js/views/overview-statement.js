@@ -40,7 +40,7 @@ export function summaryStatement(table, order, range) {
   const key = table.key.map(quoteName);
   const time = table.time ? quoteName(table.time) : "NULL::TIMESTAMP";
   // As texts, all types of keys are exact, and have the form that /v1/query accepts.
-  const parts = key.map((name) => `coalesce(${name}::VARCHAR, '(null)')`);
+  const parts = key.map((name) => String.raw`coalesce(regexp_replace(${name}::VARCHAR, '^\\*\(null\)$', '\\\0'), '(null)')`);
   const keyCount = key.length ? `count(DISTINCT row(${key.join(", ")}))` : "0";
   return [
     `SELECT *, [${parts.join(", ")}]::VARCHAR[] AS fluvial_key`,

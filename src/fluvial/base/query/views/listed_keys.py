@@ -1,0 +1,67 @@
+"""Turns listed series into the keys that queries name. Lists have the cells of keys, which several keys can share."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import pyarrow as pa
+
+from fluvial.base.cassandra import DRIVER_ERRORS
+from fluvial.base.formats.columnar.arrow import KeyTextError
+from fluvial.base.formats.quoting import part_text
+from fluvial.base.query.pages import AHEAD_WITH_LIMIT
+from fluvial.base.query.plan import ALL_TIME, Query, QueryTable
+from fluvial.base.query.table_reader import CqlSelect
+from fluvial.base.query.tables import no_answer
+from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.results.key_names import may_be_ambiguous, name_key
+from fluvial.base.results.layout import EXACT
+
+# A list must be quick, and the rows of null can be most of a view.
+SAMPLED_ROWS = 5_000
+
+
+def name_series(session: Any, table: QueryTable, listed: pa.Table) -> pa.Table:
+    """Return a result of `tables.series` with a row for each key, in place of one for each combination of cells. Blocking.
+
+    Raises:
+        QueryError: Cassandra does not answer.
+    """
+    if not isinstance(table, ViewQueryTable) or not table.key or not len(listed):
+        return listed
+    rows, keys = [], []
+    for row, texts in enumerate(listed["key"].to_pylist()):
+        names = []
+        if may_be_ambiguous(table.layout, texts):
+            with suppress(KeyTextError):  # the catalogue keeps the series from before an edit of the key's type
+                names = find_keys(session, table, table.parse_cells(texts), SAMPLED_ROWS)
+        # It also keeps a series whose rows were deleted.
+        for key in [list(map(part_text, name)) for name in names] or [texts]:
+            rows.append(row)
+            keys.append(key)
+    return listed.take(rows).set_column(0, "key", pa.array(keys, listed["key"].type))
+
+
+def find_keys(session: Any, table: ViewQueryTable, cells: Sequence[Any], most_rows: float) -> list[tuple[Any, ...]]:
+    """Return the names of the keys that have some cells, as far as about ``most_rows`` of their newest rows show. Blocking.
+
+    Raises:
+        QueryError: Cassandra does not answer.
+    """
+    from fluvial.base.query.views.partitions import CqlPartitionReader, DirectedSlice  # loads DuckDB
+
+    query = Query(table, (tuple(cells),), ALL_TIME, ())
+    selection = CqlSelect(table, [*table.clustering_columns, EXACT])
+    reader = CqlPartitionReader(session, query, selection, AHEAD_WITH_LIMIT)
+    names: dict[tuple[Any, ...], None] = {}
+    row_count = 0
+    try:
+        partitions = reader.list_partitions(tuple(cells), DirectedSlice.of(query))
+        for _, page in reader.read((None, [partition]) for partition in partitions):
+            names |= dict.fromkeys(name_key(table.layout, cells, exact) for exact in page[EXACT].unique().to_pylist())
+            row_count += len(page)
+            if row_count >= most_rows:
+                break
+    except DRIVER_ERRORS as error:
+        raise no_answer(table.name, error) from None
+    return sorted(names, key=str)
