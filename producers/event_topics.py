@@ -158,7 +158,8 @@ class EventIdentity:
 class EventTopic:
     """An event topic: its schema, record key and time field, and whether a pipeline reads it.
 
-    ``labels`` are the fields by which events are grouped or identified. ``identities`` are those of the topic and its pipelines.
+    ``labels`` are the fields by which events are grouped or identified. ``identities`` are those of the topic and its pipelines,
+    and ``table_identity`` is the one by which its table drops repetitions.
     """
 
     topic: str
@@ -169,6 +170,7 @@ class EventTopic:
     declared: bool
     labels: frozenset[str] = frozenset()
     identities: tuple[EventIdentity, ...] = ()
+    table_identity: EventIdentity | None = None
 
     def schema_id(self, registry: Registry) -> int:
         """Return the schema's id. For a topic that no pipeline reads, register the schema.
@@ -211,7 +213,7 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
         first_key = (*table.record_key, *fields)[0]
         identities = _find_identities(declared, (), {*fields, MICROS})
         return EventTopic(
-            topic, schema, first_key, declared.event_time, frozenset(), declared=True, identities=identities
+            topic, schema, first_key, declared.event_time, frozenset(), True, frozenset(), identities, *identities
         )
     key = key or (model.key if model else None)
     if key is None and declared is not None:
@@ -232,7 +234,15 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
     labels.update(name for pipeline in readers for name in pipeline.label_fields)
     labels.update(name for identity in identities for name in (*identity.scope, *identity.choices))
     return EventTopic(
-        topic, schema, key, model.event_time, not_empty, declared is not None, frozenset(labels), identities
+        topic,
+        schema,
+        key,
+        model.event_time,
+        not_empty,
+        declared is not None,
+        frozenset(labels),
+        identities,
+        *_find_identities(model, (), set(fields)),
     )
 
 

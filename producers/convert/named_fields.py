@@ -11,8 +11,8 @@ from typing import Any
 
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.producers.convert.values import is_quoted_number
-from fluvial.producers.convert.written_values import UnparsedEvent, parse_float
-from fluvial.producers.event_topics import EventField, map_former_names
+from fluvial.producers.convert.written_values import ReceiptMs, UnparsedEvent, parse_float
+from fluvial.producers.event_topics import EventField, EventIdentity, map_former_names
 from fluvial.producers.files.column_names import new_field_name
 
 SENSOR_ID, METRIC, VALUE, UNIT, EVENT_TIME, SEQUENCE = "sensor_id", "metric", "value", "unit", "event_time", "sequence"
@@ -25,6 +25,32 @@ _CACHED_NAMES = 4_096
 
 # Is told the names of fields that are not stored.
 ReportDropped = Callable[[Iterable[str]], None]
+
+
+class DeviceEvent(dict[str, Any]):
+    """An event about which the gateway knows more than its values. It tells the table; see `record_notes`.
+
+    Attributes:
+        is_part: whether its sender says nothing about the columns that it lacks.
+        origin: the texts and numbers by which its format identifies it, such as series and time; empty if there are none.
+        supplied: the columns that the gateway has filled. A retry gets other values there.
+        has_receipt_time: whether the time in its ``origin`` is counted from the receipt.
+    """
+
+    __slots__ = ("has_receipt_time", "is_part", "origin", "supplied")
+
+    def __init__(self, fields: Mapping[str, Any], origin: tuple[Any, ...] = (), *, is_part: bool = False) -> None:
+        super().__init__(fields)
+        self.is_part = is_part
+        self.origin = origin
+        self.supplied: tuple[str, ...] = ()
+        self.has_receipt_time = False
+
+
+def _as_part(row: Mapping[str, Any], series: Any, time: Any) -> DeviceEvent:
+    part = DeviceEvent(row, () if time is None else (series, time), is_part=True)
+    part.has_receipt_time = isinstance(time, ReceiptMs)
+    return part
 
 
 def takes_readings(columns: Collection[str]) -> bool:
@@ -50,8 +76,17 @@ class RowBuilder:
         has_event_time: whether that is the event time, and no plain value such as the version of a changing table.
     """
 
-    def __init__(self, fields: Sequence[EventField], table: TableRules | None, key: str, time_field: str) -> None:
+    def __init__(
+        self,
+        fields: Sequence[EventField],
+        table: TableRules | None,
+        key: str,
+        time_field: str,
+        identity: EventIdentity | None = None,
+    ) -> None:
         self._fields = {field.name: field for field in fields}
+        self._is_table = table is not None
+        self._identity = sorted(self._fields.keys() & {*identity.scope, *identity.choices}) if identity else []
         self._new_names = map_former_names(fields)
         self._by_lower_case = {name.lower(): name for name in self._fields}
         self._ignores_unknown_fields = any(field.ignores_unknown_members for field in fields)
@@ -72,12 +107,17 @@ class RowBuilder:
         return column is not None and self._fields[column].is_number
 
     def build_row(
-        self, context: Mapping[str, Any], labels: Mapping[str, Any], values: Mapping[str, Any], drop: ReportDropped
-    ) -> dict[str, Any] | UnparsedEvent | None:
+        self,
+        context: Mapping[str, Any],
+        labels: Mapping[str, Any],
+        values: Mapping[str, Any],
+        drop: ReportDropped,
+        series: str = "",
+    ) -> DeviceEvent | UnparsedEvent | None:
         """Return one row, or None if the table ignores all of the ``values``.
 
         ``context`` has names of `CONTEXT`. ``labels`` and ``values`` without a column stay in the row, for the table's option
-        ``unknown_fields`` to decide.
+        ``unknown_fields`` to decide. By default, the context and the labels describe the ``series``.
         """
         row: dict[str, Any] = {}
         try:
@@ -92,7 +132,20 @@ class RowBuilder:
             if row.setdefault(column, value) is not value and row[column] != value:
                 return UnparsedEvent(f"{column if column in self._fields else 'a name'}: two fields have this name")
         self._add_context(row, context, drop)
-        return row
+        return _as_part(row, series or (*context.items(), *labels.items()), context.get(EVENT_TIME))
+
+    def has_columns(self, event: Mapping[str, Any]) -> bool:
+        """Return whether the table takes all fields of an event, or ignores the others."""
+        return self._ignores_unknown_fields or event.keys() <= self._fields.keys()
+
+    def read_identity(self, row: Mapping[str, Any]) -> tuple[Any, ...]:
+        """Return the values of a row's identity; none if it lacks one."""
+        identity = tuple(map(row.get, self._identity))
+        return () if None in identity else identity
+
+    def can_unite(self, first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+        """Return whether two rows agree in the columns that both have."""
+        return all(first[name] == second[name] for name in first.keys() & second.keys() & self._fields.keys())
 
     def fit_readings(self, readings: Sequence[Any], drop: ReportDropped) -> list[tuple[int, Any]]:
         """Return the events for some readings, each with the position of its first one. Invalid ones stay."""
@@ -110,11 +163,18 @@ class RowBuilder:
         return events
 
     def _fit_reading(self, reading: Any, drop: ReportDropped) -> Any:
-        if not isinstance(reading, dict) or reading.keys() <= self._fields.keys():
+        if not isinstance(reading, dict):
             return reading
-        event = {name: value for name, value in reading.items() if name not in CONTEXT}
-        self._add_context(event, {name: reading[name] for name in reading.keys() & CONTEXT}, drop)
-        return event
+        event = reading
+        if not reading.keys() <= self._fields.keys():
+            event = {name: value for name, value in reading.items() if name not in CONTEXT}
+            self._add_context(event, {name: reading[name] for name in reading.keys() & CONTEXT}, drop)
+        time = reading.get(EVENT_TIME)
+        if not self._is_table and not isinstance(
+            time, ReceiptMs
+        ):  # the identity of `iot.readings` recognises its retries
+            return event
+        return _as_part(event, tuple([item for item in reading.items() if item[0] != VALUE]), time)
 
     def _add_context(self, row: dict[str, Any], context: Mapping[str, Any], drop: ReportDropped) -> None:
         for name, value in context.items():

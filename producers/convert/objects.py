@@ -29,7 +29,9 @@ class ObjectReader:
         """Return a row for each object, and the invalid ones. Whether a row is valid does not depend on the others."""
         invalid = InvalidRows(len(objects))
         events = [
-            event if type(event) is dict and event.keys() <= self._names else self._read_unusual(event, row, invalid)
+            event
+            if isinstance(event, dict) and event.keys() <= self._names
+            else self._read_unusual(event, row, invalid)
             for row, event in enumerate(objects)
         ]
         columns = {}

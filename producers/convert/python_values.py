@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit
-from fluvial.producers.convert.written_values import EXACT_DIGITS, EpochMs, EpochUs, WrittenNumber
+from fluvial.producers.convert.written_values import EXACT_DIGITS, EpochMs, EpochUs, ReceiptMs, WrittenNumber
 from fluvial.producers.event_topics import EventField, Kind
 from fluvial.producers.files.rejections import InvalidRows
 
@@ -27,7 +27,7 @@ _PLAIN_TYPES: dict[Kind, Sequence[tuple[frozenset[type], pa.DataType]]] = {
     "time": [
         _TEXTS,
         _INTEGERS,
-        (frozenset({EpochMs}), pa.timestamp("ms", "UTC")),
+        (frozenset({EpochMs, ReceiptMs}), pa.timestamp("ms", "UTC")),
         (frozenset({EpochUs}), pa.timestamp("us", "UTC")),
     ],
 }

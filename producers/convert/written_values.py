@@ -48,8 +48,14 @@ class EpochMs(int):
         return f"{np.datetime64(int(self), 'ms')}Z"
 
 
+class ReceiptMs(EpochMs):
+    """The same for a time that is counted from the receipt of its event, and so differs in a retry."""
+
+    __slots__ = ()
+
+
 class EpochUs(int):
-    """The same in microseconds."""
+    """Like `EpochMs`, in microseconds."""
 
     __slots__ = ()
 

@@ -72,6 +72,11 @@ class EventNotes:
                     )
         return ""
 
+    @property
+    def conflicts(self) -> int:
+        """After `finish`: how many events were seen with the identity of an earlier one, but other values."""
+        return sum(finder.conflicts for finder in self._finders if type(finder) is _DuplicateFinder)
+
     def finish(self) -> list[str]:
         """Return the notes. Lines that are duplicates by several identities are reported once."""
         notes_by_lines: dict[str, str] = {}
@@ -87,6 +92,7 @@ class _DuplicateFinder:
 
     def __init__(self, identity: EventIdentity) -> None:
         self._identity = identity
+        self.conflicts = 0
         self._parts = [np.zeros(0, _ENTRY)]
         # One of this many identities is kept.
         self._sampling = 1
@@ -121,6 +127,7 @@ class _DuplicateFinder:
         entries = entries[np.argsort(entries["identity"], kind="stable")]
         repeats = np.flatnonzero(entries["identity"][1:] == entries["identity"][:-1])
         differs = entries["content"][repeats] != entries["content"][repeats + 1]
+        self.conflicts = int(np.count_nonzero(differs))
         for kind, positions in (("different", repeats[differs]), ("equal", repeats[~differs])):
             if not len(positions):
                 continue
@@ -132,8 +139,9 @@ class _DuplicateFinder:
     def _explain(self, kind: str, count: str) -> str:
         names = [*sorted(self._identity.scope), " or ".join(self._identity.choices)]
         fields = " and ".join(name for name in dict.fromkeys(names) if name != MICROS)
+        others = "duplicates" if kind == "equal" else "conflicts"
         return (
-            f"{kind} events have the same {fields}. Only the first one counts, and the others are duplicates "
+            f"{kind} events have the same {fields}. Only the first one counts, and the others are {others} "
             f"({count}). If they are separate events, fill {self._identity.choices[0]} from "
             "columns that tell them apart, with --map or --hash"
         )

@@ -149,7 +149,9 @@ def _open_text(file: InputFile, kind: Format, options: FileOptions) -> SourceFil
         if options.point_rows is None:
             notes.append("line protocol: each numeric field is counted as a line")
             notes += text_field_notes(_text_sample(file, encoding))
-        return RecordFile(file, partial(read_line_protocol, file, encoding, options.point_rows), notes)
+        points = RecordFile(file, partial(read_line_protocol, file, encoding, options.point_rows), notes)
+        points.has_parts = True
+        return points
     if kind == "senml":
         from fluvial.producers.files.senml_file import read_senml  # loads the gateway
 

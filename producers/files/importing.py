@@ -142,6 +142,7 @@ class Importer:
         *,
         order: EventSorter | None = None,
         check: DataCheck | None = None,
+        observe: Callable[[Spans, Spans], None] = lambda keys, values: None,
         notes: EventNotes | None = None,
     ) -> None:
         """``event_time`` is the field whose latest value per key is collected in ``latest``, for `complete`.
@@ -151,6 +152,7 @@ class Importer:
         self._check = check
         self._notes = notes
         self._order = order
+        self._observe = observe
         self._publisher = publisher
         self._topic = topic
         self._preparation = preparation
@@ -169,7 +171,7 @@ class Importer:
         with closing(rejected):
             while (prepared := await asyncio.to_thread(self._next, source, chunks, rejected)) is not None:
                 if self._order is None:
-                    await self._publisher.publish(self._topic, prepared.keys, prepared.values)
+                    await self._publish(prepared.keys, prepared.values)
                 report(count.add(prepared))
             await self._publisher.flush()
         return count.summary(rejected.path)
@@ -185,8 +187,12 @@ class Importer:
         batches = self._order.batches()
         while (batch := await asyncio.to_thread(next, batches, None)) is not None:
             keys = self._preparation.record_keys(batch.columns)
-            await self._publisher.publish(self._topic, keys, batch.values)
+            await self._publish(keys, batch.values)
         await self._publisher.flush()
+
+    async def _publish(self, keys: Spans, values: Spans) -> None:
+        self._observe(keys, values)
+        await self._publisher.publish(self._topic, keys, values)
 
     async def complete(self, completion: CompletionTicks) -> int:
         """Publish ticks, the keyed ones first. Return how many were acknowledged.

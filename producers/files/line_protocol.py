@@ -20,6 +20,8 @@ from fluvial.producers.gateway.notices import shorten
 
 # `influx_inspect export` writes these statements before the points.
 _STATEMENT = re.compile(rb"(?m)^CREATE (?:DATABASE|RETENTION POLICY) [^\n]*")
+# A file may have one time in all its lines.
+_MAX_HELD_BYTES = 1 << 20
 _NANOSECONDS = (10**9, 10**6, 10**3, 1)
 
 
@@ -43,15 +45,29 @@ def read_line_protocol(
     """Yield a table's row for each point, as ``rows`` builds it; without that, a sensor reading for each numeric field."""
     blocks = TextBlockReader(file, size, encoding)
     rest, lines_before = b"", 0
-    for block in blocks:
-        text, line_end, rest = (rest + block).rpartition(b"\n")
-        if line_end:
+    for block in blocks:  # each waits for the next, so that the last one stays whole
+        text, rest = _split_before_last_time(rest)
+        rest += block
+        if text:
+            text = text.removesuffix(b"\n")
             yield _parse_batch(text, rows, lines_before, blocks.position)
             lines_before += text.count(b"\n") + 1
     if blocks.damage:
-        yield truncated_batch(lines_before + 1, blocks.damage, file.size)
-    elif rest:
+        rest = rest[: rest.rfind(b"\n") + 1]  # its last line may be cut
+    if rest:
         yield _parse_batch(rest, rows, lines_before, file.size)
+    if blocks.damage:
+        yield truncated_batch(lines_before + rest.count(b"\n") + 1, blocks.damage, file.size)
+
+
+def _split_before_last_time(content: bytes) -> tuple[bytes, bytes]:
+    """Return whole lines, and the rest. That has the lines with the last time, whose further parts may follow."""
+    end = content.rfind(b"\n") + 1
+    ending = content[content.rfind(b" ", 0, end) : end]
+    start = end
+    while ending.strip().isdigit() and content.endswith(ending, 0, start) and end - start < _MAX_HELD_BYTES:
+        start = content.rfind(b"\n", 0, start - 1) + 1
+    return content[:start], content[start:]
 
 
 def _parse_batch(text: bytes, rows: RowBuilder | None, lines_before: int, position: int) -> RecordBatch:

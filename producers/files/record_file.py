@@ -80,6 +80,9 @@ class RecordFile:
     items. A key that contains dots has precedence. Records without the path are null there.
     """
 
+    #: Whether a record says nothing about the columns that it lacks.
+    has_parts = False
+
     def __init__(
         self, file: InputFile, read: ReadRecords, notes: Sequence[str] = (), exploded: Sequence[str] = ()
     ) -> None:

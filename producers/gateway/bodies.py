@@ -17,8 +17,10 @@ from starlette.responses import Response
 from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.errors import FluvialError
 from fluvial.producers.convert.json_values import parse_event_json, parse_json_lines
+from fluvial.producers.convert.named_fields import DeviceEvent
 from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.gateway.combining import EventList
+from fluvial.producers.gateway.device_times import separate_points
 from fluvial.producers.gateway.envelopes import AmbiguousEnvelopeError, report_envelope_fields, unwrap_events
 from fluvial.producers.gateway.ingest import (
     MEDIUM_BATCH_BYTES,
@@ -234,10 +236,17 @@ def _event_data(event: Any) -> Any:
         return UnparsedEvent(f"a CloudEvent without {', '.join(missing)}")
     if "data_base64" in event:
         try:
-            return parse_event_json(base64.b64decode(event["data_base64"], validate=True))
+            data = parse_event_json(base64.b64decode(event["data_base64"], validate=True))
         except ValueError, TypeError:
             return UnparsedEvent("data_base64 is not valid Base64")
-    return event.get("data", UnparsedEvent("a CloudEvent without data"))
+    else:
+        data = event.get("data", UnparsedEvent("a CloudEvent without data"))
+    return _with_origin(data, event["source"], event["id"])
+
+
+def _with_origin(data: Any, source: Any, event_id: Any) -> Any:
+    """Services that deliver such events repeat them without an idempotency key, but with the same id."""
+    return DeviceEvent(data, (source, event_id)) if isinstance(data, dict) and event_id else data
 
 
 def parse_event_grid(body: bytes) -> ParsedBody:
@@ -251,7 +260,7 @@ def parse_event_grid(body: bytes) -> ParsedBody:
 def _event_grid_data(event: Any) -> Any:
     if not isinstance(event, dict) or not isinstance(event.get("eventType"), str) or "data" not in event:
         return UnparsedEvent("not an Event Grid event with eventType and data")
-    return event["data"]
+    return _with_origin(event["data"], event.get("topic"), event.get("id"))
 
 
 def _senml_parser(load: Callable[[bytes], Any]) -> Callable[[bytes], ParsedBody]:
@@ -261,6 +270,7 @@ def _senml_parser(load: Callable[[bytes], Any]) -> Callable[[bytes], ParsedBody]
         def check(validator: EventValidator, now_ms: int, prefix: str) -> ValidatedBatch:
             placed = parse_senml_records(pack, now_ms)
             events = validator.rows.fit_readings([reading for _, reading in placed], validator.dropped_fields.add)
+            separate_points([event for _, event in events], validator, now_ms)
             _, check_events = parsed_placed_objects([(placed[position][0], event) for position, event in events])
             return check_events(validator, now_ms, prefix)
 

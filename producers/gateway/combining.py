@@ -11,7 +11,8 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from typing import Any
 
-from fluvial.producers.gateway.idempotency import Records
+from fluvial.producers.gateway.idempotency import RecordContents
+from fluvial.producers.gateway.record_notes import NO_NOTES, RecordNotes
 from fluvial.producers.gateway.validation import EventValidator, KeyPrefix, RejectedEvent, ValidatedBatch
 
 COLLECT_SECONDS = 0.01
@@ -50,8 +51,8 @@ class EventList:
         return replace(event, index=item if self.positions is None else self.positions[item])
 
 
-# The records of the valid events of a request, and the others.
-CheckedEvents = tuple[Records, tuple[RejectedEvent, ...]]
+# The records of the valid events of a request with their notes, and the other events.
+CheckedEvents = tuple[RecordContents, RecordNotes, tuple[RejectedEvent, ...]]
 _Request = tuple[EventList, str, "asyncio.Future[CheckedEvents | None]"]
 
 
@@ -130,5 +131,6 @@ def _check_together(
     for number, (events, _, _) in enumerate(requests):
         rejected = tuple(rejections.get(number, ()))
         start, end = end, end + len(events.items) - len(rejected)
-        parts.append((records[start:end], rejected))
+        notes = NO_NOTES if checked.notes is NO_NOTES else checked.notes.cut(start, end, starts[number])
+        parts.append((records[start:end], notes, rejected))
     return parts

@@ -13,9 +13,9 @@ from datetime import datetime
 from itertools import count
 from typing import Any
 
-from fluvial.producers.convert.named_fields import METRIC, SEQUENCE
+from fluvial.producers.convert.named_fields import METRIC, SEQUENCE, DeviceEvent
 from fluvial.producers.convert.time_parser import EARLIEST_EPOCH, SIZES
-from fluvial.producers.convert.written_values import EPOCH_NUMBER, EpochMs, EpochUs, StoredTime
+from fluvial.producers.convert.written_values import EPOCH_NUMBER, EpochMs, EpochUs, ReceiptMs, StoredTime
 from fluvial.producers.gateway.notices import HourlyWarnings
 from fluvial.producers.gateway.validation import EventValidator
 
@@ -34,6 +34,45 @@ class Receipt:
     is_repeating: bool = False
 
 
+def separate_points(events: Sequence[Any], validator: EventValidator, now_ms: int) -> None:
+    """Keep the events of one request apart that have the same series and time, in place.
+
+    With a time of their own, they are numbered for their retry ids. With the time of receipt, they get consecutive microseconds.
+    """
+    counts: dict[tuple[Any, ...], int] = {}
+    received = []
+    for event in events:
+        if type(event) is DeviceEvent and event.origin:
+            number = counts[event.origin] = counts.get(event.origin, -1) + 1
+            if event.has_receipt_time:
+                received.append((event, number))
+            elif number:
+                event.origin += (number,)
+    if not received:
+        return
+    lead_us = validator.receipt_times.take(now_ms, 1 + max(number for _, number in received)) - 1_000 * now_ms
+    for event, number in received:
+        time_us = 1_000 * event.origin[-1] + lead_us + number
+        event.origin = ()
+        if (column := validator.rows.time_column) and isinstance(event.get(column), ReceiptMs):
+            _supply(event, column, EpochUs(time_us) if validator.table else EpochMs(event[column]))
+            if validator.has_sequence and event.get(SEQUENCE) is None:
+                _supply(event, SEQUENCE, 1_000 * time_us)
+
+
+def _supply(event: DeviceEvent, column: str, value: Any) -> None:
+    """Fill a column. The event is then a new one, even if an earlier one had the same origin."""
+    event[column] = value
+    event.supplied += (column,)
+    event.origin = ()
+
+
+def _as_device_event(events: list[Any], position: int) -> DeviceEvent:
+    event = events[position]
+    events[position] = device_event = event if isinstance(event, DeviceEvent) else DeviceEvent(event)
+    return device_event
+
+
 class LiveMessages:
     """Completes the events of live messages, in the order of their arrival. ``times_replaced`` counts implausible times."""
 
@@ -48,6 +87,7 @@ class LiveMessages:
 
     def complete(self, events: list[Any], validator: EventValidator, receipt: Receipt) -> None:
         """Give the events of one message a time and a ``sequence`` where they need one, in place."""
+        separate_points(events, validator, receipt.time_ms)
         if not validator.has_event_time:
             return
         time_field = validator.time_field
@@ -61,7 +101,7 @@ class LiveMessages:
             elif (ms := _epoch_ms(own_time)) is not None and not validator.is_plausible_time(ms, receipt.time_ms):
                 implausible.append(position)
             elif validator.has_sequence and event.get(SEQUENCE) is None and not isinstance(own_time, StoredTime):
-                self._number_equal_times(event, validator, receipt)
+                self._number_equal_times(_as_device_event(events, position), validator, receipt)
         if implausible := _keep_series_with_one_time(events, implausible, time_field):
             self.times_replaced += len(implausible)
             self._warnings.warn(
@@ -69,22 +109,25 @@ class LiveMessages:
             )
         if timeless and validator.ignores_unknown_fields:  # a misspelled time is not rejected then
             self._warnings.warn(f"{receipt.source}: a message has no {time_field}; the time of receipt is used")
-        self._set_time_of_receipt([events[position] for position in sorted(timeless + implausible)], validator, receipt)
+        timeless_events = [_as_device_event(events, position) for position in sorted(timeless + implausible)]
+        self._set_time_of_receipt(timeless_events, validator, receipt)
 
-    def _set_time_of_receipt(self, events: list[dict[str, Any]], validator: EventValidator, receipt: Receipt) -> None:
+    def _set_time_of_receipt(self, events: list[DeviceEvent], validator: EventValidator, receipt: Receipt) -> None:
         """Several may arrive in one millisecond, which must not make them duplicates."""
         if not events:
             return
         first_us = validator.receipt_times.take(receipt.time_ms, len(events))
-        # The readings of one message were measured together.
-        step_us = 0 if validator.rows.takes_readings else 1
-        for number, event in enumerate(events):
-            is_table = validator.table is not None
-            event[validator.time_field] = EpochUs(first_us + number * step_us) if is_table else EpochMs(receipt.time_ms)
+        # The readings of one message were measured together, unless they repeat a metric.
+        counts = Counter[str]()
+        for event in events:
+            series = repr((event.get(validator.key), event.get(METRIC))) if validator.rows.takes_readings else ""
+            time = EpochUs(first_us + counts[series]) if validator.table else EpochMs(receipt.time_ms)
+            counts[series] += 1
+            _supply(event, validator.time_field, time)
             if validator.has_sequence and event.get(SEQUENCE) is None:
-                event[SEQUENCE] = next(self._numbers)
+                _supply(event, SEQUENCE, next(self._numbers))
 
-    def _number_equal_times(self, event: dict[str, Any], validator: EventValidator, receipt: Receipt) -> None:
+    def _number_equal_times(self, event: DeviceEvent, validator: EventValidator, receipt: Receipt) -> None:
         """Give a new content at the last time of its series a greater sequence. A repetition stays a duplicate."""
         series = hash((validator.topic, repr(event.get(validator.key)), repr(event.get(METRIC))))
         own_time, content = event[validator.time_field], hash(repr(event))
@@ -97,7 +140,7 @@ class LiveMessages:
             if len(numbers) > MAX_CONTENTS:
                 del numbers[next(iter(numbers))]
         if numbers[content] is not None:
-            event[SEQUENCE] = numbers[content]
+            _supply(event, SEQUENCE, numbers[content])
         self._recent[series] = own_time, numbers
         if len(self._recent) >= MAX_SERIES // 2:
             self._older, self._recent = self._recent, {}

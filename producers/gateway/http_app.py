@@ -10,6 +10,7 @@ import logging
 import math
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from importlib.resources import files
 from typing import Any
@@ -38,6 +39,7 @@ from fluvial.producers.gateway.bodies import (
     respond,
 )
 from fluvial.producers.gateway.device_times import Receipt
+from fluvial.producers.gateway.event_numbers import EVENT_NUMBERS, EXAMPLE, EventNumbers, parse_event_numbers
 from fluvial.producers.gateway.idempotency import IDEMPOTENCY_KEY
 from fluvial.producers.gateway.influx import influx_routes
 from fluvial.producers.gateway.ingest import (
@@ -195,6 +197,8 @@ def http_app(
         # With a mapping, the parameters are a part of the events.
         parameters = b"" if name is None else request.scope["query_string"]
         request_id = None if key is None else build_request_id(key, parameters, body)
+        if request_id is not None and (numbers := headers.get(EVENT_NUMBERS)) is not None:
+            request_id = replace(request_id, event_numbers=_read_event_numbers(numbers, ingest.max_in_flight))
         if name is None:
             events, check = await _parse_body(body, headers, ingest.topics.get(topic))
         else:
@@ -275,6 +279,16 @@ async def _parse_body(body: bytes, headers: Mapping[str, str], validator: EventV
     is_event_grid = EVENT_GRID in headers and content_type.startswith("application/json")
     parse = parse_event_grid if is_event_grid else partial(parse_body, content_type=content_type, validator=validator)
     return await asyncio.to_thread(parse, body) if len(body) > MEDIUM_BATCH_BYTES else parse(body)
+
+
+def _read_event_numbers(header: str, max_count: int) -> EventNumbers:
+    try:
+        return parse_event_numbers(header, max_count)
+    except OverflowError:
+        hint = "send smaller batches"
+        raise BatchRejectedError("too-large", f"{EVENT_NUMBERS} has over {max_count:,} numbers", hint=hint) from None
+    except ValueError:
+        raise BatchRejectedError("invalid", f"{EVENT_NUMBERS} is malformed", hint=f"write it like {EXAMPLE}") from None
 
 
 def _result_response(answer: IngestResult) -> Response:

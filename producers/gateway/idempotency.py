@@ -1,6 +1,8 @@
 """The responses to requests with an idempotency key, each kept for at least ten minutes. No clock of its own, and no I/O.
 
-Nothing is evicted early: that would store a retry twice. Instead, memory is reserved before a batch is published, and a sender
+Tables recognise a retry by themselves; see `record_notes`. This store keeps it out of the topic, for pipelines and other readers.
+
+Nothing is evicted early: that would publish a retry twice. Instead, memory is reserved before a batch is published, and a sender
 whose share is used up is refused. The share is a dynamic threshold, as in the shared buffers of network switches: a sender may
 use up to a multiple of the memory that is still free. So whoever uses most is refused first, and some always remains for others.
 
@@ -18,8 +20,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
-from fluvial.base.formats.columnar.records import Spans
+from fluvial.base.formats.columnar.records import I64, Spans
 from fluvial.base.transport.outgoing import Record
+from fluvial.base.transport.row_headers import list_retry_ids
+from fluvial.producers.gateway.event_numbers import EventNumbers
+from fluvial.producers.gateway.record_notes import HeaderColumns, hash_origin
 from fluvial.producers.gateway.validation import RejectedEvent
 
 # The name of the HTTP header, and of gRPC's metadata.
@@ -35,20 +40,30 @@ _ENTRY = struct.Struct(f"<{_DIGEST_BYTES}sII")
 _BUCKETS = 1 << 14
 # The Python objects of a sender in one generation, and those of a response with details.
 _SENDER_BYTES, _DETAILS_BYTES = 200, 1_000
-# The bytes of a record in a list.
-_RECORD_BYTES = 130
+# The bytes of a record in a list, and those of the value of a header.
+_RECORD_BYTES, _HEADER_BYTES = 130, 50
 
 
 @dataclass(frozen=True, slots=True)
 class RequestId:
-    """The idempotency ``key`` of a request, and the CRC-32 of its content, which reveals a key that is used again by mistake."""
+    """The idempotency ``key`` of a request, and the CRC-32 of its content, which reveals a key that is used again by mistake.
+
+    A sender that may divide its events differently in a retry also gives them ``event_numbers``.
+    """
 
     key: str
     checksum: int
+    event_numbers: EventNumbers | None = None
 
     def for_part(self, name: str) -> "RequestId":
         """Return the id of one of several batches that the request has."""
         return RequestId(f"{self.key}\n{name}", self.checksum)
+
+    def list_retry_ids(self, sender: str, indexes: I64) -> list[bytes]:
+        """Return the retry ids of some of its events."""
+        if self.event_numbers is None:
+            return list_retry_ids(hash_origin(sender, self.key, self.checksum), indexes)
+        return list_retry_ids(hash_origin(self.event_numbers.source), self.event_numbers.numbers[indexes])
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,13 +78,28 @@ class KeysAndValues:
 
 
 # For a few records, columns would cost more than they save.
-Records = KeysAndValues | list[Record]
+RecordContents = KeysAndValues | list[Record]
+
+
+@dataclass(slots=True)
+class Records:
+    """Records to publish."""
+
+    contents: RecordContents
+    headers: HeaderColumns
+
+    def __len__(self) -> int:
+        return len(self.contents)
 
 
 def _measure_memory(records: Records) -> int:
-    if isinstance(records, list):
-        return sum(_RECORD_BYTES + len(key or b"") + len(value or b"") for key, value in records)
-    return sum(part.buffer.nbytes + part.start.nbytes + part.length.nbytes for part in (records.keys, records.values))
+    contents = records.contents
+    size = len(records) * len(records.headers) * _HEADER_BYTES
+    if isinstance(contents, list):
+        return size + sum(_RECORD_BYTES + len(key or b"") + len(value or b"") for key, value in contents)
+    return size + sum(
+        one.buffer.nbytes + one.start.nbytes + one.length.nbytes for one in (contents.keys, contents.values)
+    )
 
 
 @dataclass(frozen=True, slots=True)

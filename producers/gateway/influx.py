@@ -22,6 +22,7 @@ from fluvial.producers.gateway.bodies import (
     reserve_parsed,
     respond,
 )
+from fluvial.producers.gateway.device_times import separate_points
 from fluvial.producers.gateway.idempotency import IDEMPOTENCY_KEY
 from fluvial.producers.gateway.ingest import (
     SMALL_BATCH_BYTES,
@@ -147,8 +148,11 @@ def _convert_points(unit_ns: int, now_ms: int, points: Sequence[ParsedLine], val
     if takes_points_as_readings(validator.rows):
         readings = to_readings(points, unit_ns, now_ms, drop)
         fitted = validator.rows.fit_readings([reading for _, reading in readings], drop)
-        return parsed_placed_objects([(readings[position][0], event) for position, event in fitted])[1]
-    return parsed_placed_objects(to_rows(points, unit_ns, now_ms, validator.rows, drop))[1]
+        events = [(readings[position][0], event) for position, event in fitted]
+    else:
+        events = to_rows(points, unit_ns, now_ms, validator.rows, drop)
+    separate_points([event for _, event in events], validator, now_ms)
+    return parsed_placed_objects(events)[1]
 
 
 def _check_later(

@@ -10,10 +10,11 @@ import logging
 import time
 import zlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from traceback import extract_tb
 from typing import Any, Literal
@@ -26,13 +27,15 @@ from fluvial.base.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
 from fluvial.base.formats.avro.schema import RegistryUnavailableError
 from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.transport.deliveries import DeliveryError, hash_record
-from fluvial.base.transport.publisher import Publisher, publish_traced
+from fluvial.base.transport.publisher import Publisher, add_trace_header
 from fluvial.base.web.keys import Grant, RateLimiter
 from fluvial.errors import FluvialError, PublishError
 from fluvial.producers.gateway.combining import CheckedEvents, EventList, RequestCombiner
 from fluvial.producers.gateway.device_times import LiveMessages
+from fluvial.producers.gateway.event_numbers import EVENT_NUMBERS
 from fluvial.producers.gateway.idempotency import (
     KeysAndValues,
+    RecordContents,
     Records,
     RequestId,
     ResponseStore,
@@ -169,6 +172,8 @@ class IngestService:
         self._publisher = publisher
         self._traces = traces
         self.topics = topics
+        #: The full names of those whose tables `fluvial apply` has removed.
+        self.removed_topics: Set[str] = frozenset()
         self.max_in_flight = max_in_flight
         self.memory = MemoryBudget(max_in_flight_bytes)
         self._timeouts = Timeouts(ack_timeout_seconds)
@@ -252,7 +257,7 @@ class IngestService:
             return replace(await self._wait_for_kafka(asyncio.shield(attempt.task)), is_replayed=True)
         response = self.responses.find(digest)
         if response is None:
-            ingest = partial(self._ingest_once, batch, digest, request_id.checksum)
+            ingest = partial(self._ingest_once, batch, digest, request_id)
         else:
             _require_same_content(request_id, response.checksum)
             if response.unacknowledged is None:
@@ -289,17 +294,19 @@ class IngestService:
         return result
 
     async def _ingest(self, batch: _Batch, validator: EventValidator) -> IngestResult:
-        records, rejected = await self._run_check(batch, validator)
-        if len(records):
+        contents, notes, rejected = await self._run_check(batch, validator)
+        if len(contents):
             _check_deadline(batch.deadline)
-            await self._publish(validator.topic, records, self._timeouts)
-        return IngestResult(len(records), rejected)
+            await self._publish(validator.topic, Records(contents, notes.headers), self._timeouts)
+        return IngestResult(len(contents), rejected)
 
     async def _ingest_once(
-        self, batch: _Batch, digest: bytes, checksum: int, validator: EventValidator
+        self, batch: _Batch, digest: bytes, request_id: RequestId, validator: EventValidator
     ) -> IngestResult:
-        records, rejected = await self._run_check(batch, validator)
-        response = StoredResponse(checksum, len(records), compress_rejections(rejected), records or None)
+        contents, notes, rejected = await self._run_check(batch, validator)
+        _require_event_numbers(request_id, len(contents) + len(rejected))
+        records = Records(contents, notes.complete_headers(partial(request_id.list_retry_ids, batch.grant.name)))
+        response = StoredResponse(request_id.checksum, len(records), compress_rejections(rejected), records or None)
         await self._publish_and_store(batch, validator.topic, digest, response)
         return IngestResult(len(records), rejected)
 
@@ -358,6 +365,8 @@ class IngestService:
             raise BatchRejectedError(
                 "unknown-topic", f"no event topic {topic}", hint=f"topics are {', '.join(sorted(self.topics))}"
             )
+        if validator.topic in self.removed_topics:
+            raise BatchRejectedError("unknown-topic", f"the table {topic} was removed", hint="send to another table")
         if events > self.max_in_flight:
             raise BatchRejectedError(
                 "too-large", f"{events:,} events; the limit is {self.max_in_flight:,}", hint="send smaller batches"
@@ -385,7 +394,11 @@ class IngestService:
             if combined is not None and (checked := await combined) is not None:
                 return checked
         alone = await self._check_alone(batch, validator)
-        return alone.list_records() if is_small else KeysAndValues(alone.keys, alone.values), alone.rejected
+        return (
+            alone.list_records() if is_small else KeysAndValues(alone.keys, alone.values),
+            alone.notes,
+            alone.rejected,
+        )
 
     async def _check_alone(self, batch: _Batch, validator: EventValidator) -> ValidatedBatch:
         is_medium = batch.size is not None and batch.size <= MEDIUM_BATCH_BYTES and batch.events <= MEDIUM_BATCH_EVENTS
@@ -411,11 +424,11 @@ class IngestService:
             UnacknowledgedError: all have an outcome, and some have failed. Or their time in ``timeouts`` has passed.
         """
         span = self._traces.sending(topic, len(records))
-        outcome = (
-            self._publisher.publish_at_once(topic, records) if span is None and isinstance(records, list) else None
-        )
+        outcome = None
+        if span is None and isinstance(records.contents, list):
+            outcome = self._publisher.publish_at_once(topic, records.contents, records.headers)
         if outcome is None:
-            publishing = self._publish_columns(topic, _as_columns(records), span)
+            publishing = self._publish_columns(topic, records, span)
             await (publishing if timeouts is None else self._wait_for_kafka(publishing))
             return
         if timeouts is not None:
@@ -425,21 +438,16 @@ class IngestService:
         except TimeoutError as e:
             raise UnacknowledgedError(NOT_IN_TIME) from e
         except PublishError as e:
-            raise UnacknowledgedError(e.message, _find_remainder(_as_columns(records), [e])) from e
+            raise UnacknowledgedError(e.message, _find_remainder(records, e)) from e
 
-    async def _publish_columns(self, topic: str, records: KeysAndValues, span: TraceSpan | None) -> None:
-        errors: list[BaseException] = []
+    async def _publish_columns(self, topic: str, records: Records, span: TraceSpan | None) -> None:
+        columns = _as_columns(records.contents)
+        headers = add_trace_header(records.headers, len(records), span)
         try:
-            if span is None:
-                await (await self._publisher.publish(topic, records.keys, records.values))
-                return
-            with span:
-                deliveries = await publish_traced(self._publisher, topic, records.keys, records.values, span)
-                outcomes = await asyncio.gather(*deliveries, return_exceptions=True)
-                if errors := [outcome for outcome in outcomes if outcome is not None]:
-                    raise errors[0]
+            with span or contextlib.nullcontext():
+                await (await self._publisher.publish(topic, columns.keys, columns.values, headers=headers))
         except PublishError as e:
-            raise UnacknowledgedError(e.message, _find_remainder(records, errors or [e])) from e
+            raise UnacknowledgedError(e.message, _find_remainder(records, e)) from e
 
     def _count(self, topic: str, outcome: str, events: int) -> None:
         known = topic if topic in self.topics else "other"
@@ -453,27 +461,31 @@ def _require_same_content(request_id: RequestId, checksum: int) -> None:
         )
 
 
+def _require_event_numbers(request_id: RequestId, events: int) -> None:
+    if request_id.event_numbers is not None and (count := len(request_id.event_numbers.numbers)) != events:
+        raise BatchRejectedError(
+            "invalid", f"{EVENT_NUMBERS} has {count:,} numbers for {events:,} events", hint="give each event one"
+        )
+
+
 def _replay(response: StoredResponse) -> IngestResult:
     return IngestResult(response.accepted, decompress_rejections(response.rejections), is_replayed=True)
 
 
-def _as_columns(records: Records) -> KeysAndValues:
+def _as_columns(records: RecordContents) -> KeysAndValues:
     if isinstance(records, KeysAndValues):
         return records
     keys, values = zip(*records, strict=True)
     return KeysAndValues(spans_from_strings(keys), spans_from_strings(values))
 
 
-def _find_remainder(records: KeysAndValues, errors: Sequence[BaseException]) -> KeysAndValues | None:
-    """Return the records that have failed with these errors, or None unless it is known that Kafka has others."""
-    failed_hashes: Counter[int] = Counter()
-    for error in errors:
-        if not isinstance(error, DeliveryError) or error.failed_hashes is None:
-            return None
-        failed_hashes.update(error.failed_hashes)
-    if failed_hashes.total() == len(records.values):
+def _find_remainder(records: Records, error: PublishError) -> Records | None:
+    """Return the records that have failed with an error, or None unless it is known that Kafka has others."""
+    if not isinstance(error, DeliveryError) or error.failed_hashes is None or len(error.failed_hashes) == len(records):
         return None
-    hashes = list(map(hash_record, records.keys.as_iterable(), records.values.as_iterable(), strict=True))
+    failed_hashes = Counter(error.failed_hashes)
+    columns = _as_columns(records.contents)
+    hashes = list(map(hash_record, columns.keys.as_iterable(), columns.values.as_iterable(), strict=True))
     has_failed = np.zeros(len(hashes), np.bool_)
     for row in reversed(range(len(hashes))):  # of equal records, the last ones fail
         if failed_hashes[hashes[row]]:
@@ -481,7 +493,8 @@ def _find_remainder(records: KeysAndValues, errors: Sequence[BaseException]) -> 
             has_failed[row] = True
     if failed_hashes.total():
         return None
-    return KeysAndValues(records.keys.take(has_failed), records.values.take(has_failed))
+    headers = {name: list(compress(values, has_failed)) for name, values in records.headers.items()}
+    return Records(KeysAndValues(columns.keys.take(has_failed), columns.values.take(has_failed)), headers)
 
 
 def _check_deadline(deadline: float | None) -> None:

@@ -8,7 +8,7 @@ only. In a row, each tag and each field has a column.
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from fluvial.producers.convert.named_fields import (
     EVENT_TIME,
@@ -17,11 +17,12 @@ from fluvial.producers.convert.named_fields import (
     SENSOR_ID,
     SEQUENCE,
     VALUE,
+    DeviceEvent,
     ReportDropped,
     RowBuilder,
     read_measure,
 )
-from fluvial.producers.convert.written_values import EpochMs, EpochUs, UnparsedEvent, WrittenNumber
+from fluvial.producers.convert.written_values import EpochMs, EpochUs, ReceiptMs, UnparsedEvent, WrittenNumber
 from fluvial.producers.gateway.notices import shorten
 
 SENSOR_TAGS = ("sensor_id", "sensor", "device_id", "device", "entity_id", "host")
@@ -74,6 +75,14 @@ class Point:
     def tags(self) -> dict[str, str]:
         """The values of the tags, by name."""
         return {_unescaped(name): _unescaped(value) for name, value in _TAG.findall(self.series)}
+
+
+class _Series(NamedTuple):
+    """What the points of a series share. Its ``name`` does not depend on the order of the tags."""
+
+    name: str
+    tags: dict[str, str]
+    context: dict[str, Any]
 
 
 # A malformed line is its number and the reason.
@@ -136,7 +145,7 @@ def to_readings(points: Sequence[ParsedLine], unit_ns: int, now_ms: int, drop: R
             known_series[point.series] = point.measurement, _describe_sensor(point)
         measurement, sensor = known_series[point.series]
         if point.time is None:
-            shared = {**sensor, EVENT_TIME: EpochMs(now_ms)}
+            shared = {**sensor, EVENT_TIME: ReceiptMs(now_ms)}
         else:
             ms, rest_ns = divmod(point.time * unit_ns, 1_000_000)
             shared = {**sensor, EVENT_TIME: EpochMs(ms), SEQUENCE: rest_ns}
@@ -156,24 +165,59 @@ def to_readings(points: Sequence[ParsedLine], unit_ns: int, now_ms: int, drop: R
 def to_rows(
     points: Sequence[ParsedLine], unit_ns: int, now_ms: int, rows: RowBuilder, drop: ReportDropped
 ) -> list[PlacedEvent]:
-    """Like `to_readings`, but return one row for each point. Its time has microseconds."""
-    events = (
-        (point.line, _build_row(point, unit_ns, now_ms, rows, drop)) if isinstance(point, Point) else point
-        for point in points
-    )
-    return [(line, event) for line, event in events if event is not None]
+    """Like `to_readings`, but return rows, each after the line of its first part. Their times have microseconds.
+
+    As in InfluxDB, lines of one series and time are parts of one row. So are lines with the same identity in the table.
+    A field that is repeated begins another row.
+    """
+    events: list[PlacedEvent] = []
+    known_series: dict[str, _Series] = {}
+    # The last row with each origin and with each identity, and the points that it consists of.
+    open_rows: dict[tuple[Any, ...], tuple[DeviceEvent, list[Point]]] = {}
+    for point in points:
+        if not isinstance(point, Point):
+            events.append(point)
+            continue
+        if point.series not in known_series:
+            known_series[point.series] = _describe_series(point, rows)
+        row = _build_row(point, known_series[point.series], unit_ns, now_ms, rows, drop)
+        if isinstance(row, DeviceEvent) and rows.has_columns(row):
+            identity = rows.read_identity(row)
+            earlier_row, parts = open_rows.get(row.origin) or open_rows.get(identity) or (None, [])
+            if earlier_row and rows.can_unite(earlier_row, row) and not _repeats_field(point, parts, rows):
+                earlier_row.update(row)
+                parts.append(point)
+                continue
+            open_rows[row.origin] = open_rows[identity or row.origin] = row, [point]
+        if row is not None:
+            events.append((point.line, row))
+    return events
 
 
-def _build_row(point: Point, unit_ns: int, now_ms: int, rows: RowBuilder, drop: ReportDropped) -> Any:
+def _describe_series(point: Point, rows: RowBuilder) -> _Series:
+    measurement, tags = point.measurement, point.tags
+    context = {} if rows.find_column("measurement") is None else {"measurement": measurement}
+    return _Series(repr((measurement, sorted(tags.items()))), tags, context)
+
+
+def _repeats_field(point: Point, earlier_points: Sequence[Point], rows: RowBuilder) -> bool:
+    def list_columns(*points: Point) -> set[str | None]:
+        return {rows.find_column(_unescaped(key)) for one in points for key, _ in one.fields}
+
+    return bool(list_columns(point) & list_columns(*earlier_points) - {None})
+
+
+def _build_row(point: Point, series: _Series, unit_ns: int, now_ms: int, rows: RowBuilder, drop: ReportDropped) -> Any:
     values = {_unescaped(key): _read_field(key, text) for key, text in point.fields}
     unparsed_fields = (value for value in values.values() if isinstance(value, UnparsedEvent))
     if (problem := _find_problem(point, unit_ns) or next(unparsed_fields, None)) is not None:
         return problem
-    time_ns = now_ms * 1_000_000 if point.time is None else point.time * unit_ns
-    context: dict[str, Any] = {EVENT_TIME: EpochUs(time_ns // 1_000), SEQUENCE: time_ns % 1_000_000}
-    if rows.find_column("measurement") is not None:
-        context["measurement"] = point.measurement
-    return rows.build_row(context, point.tags, values, drop)
+    if point.time is None:
+        context = {EVENT_TIME: ReceiptMs(now_ms), **series.context}
+    else:
+        time_ns = point.time * unit_ns
+        context = {EVENT_TIME: EpochUs(time_ns // 1_000), SEQUENCE: time_ns % 1_000_000, **series.context}
+    return rows.build_row(context, series.tags, values, drop, series.name)
 
 
 def _find_problem(point: Point, unit_ns: int) -> UnparsedEvent | None:

@@ -5,7 +5,7 @@ from decimal import Decimal
 from typing import Any
 
 from fluvial.producers.convert.values import is_quoted_number
-from fluvial.producers.convert.written_values import EpochMs, UnparsedEvent, parse_float
+from fluvial.producers.convert.written_values import EpochMs, ReceiptMs, UnparsedEvent, parse_float
 
 # CBOR labels (RFC 8428, table 4).
 LABELS = {
@@ -80,7 +80,7 @@ def _reading(fields: dict[str, Any], base: dict[str, Any], now_ms: int, sensor: 
         else:
             raise SenmlError("not a number, a boolean or a text")
         seconds = _number(base.get("bt", 0)) + _number(fields.get("t", 0))
-        at = now_ms + round(seconds * 1000) if seconds < RELATIVE_BELOW else round(seconds * 1000)
+        at = ReceiptMs(now_ms + round(seconds * 1000)) if seconds < RELATIVE_BELOW else EpochMs(round(seconds * 1000))
     except SenmlError as e:
         return UnparsedEvent(f"SenML: {e}")
     except TypeError, ValueError, OverflowError:
@@ -89,7 +89,7 @@ def _reading(fields: dict[str, Any], base: dict[str, Any], now_ms: int, sensor: 
     if not metric:
         metric = unit if unit in METRIC_UNITS else "value"
     return {
-        "sensor_id": sensor or device, "metric": metric, "event_time": EpochMs(at), "value": value,
+        "sensor_id": sensor or device, "metric": metric, "event_time": at, "value": value,
         "unit": unit,
     }  # fmt: skip
 

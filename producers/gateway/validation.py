@@ -20,14 +20,15 @@ from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.formats.columnar.keys import as_key_text
 from fluvial.base.formats.columnar.records import (
     EARLIEST_MS,
-    I64,
     Column,
     Doubles,
     Longs,
     RecordColumns,
     Spans,
+    is_null,
     take_columns,
 )
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.outgoing import Record
 from fluvial.base.transport.registry import Registry
 from fluvial.producers.convert.hashtags import with_normal_hashtags
@@ -44,10 +45,11 @@ from fluvial.producers.convert.receipt_times import ReceiptTimes
 from fluvial.producers.convert.sql_columns import mark_violations
 from fluvial.producers.convert.times import NO_ZONE
 from fluvial.producers.convert.usual_values import warm_up_usual_values
-from fluvial.producers.event_topics import EventTopic, event_fields, event_topic, ignores_unknown_fields
+from fluvial.producers.event_topics import EventIdentity, EventTopic, event_fields, event_topic, ignores_unknown_fields
 from fluvial.producers.files.rejections import Cause, InvalidRows
 from fluvial.producers.gateway.json_lines import JsonLinesReader
 from fluvial.producers.gateway.notices import DroppedFieldLog
+from fluvial.producers.gateway.record_notes import NO_NOTES, NoteWriter, RecordNotes
 from fluvial.producers.gateway.writer_schemas import CachedSchemas, FurtherFieldReporter
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -80,13 +82,14 @@ class RejectedEvent:
 class ValidatedBatch:
     """A validated batch: the events to publish, and the rejected ones.
 
-    ``keys`` and ``values`` (Avro in Confluent framing) have one entry per valid event, in the order of the batch.
+    ``keys`` and ``values`` (Avro in Confluent framing) and ``notes`` have one entry per valid event, in the order of the batch.
     """
 
     topic: str
     keys: Spans
     values: Spans
     rejected: tuple[RejectedEvent, ...]
+    notes: RecordNotes = NO_NOTES
 
     @property
     def accepted(self) -> int:
@@ -117,6 +120,7 @@ class EventValidator:
         decoder: Decoder,
         max_ahead_ms: int,
         privacy: PrivacyRules = NO_PRIVACY_RULES,
+        identity: EventIdentity | None = None,
     ) -> None:
         self.topic = topic
         self.schema = schema
@@ -137,7 +141,10 @@ class EventValidator:
             self.fields = tuple(replace(f, nullable=True) if f.name == event_time else f for f in self.fields)
         self.receipt_times = ReceiptTimes()
         self.dropped_fields = DroppedFieldLog(topic)
-        self.rows = RowBuilder(self.fields, self.table, key, event_time)
+        self.rows = RowBuilder(self.fields, self.table, key, event_time, identity)
+        self._notes = NoteWriter(self.fields, self.table, identity, event_time)
+        #: The table refuses earlier events. 0: none have expired, as far as the gateway knows.
+        self.horizon_ms = 0
         self._objects = ObjectReader(self.fields)
         self._json_lines = JsonLinesReader(self.fields, is_closed=not self.ignores_unknown_fields)
         canonical = to_parsing_canonical_form(dict(schema))
@@ -184,7 +191,7 @@ class EventValidator:
         columns, invalid = self._objects.read(objects)
         if self._has_text_sequence:
             _refuse_numbered(objects, invalid)
-        return self.from_columns(columns, now_ms, invalid, prefix=prefix)
+        return self.from_columns(columns, now_ms, invalid, prefix=prefix, objects=objects)
 
     def from_json_lines(self, body: bytes, now_ms: int, *, prefix: KeyPrefix = "") -> ValidatedBatch | None:
         """Validate an NDJSON body like `from_objects` validates its parsed lines, but faster.
@@ -198,19 +205,26 @@ class EventValidator:
         return self.from_columns(columns, now_ms, invalid, prefix=prefix)
 
     def from_columns(
-        self, columns: Mapping[str, Column], now_ms: int, invalid: InvalidRows | None = None, *, prefix: KeyPrefix = ""
+        self,
+        columns: Mapping[str, Column],
+        now_ms: int,
+        invalid: InvalidRows | None = None,
+        *,
+        prefix: KeyPrefix = "",
+        objects: Sequence[Any] = (),
     ) -> ValidatedBatch:
-        """Validate n events that are given as columns of the topic's schema."""
+        """Validate n events that are given as columns of the topic's schema. They may have been read from ``objects``."""
         n = len(columns[self.key])
         invalid = invalid or InvalidRows(n)
+        lacks_time = is_null(columns[self.time_field]) if self._takes_time_of_receipt else None
         columns = self.complete_columns(columns, now_ms)
         self._check(columns, invalid, now_ms, prefix)
+        notes = self._notes.write_notes(columns, objects, lacks_time, invalid)
         rows = invalid.good.nonzero()[0]
         if len(rows) < n:
             columns = take_columns(columns, rows)
         columns = self._privacy.apply(with_normal_hashtags(columns), self.fields)
-        keys = self._record_keys(columns)
-        return self._reject_oversized(keys, self._encoder.encode(columns), rejected_events(invalid), rows)
+        return self._build_batch(self._record_keys(columns), self._encoder.encode(columns), notes, invalid)
 
     def complete_columns(self, columns: Mapping[str, Column], now_ms: int) -> Mapping[str, Column]:
         """Return the fields of the schema for converted columns, with the time of receipt if the table asks for it."""
@@ -242,10 +256,11 @@ class EventValidator:
         if not self._keeps_payloads(events.columns):
             return self.from_columns(events.columns, now_ms, invalid, prefix=prefix)
         self._check(events.columns, invalid, now_ms, prefix)
+        notes = self._notes.write_notes(events.columns, (), None, invalid)
         rows, keys = invalid.good.nonzero()[0], self._record_keys(events.columns)
         if len(rows) < n:
             keys, values = keys.take(rows), values.take(rows)
-        return self._reject_oversized(keys, values, rejected_events(invalid), rows)
+        return self._build_batch(keys, values, notes, invalid)
 
     def _keeps_payloads(self, columns: Mapping[str, Column]) -> bool:
         return not self._privacy.changes and with_normal_hashtags(columns) is columns
@@ -291,15 +306,20 @@ class EventValidator:
             invalid.mark(time.valid & (time.values < EARLIEST_MS), f"{self.time_field}: before the year 1")
             unset = time.valid & (time.values >= UNSET_CLOCK_MS.start) & (time.values < UNSET_CLOCK_MS.stop)
             invalid.mark(unset, f"{self.time_field}: {UNSET_CLOCK}")
+        if self.horizon_ms:
+            invalid.mark(time.valid & (time.values < self.horizon_ms), explain_expiry(self.time_field, self.horizon_ms))
         ahead = time.values > now_ms + self._max_ahead_ms
         invalid.mark(ahead, f"{self.time_field}: more than {self._max_ahead_ms // 1000} s ahead of the gateway's clock")
 
-    def _reject_oversized(self, keys: Spans, values: Spans, rejected: list[RejectedEvent], rows: I64) -> ValidatedBatch:
+    def _build_batch(self, keys: Spans, values: Spans, notes: RecordNotes, invalid: InvalidRows) -> ValidatedBatch:
+        """Reject the oversized among the records of the valid events. ``notes`` are those of all events."""
+        rejected = rejected_events(invalid)
         large = values.length > MAX_EVENT_BYTES
-        if np.count_nonzero(large):
-            rejected += [RejectedEvent(int(rows[i]), "too-large", "larger than 900 kB") for i in np.flatnonzero(large)]
-            keys, values = keys.take(~large), values.take(~large)
-        return ValidatedBatch(self.topic, keys, values, tuple(sorted(rejected, key=lambda r: r.index)))
+        if rejected or np.count_nonzero(large):
+            rows = invalid.good.nonzero()[0]
+            rejected += [RejectedEvent(row, "too-large", "larger than 900 kB") for row in rows[large].tolist()]
+            keys, values, notes = keys.take(~large), values.take(~large), notes.take(rows[~large])
+        return ValidatedBatch(self.topic, keys, values, tuple(sorted(rejected, key=lambda r: r.index)), notes)
 
 
 def check_table_rows(table: TableRules, columns: Mapping[str, Column], invalid: InvalidRows) -> None:
@@ -312,6 +332,11 @@ def check_table_rows(table: TableRules, columns: Mapping[str, Column], invalid: 
         if isinstance(column := columns[name], Spans):
             with invalid.of_field(name):
                 invalid.mark(column.length > MAX_KEY_BYTES, f"{name}: more than {MAX_KEY_BYTES:,} bytes")
+
+
+def explain_expiry(time_column: str | None, horizon_ms: int) -> str:
+    """Return why an event before the horizon of its table is rejected."""
+    return f"{time_column}: expired, because it is before the table's horizon of {iso_from_ms(horizon_ms)}"
 
 
 def frame_head(schema_id: int) -> bytes:
@@ -380,6 +405,7 @@ def event_validator(
         decoder=Decoder(into.schema, schemas),
         max_ahead_ms=int(settings.worker.max_ahead_seconds * 1000),
         privacy=topic_privacy_rules(settings.gateway, into.topic, into.schema, pseudonyms, key=key),
+        identity=into.table_identity,
     )
     validator.warm_up()
     return validator

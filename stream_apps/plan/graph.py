@@ -268,6 +268,11 @@ class Catalog:
         """The topics in which events can be late: those of windows and of joins."""
         return list(dict.fromkeys(topic for p in self.engine.pipelines for topic in p.copy_topics or (p.source,)))
 
+    def has_pipelines_on(self, topic: str) -> bool:
+        """Return whether anything but tables and views reads a topic."""
+        plan = self.plans().get(topic)
+        return plan is not None and len(plan.steps) > len(plan.tables) + len(plan.views)
+
     def schema_of(self, topic: str) -> dict[str, Any]:
         """Return the Avro schema of an event, rekeyed, result or lookup topic. For a task topic, that of the packed records.
 

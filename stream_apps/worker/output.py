@@ -6,7 +6,7 @@ from fluvial.base.diagnostics.traces import TraceSpan
 from fluvial.base.transport.publisher import (
     Delivery,
     Publisher,
-    publish_traced,
+    add_trace_header,
 )
 from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords
 
@@ -18,7 +18,8 @@ async def publish_output(
     deliveries = []
     for part in output:
         if isinstance(part, EncodedColumns):
-            deliveries += await publish_traced(publisher, part.topic, part.keys, part.values, span)
+            headers = add_trace_header({}, len(part.values), span)
+            deliveries.append(await publisher.publish(part.topic, part.keys, part.values, headers=headers))
         else:
             deliveries.append(await publisher.publish_records(part.topic, part.records))
     return deliveries

@@ -13,7 +13,7 @@ from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import SchemaSource, StaticSchemas, load_schema
 from fluvial.base.formats.columnar.records import Spans
-from fluvial.base.transport.outgoing import Record
+from fluvial.base.transport.outgoing import Headers, Record, group_by_record
 from fluvial.base.web.keys import Grant
 from fluvial.errors import PublishError
 from fluvial.producers.convert.mapping import DeviceMessage, PayloadMapping
@@ -35,13 +35,15 @@ class HeldPublisher:
 
     def __init__(self) -> None:
         self.records: list[tuple[str, bytes | None, bytes | None]] = []
+        self.headers: list[Headers] = []
         self._held: list[asyncio.Future[None]] | None = None
 
-    async def publish(self, topic: str, keys: Spans, values: Spans) -> "asyncio.Future[None]":
-        return self.publish_at_once(topic, list(zip(keys.tolist(), values.tolist(), strict=True)))
+    async def publish(self, topic: str, keys: Spans, values: Spans, headers: Any = None) -> "asyncio.Future[None]":
+        return self.publish_at_once(topic, list(zip(keys.tolist(), values.tolist(), strict=True)), headers)
 
-    def publish_at_once(self, topic: str, records: Sequence[Record]) -> "asyncio.Future[None]":
+    def publish_at_once(self, topic: str, records: Sequence[Record], headers: Any = None) -> "asyncio.Future[None]":
         self.records += [(topic, *record) for record in records]
+        self.headers += group_by_record(headers) if headers else [[] for _ in records]
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         if self._held is None:
             done.set_result(None)

@@ -67,7 +67,10 @@ Records = list[tuple[bytes, bytes]]
 
 
 class Destination:
-    """The table ``t``, with a gateway whose API key has a ``prefix``. ``rejected_messages`` are those of MQTT."""
+    """The table ``t``, with a gateway whose API key has a ``prefix``. ``rejected_messages`` are those of MQTT.
+
+    With an ``idempotency_key``, each request has one. ``headers`` are those of the records that the gateway has last published.
+    """
 
     def __init__(self, columns: str, options: str, folder: Path, prefix: str = "") -> None:
         self._definition = columns, options
@@ -87,8 +90,11 @@ class Destination:
             encoder=self.encoder,
             decoder=Decoder(self.schema, StaticSchemas({1: self.schema})),
             max_ahead_ms=300_000,
+            identity=self.topic.table_identity,
         )
         self.publisher = HeldPublisher()
+        self.idempotency_key = None
+        self.headers = []
         self.rejected_messages = RejectedMessages()
 
     def declare(self, *more_options: str) -> Catalog:
@@ -116,7 +122,10 @@ class Destination:
     async def post(self, path: str, bodies: list[str], content_type: str = "application/json") -> Records:
         """Send requests at the same time, and return what they publish."""
         async with self.connect() as http:
-            requests = (http.post(path, content=body, headers={"content-type": content_type}) for body in bodies)
+            requests = (
+                http.post(path, content=body, headers={"content-type": content_type, **self.name_request(number)})
+                for number, body in enumerate(bodies)
+            )
             self.responses = await asyncio.gather(*requests)
         return self.take_records()
 
@@ -130,7 +139,11 @@ class Destination:
             assert await delivery.deliver(topic, events, origin, asyncio.Event())
         return self.take_records()
 
+    def name_request(self, number: int) -> dict[str, str]:
+        return {"idempotency-key": f"{self.idempotency_key}-{number}"} if self.idempotency_key else {}
+
     def take_records(self) -> Records:
+        self.headers, self.publisher.headers = self.publisher.headers, []
         records, self.publisher.records = self.publisher.records, []
         return [(key, value) for _, key, value in records]
 
@@ -236,7 +249,11 @@ async def post_json_lines(into: Destination, events: list[Event]) -> Records:
 
 
 async def post_cloud_events(into: Destination, events: list[Event]) -> Records:
-    batch = [{"specversion": "1.0", "id": "1", "source": "s", "type": "t", "data": event} for event in events]
+    into.idempotency_key = None  # their ids take its place
+    batch = [
+        {"specversion": "1.0", "id": f"{event.get(TIME)}/{number}", "source": "s", "type": "t", "data": event}
+        for number, event in enumerate(events)
+    ]
     return await into.post(EVENTS_PATH, [write_json(batch)], "application/cloudevents-batch+json")
 
 
@@ -262,11 +279,12 @@ async def post_points(bucket: str, into: Destination, events: list[Event]) -> Re
 
 async def call_grpc(into: Destination, events: list[Event]) -> Records:
     servicer = IngestServicer(into.ingest, lambda _: into.grant, window_bytes=1 << 20)
-    context = SimpleNamespace(invocation_metadata=tuple, time_remaining=lambda: None)
-    batches = (ingest_pb2.AvroEvents(schema_id=1, events=[value[5:]]) for value in into.encode(events))
-    await asyncio.gather(
-        *(servicer.Publish(ingest_pb2.PublishRequest(topic=TABLE, avro=one), context) for one in batches)
-    )
+    calls = []
+    for number, value in enumerate(into.encode(events)):
+        context = SimpleNamespace(invocation_metadata=into.name_request(number).items, time_remaining=lambda: None)
+        batch = ingest_pb2.AvroEvents(schema_id=1, events=[value[5:]])
+        calls.append(servicer.Publish(ingest_pb2.PublishRequest(topic=TABLE, avro=batch), context))
+    await asyncio.gather(*calls)
     return into.take_records()
 
 

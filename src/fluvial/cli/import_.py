@@ -251,7 +251,7 @@ def import_(
             archive_summary = import_archive(settings, catalog, into, archive, rejected, protect)
             if archive_summary.events and (wait or show is not None):
                 _wait_for_results(settings, catalog, into.topic, show)
-        _exit_unless_complete(archive_summary.events, archive_summary.reasons.total())
+        _exit_unless_complete(archive_summary.events, archive_summary.reasons.total() + archive_summary.conflicts)
         return
     completing = completing_pipelines(catalog, into) if complete else ()
     inputs = input_files(paths, member)
@@ -294,7 +294,7 @@ def import_(
     _print_summary(summary, into.topic, settings.gateway.pseudonym_keys)
     if summary.events and (wait or show is not None):
         _wait_for_results(settings, catalog, into.topic, show)
-    _exit_unless_complete(summary.events, summary.rejected)
+    _exit_unless_complete(summary.events, summary.rejected + summary.conflicts)
 
 
 def _exit_unless_complete(events: int, rejected: int) -> None:

@@ -95,6 +95,7 @@ class SimulatedApp:
     should_stop = False
 
     describe_commit: Callable[[TP, int], str] | None = None
+    find_horizon: Callable[[TP], int] | None = None
 
     def __init__(
         self,

@@ -17,7 +17,7 @@ from faust.types import TP
 from fluvial.base.formats.columnar.records import I64, Spans
 from fluvial.base.transport.fencing import require_lease
 from fluvial.base.transport.messages import PlainRecord
-from fluvial.base.transport.outgoing import Headers, from_columns
+from fluvial.base.transport.outgoing import HeaderColumns, Headers, from_columns
 from fluvial.base.transport.partitioner import NO_KEY, partition_for
 from fluvial.base.transport.publisher import Delivery, ProducerRecord
 from fluvial.stream_apps.checkpoints.store import StoredRecord
@@ -192,7 +192,7 @@ class SimulatedPublisher:
         *,
         partition: int | None = None,
         timestamps: I64 | None = None,
-        headers: Mapping[str, Spans] | None = None,
+        headers: HeaderColumns | None = None,
     ) -> Delivery:
         own_headers = from_columns(keys, values, partition, timestamps, headers).headers
         records = [

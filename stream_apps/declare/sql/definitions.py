@@ -145,6 +145,7 @@ class SqlTable:
         retention_ms: events expire so long after their time; 0 keeps them.
         ignores_unknown_fields: whether producers drop undeclared fields, at any depth, instead of rejecting the row.
         takes_time_of_receipt: whether the gateway gives it to an event without a time, instead of rejecting the event.
+        ignores_conflicts: whether it drops an event with a known identity but other values, instead of refusing it.
         checks: a record that fails one is refused, unless it is a deletion.
         warnings: what its statement says, but fluvial does not do.
         division: the deployed one, after `Catalog.with_division`.
@@ -167,6 +168,7 @@ class SqlTable:
     warnings: tuple[TableWarning, ...] = field(default=(), compare=False, repr=False)
     division: Division = field(default=Division(), compare=False, repr=False)
     takes_time_of_receipt: bool = False
+    ignores_conflicts: bool = False
 
     @property
     def task_topic(self) -> str:

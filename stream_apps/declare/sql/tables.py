@@ -35,6 +35,7 @@ _COLUMN_OPTIONS = {
     "version": (_ORDERED_TYPES, "a single value, such as a time or a number"),
     "deleted": ("BOOLEAN", "a BOOLEAN"),
 }
+_PLAIN_OPTIONS = ("retention", "unknown_fields", "missing_time", "on_conflict")
 _SOURCE_OPTIONS = tuple(field.name for field in fields(External) if field.name != "topic")
 
 # Where a mistake is, what it is, and the fix.
@@ -51,7 +52,7 @@ def read_table(cursor: Cursor, draft: TableDraft) -> None:
     earlier_problems = len(cursor.problems)
     draft.options = read_options(
         cursor,
-        (*_COLUMN_OPTIONS, "retention", "unknown_fields", "missing_time", RENAMED_FROM, "external", *_SOURCE_OPTIONS),
+        (*_COLUMN_OPTIONS, *_PLAIN_OPTIONS, RENAMED_FROM, "external", *_SOURCE_OPTIONS),
     )
     draft.is_partial |= len(cursor.problems) > earlier_problems
     mysql.skip_table_options(cursor, draft)
@@ -91,6 +92,8 @@ def _apply_option(table: SqlTable, option: Option, draft: TableDraft) -> SqlTabl
         return replace(table, ignores_unknown_fields=_is_chosen(option, "ignore"))
     if option.name == "missing_time":
         return replace(table, takes_time_of_receipt=_is_chosen(option, "received"))
+    if option.name == "on_conflict":
+        return replace(table, ignores_conflicts=_is_chosen(option, "ignore"))
     if option.name == RENAMED_FROM and not draft.unclear_names:
         return _add_former_names(table, option)
     if option.name not in _COLUMN_OPTIONS or not table.columns:
@@ -151,6 +154,8 @@ def _find_conflicts_of_event_table(table: SqlTable, options: Mapping[str, Option
     for name in ("version", "deleted"):
         if name in options:
             yield options[name].location, f"{name} is an option of changing tables", hint
+    if "on_conflict" in options and "identity" not in options:
+        yield options["on_conflict"].location, "events without an identity have no conflicts", "add an identity"
     if table.has_change_data:
         yield options["format"].location, "change data needs a changing table", hint
     time_type = next((column.type for column in table.columns if column.name == table.time), None)
@@ -175,6 +180,8 @@ def _find_conflicts_of_changing_table(table: SqlTable, options: Mapping[str, Opt
     if "identity" in options:
         hint = "remove identity, or the PRIMARY KEY if rows never change"
         yield options["identity"].location, "a table with a primary key has no identity", hint
+    if "on_conflict" in options:
+        yield options["on_conflict"].location, "a record of a changing table replaces its row", "remove on_conflict"
     if table.has_change_data and "version" in options:
         yield options["version"].location, "the database's log is the version of change data", "remove version"
     if table.key and table.key not in table.primary_key:

@@ -8,6 +8,7 @@ from typing import Any
 from fluvial.base.formats.avro.change_fields import CHANGE_TYPES
 from fluvial.base.formats.avro.schema import ColumnSpec, column_layout, parse_type
 from fluvial.base.formats.avro.sql_types import (
+    IGNORES_CONFLICTS,
     IGNORES_UNKNOWN_FIELDS,
     MICROS,
     ORIGIN_TYPES,
@@ -68,7 +69,11 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
     if digits := {column.name: column.time_digits for column in table.columns if column.time_digits is not None}:
         rules["time_digits"] = digits
     schema = {"type": "record", "name": table.name, "namespace": NAMESPACE, "fields": fields, SQL_TABLE: rules}
-    options = {IGNORES_UNKNOWN_FIELDS: table.ignores_unknown_fields, TAKES_TIME_OF_RECEIPT: table.takes_time_of_receipt}
+    options = {
+        IGNORES_UNKNOWN_FIELDS: table.ignores_unknown_fields,
+        TAKES_TIME_OF_RECEIPT: table.takes_time_of_receipt,
+        IGNORES_CONFLICTS: table.ignores_conflicts,
+    }
     return schema | {name: True for name, is_set in options.items() if is_set}
 
 

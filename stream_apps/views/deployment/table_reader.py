@@ -91,9 +91,11 @@ class PendingRead:
 
     Attributes:
         may_have_horizon: whether the declaration, the deployment or a checkpoint shows a present or former retention.
+        unstored_records: about so many are not in a checkpoint, and need to be applied.
     """
 
     may_have_horizon: bool
+    unstored_records: int
     finish: Callable[[], dict[int, TablePartition]]
 
 
@@ -183,7 +185,13 @@ class StoredTableReader:
 
         has_retention = bool(table.retention_ms or self._deployment.retentions.get(table.name))
         has_horizon = any(partition.table.history.horizon_ms for partition in self._current.values())
-        return PendingRead(has_retention or has_horizon, finish)
+        if self._plan.is_routed:
+            stored_offsets = min(sum(partition.table.history.origin_offsets) for partition in self._current.values())
+        else:
+            stored_offsets = sum(partition.next_offset for partition in self._current.values())
+        return PendingRead(
+            has_retention or has_horizon, sum((origin_ends or task_ends).values()) - stored_offsets, finish
+        )
 
     def read_tasks(self) -> dict[int, TablePartition]:
         """Like `read`, without the unrouted records. Only these rows have the ids and offsets that workers give them."""

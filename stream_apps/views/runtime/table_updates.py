@@ -1,9 +1,10 @@
 """Applies a fetched batch to a stored table, slice by slice."""
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -12,6 +13,7 @@ from fluvial.base.formats.avro.decode_kernel import NO_VALUE, frame_ids
 from fluvial.base.formats.columnar.columns import read_only
 from fluvial.base.formats.columnar.records import I64, RecordColumns
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
+from fluvial.base.transport.dead_letters import CONFLICT
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -19,15 +21,16 @@ from fluvial.stream_apps.plan.views.table_schemas import find_event_time
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.expiry_marks import list_fenced_marks
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.messages.write_headers import find_undone_records, find_version_resets
+from fluvial.stream_apps.views.messages.sender_headers import with_sender_columns
+from fluvial.stream_apps.views.messages.write_headers import find_undone_records
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice, RefreshSchedule, sum_offsets
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.changing import RESETS_VERSION, ChangingTable
+from fluvial.stream_apps.views.tables.changing import ChangingTable
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
-from fluvial.stream_apps.views.tables.events import EventTable
+from fluvial.stream_apps.views.tables.events import EventTable, offset_of_event
 from fluvial.stream_apps.views.tables.history import BEFORE_LOG, Period
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME, StoredTable
 from fluvial.stream_apps.views.tables.unpacking import accept_packs
@@ -48,6 +51,14 @@ SHARED_ROWS = 1_000
 ReadEvents = Callable[[StoredTable, Flow, I64], tuple[pa.Table, I64]]
 
 
+class Refusal(NamedTuple):
+    """The offsets or slots of events that a table has not stored, and the type and message of their dead letters."""
+
+    offsets: I64
+    error_type: str
+    message: str
+
+
 @dataclass(frozen=True, slots=True)
 class TableUpdate:
     """What a slice of a batch has done to a table.
@@ -57,7 +68,7 @@ class TableUpdate:
         erased: the removals at its end; None unless that erases by one of the table's columns, or deletes any of its events.
         table: a fork after both, because the table has processed the whole batch before a view begins.
         before_expiry: a fork without the expiry, if it ends with a mark that moves the horizon.
-        refused_rows: the rows in `Flow.batch` of its events behind the horizon.
+        refusals: its events behind the horizon, and its conflicts.
         store_changes: returns one segment with the changes for all views; None if each view should store its own columns.
         slots: if it has packs, those of their new records. All rows of events are then those of `Unpacked.batch`.
     """
@@ -67,7 +78,7 @@ class TableUpdate:
     erased: pa.Table | Segment | None
     table: StoredTable
     before_expiry: EventTable | None
-    refused_rows: I64
+    refusals: Sequence[Refusal]
     store_changes: Callable[[], Segment] | None = None
     slots: I64 | None = None
 
@@ -106,8 +117,8 @@ def apply_slices(
         rows = batch_slice.event_rows
         if len(undone_offsets):
             rows = rows[~np.isin(events.batch.offset[rows], undone_offsets)]
-        rows, refused_rows = _divide_at_horizon(table, events, rows)
-        changes = _apply_events(table, events, rows, read_events) if len(rows) else None
+        rows, expired = _divide_at_horizon(table, events, rows)
+        changes, conflicts = _apply_events(table, events, rows, read_events) if len(rows) else (None, [])
         erased = _remove_rows(table, flow, batch_slice)
         before_expiry = None
         if isinstance(table, EventTable) and _moves_horizon(table, flow.records, batch_slice):
@@ -115,7 +126,7 @@ def apply_slices(
             table.expire(batch_slice.horizon_ms)
         if fork is None or changes is not None or batch_slice.erasure is not None or before_expiry is not None:
             fork = table.fork()
-        yield TableUpdate(batch_slice, changes, erased, fork, before_expiry, refused_rows, slots=slots)
+        yield TableUpdate(batch_slice, changes, erased, fork, before_expiry, expired + conflicts, slots=slots)
         flow.report_progress()
 
 
@@ -163,11 +174,7 @@ def report_outcomes(flow: Flow, update: TableUpdate, operator_name: str) -> None
     """Tell the branch of a table or of one of its views which records it has unpacked, and which events it has refused."""
     if update.slots is not None:
         flow.slots.append(update.slots)
-    if len(update.refused_rows):
-        horizon = iso_from_ms((update.before_expiry or update.table).history.horizon_ms)
-        message = f"{update.table.declared.time} is before {horizon}, up to which the table's events have expired"
-        offsets = _unpack_flow(flow).batch.offset[update.refused_rows]
-        flow.rejections.append(Rejection(operator_name, offsets, EXPIRED, message))
+    flow.rejections.extend(Rejection(operator_name, *refusal) for refusal in update.refusals)
 
 
 def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:
@@ -201,18 +208,24 @@ def _rename_erased_column(table: StoredTable, batch_slice: BatchSlice) -> BatchS
     return replace(batch_slice, erasure=batch_slice.erasure.rename_column(table.declared.new_names))
 
 
-def _divide_at_horizon(table: StoredTable, flow: Flow, rows: I64) -> tuple[I64, I64]:
-    """Return the events that a table accepts, and the others."""
-    if not table.history.horizon_ms or not isinstance(table, EventTable) or table.declared.time is None:
-        return rows, rows[:0]
-    is_expired = flow.batch.events.longs(table.declared.time).values[rows] < table.history.horizon_ms
-    return rows[~is_expired], rows[is_expired]
+def _divide_at_horizon(table: StoredTable, flow: Flow, rows: I64) -> tuple[I64, list[Refusal]]:
+    """Return the events that a table accepts, and the refusal of any others."""
+    horizon_ms = table.history.horizon_ms
+    if not horizon_ms or not isinstance(table, EventTable) or table.declared.time is None:
+        return rows, []
+    is_expired = flow.batch.events.longs(table.declared.time).values[rows] < horizon_ms
+    if not is_expired.any():
+        return rows, []
+    message = f"{table.declared.time} is before {iso_from_ms(horizon_ms)}, up to which the table's events have expired"
+    return rows[~is_expired], [Refusal(flow.batch.offset[rows[is_expired]], EXPIRED, message)]
 
 
-def _apply_events(table: StoredTable, flow: Flow, rows: I64, read_events: ReadEvents) -> pa.Table | None:
+def _apply_events(
+    table: StoredTable, flow: Flow, rows: I64, read_events: ReadEvents
+) -> tuple[pa.Table | None, list[Refusal]]:
     records, accepted_offsets = read_events(table, flow, rows)
     if not len(records):
-        return None
+        return None, []
     offsets = flow.batch.offset[rows]
     record_rows = rows if len(flow.batch) == len(flow.records) else flow.records.offset.searchsorted(offsets)
     declared = table.declared
@@ -229,15 +242,15 @@ def _apply_events(table: StoredTable, flow: Flow, rows: I64, read_events: ReadEv
     if declared.retention_ms and not table.history.horizon_ms:
         imported_ms = timestamps[timestamps - times > declared.retention_ms].max(initial=table.history.imported_ms)
         table.history = replace(table.history, imported_ms=int(imported_ms))
-    if declared.version and (is_reset := find_version_resets(flow.records)).any():
-        records = with_columns(records, {RESETS_VERSION: np.isin(accepted_offsets, flow.records.offset[is_reset])})
+    records = with_sender_columns(records, flow.records, accepted_offsets)
     base = table.history.event_base
-    changes = table.apply(records, accepted_offsets + base if base else accepted_offsets)
+    changes, conflicts = table.receive(records, accepted_offsets + base if base else accepted_offsets)
     if base:
         changes = with_columns(changes, {RECORD_OFFSET: numbers_of(changes, RECORD_OFFSET) - base})
     if declared.primary_key or len(changes) < len(rows):
         timestamps = timestamps[offsets.searchsorted(numbers_of(changes, RECORD_OFFSET))]
-    return with_columns(changes, {RECORD_TIME: timestamps})
+    refusals = [Refusal(offset_of_event(one.ids) - base, CONFLICT, one.reason) for one in conflicts]
+    return with_columns(changes, {RECORD_TIME: timestamps}), refusals
 
 
 def _list_schema_ids(records: RecordColumns, rows: I64) -> set[int]:

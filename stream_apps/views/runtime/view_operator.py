@@ -313,7 +313,7 @@ class ViewOperator(Operator):
         self.counts["filtered"] += records.filtered
         if update.changes is not None:
             self._newest_event_ms = records.newest_ms
-            events = len(records.event_rows) - len(update.refused_rows)
+            events = len(records.event_rows) - sum(len(refusal.offsets) for refusal in update.refusals)
             aggregated = events if update.table.declared.primary_key else len(update.changes)
             self.counts.update(aggregated=aggregated, duplicates=events - aggregated)
         if update.erased is not None:

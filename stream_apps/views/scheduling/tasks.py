@@ -17,6 +17,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import ViewStep
 from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
 from fluvial.stream_apps.views.runtime.progress import list_positions, list_progress
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.scheduling.broker_clock import CLOCK_SKEW_SECONDS, BrokerClock
 from fluvial.stream_apps.views.scheduling.copier_watch import POLL_SECONDS, CopierWatch, list_clock_sources
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
@@ -81,6 +82,7 @@ class ViewTasks(WorkerExtension):
             worker.app.standby_hint = "raise worker.parallelism and run `fluvial apply`"
             worker.app.early_commit.burst = VIEW_COMMIT_BURST
             worker.app.describe_commit = self._describe_commit
+            worker.app.find_horizon = self._find_horizon
 
     async def on_assigned(self) -> None:
         self._positions = {}
@@ -150,6 +152,11 @@ class ViewTasks(WorkerExtension):
 
     def _describe_commit(self, tp: TP, max_bytes: int) -> str:
         return self._positions[tp].encode(max_bytes) if tp in self._positions else ""
+
+    def _find_horizon(self, tp: TP) -> int:
+        state = self._context.states.get(tp)
+        tables = state.stage.operators_of(TableOperator) if state else []
+        return max((operator.table.history.horizon_ms for operator in tables), default=0)
 
     def collect_metrics(self) -> Iterable[MetricFamily]:
         return () if self._cache_tasks is None else self._cache_tasks.collect_metrics()

@@ -58,6 +58,13 @@ def numbers_of(rows: pa.Table, column: str) -> I64:
     return numbers
 
 
+def flags_of(rows: pa.Table, column: str) -> Mask:
+    """Return a boolean column, with false for null."""
+    flags = rows[column]
+    is_set: Mask = (flags.fill_null(False) if flags.null_count else flags).to_numpy()
+    return is_set
+
+
 def keys_of(rows: pa.Table) -> Keys:
     """Return the sort keys of rows. Those that flow between nodes have only an id."""
     ids = numbers_of(rows, ID)

@@ -43,7 +43,7 @@ def _differ_from_first(rows: pa.Table, index: PairIndex) -> Mask:
         own = rows.take(compared)
     for values, others in zip(own.columns, rows.take(first_rows[compared]).columns, strict=True):
         if not values.equals(others):
-            is_different[compared] |= ~_are_equal(as_array(values), as_array(others))
+            is_different[compared] |= ~find_equal_values(as_array(values), as_array(others))
     return is_different
 
 
@@ -54,7 +54,8 @@ def _repeats(column: pa.ChunkedArray, first_rows: I64) -> bool:
     return bool(repeats_texts(*view_texts(as_array(column)), first_rows))
 
 
-def _are_equal(left: pa.Array, right: pa.Array) -> Mask:
+def find_equal_values(left: pa.Array, right: pa.Array) -> Mask:
+    """Return where two arrays agree. Null equals null, and NaN equals NaN."""
     is_valid = find_valid(left)
     is_equal: Mask = is_valid == find_valid(right)
     has_values = is_equal & is_valid
@@ -68,7 +69,7 @@ def _are_values_equal(left: pa.Array, right: pa.Array) -> Mask:
     if pa.types.is_floating(kind):
         return np.asarray(as_double_bits(left) == as_double_bits(right))
     if pa.types.is_struct(kind):
-        return np.asarray(np.all(list(map(_are_equal, left.flatten(), right.flatten(), strict=True)), axis=0))
+        return np.asarray(np.all(list(map(find_equal_values, left.flatten(), right.flatten(), strict=True)), axis=0))
     if pa.types.is_map(kind):
         return _are_lists_equal(*(pa.ListArray.from_arrays(maps.offsets, maps.values) for maps in (left, right)))
     if pa.types.is_nested(kind):
@@ -82,6 +83,6 @@ def _are_lists_equal(left: pa.Array, right: pa.Array) -> Mask:
     lengths = pc.list_value_length(left).to_numpy()
     is_equal: Mask = lengths == pc.list_value_length(right).to_numpy()
     list_of_item = np.repeat(np.flatnonzero(is_equal), lengths[is_equal])
-    is_item_equal = _are_equal(left.filter(is_equal).flatten(), right.filter(is_equal).flatten())
+    is_item_equal = find_equal_values(left.filter(is_equal).flatten(), right.filter(is_equal).flatten())
     is_equal[list_of_item[~is_item_equal]] = False
     return is_equal

@@ -15,6 +15,7 @@ from fluvial.stream_apps.plan.views.table_schemas import hidden_columns
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
+    flags_of,
     is_among,
     keys_of,
     numbers_of,
@@ -32,13 +33,13 @@ from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.change_data import STATE_TYPES, ChangeApplier
 from fluvial.stream_apps.views.tables.doubts import count_doubts, may_have_doubts, with_doubts
 from fluvial.stream_apps.views.tables.history import TableHistory
-from fluvial.stream_apps.views.tables.stored import KEY_TYPES, ROWS, StoredTable, list_updates, match_names
+from fluvial.stream_apps.views.tables.partial_rows import COLUMN_VERSIONS, RecordFlags, complete_rows
+from fluvial.stream_apps.views.tables.sender_columns import RESETS_VERSION, UNSTATED, find_unstated
+from fluvial.stream_apps.views.tables.stored import KEY_TYPES, ROWS, Received, StoredTable, list_updates, match_names
 from fluvial.stream_apps.views.tables.unchanged_values import find_unknown_values, inherit_values
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 HIDDEN_COUNT = "hidden_rows"
-# An optional column of records. Where it is true, a record replaces the row of its key, whichever has the greater version.
-RESETS_VERSION = "__resets_version"
 _RESET_COUNT = "__reset_count"
 
 
@@ -63,6 +64,11 @@ class ChangingTable(StoredTable):
         return self.select_visible(self._replace_versions(with_sign(records, ADDED), offsets)).drop_columns(
             [SCOPE, POSITION]
         )
+
+    def receive(self, records: pa.Table, offsets: I64) -> Received:
+        if UNSTATED in records.schema.names and self.declared.version:
+            self._add_hidden_column(COLUMN_VERSIONS, "VARCHAR")
+        return Received(self.apply(records, offsets))
 
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
         erased = [take_rows(rows, find_erased(rows)) for rows in self.store.scan()]
@@ -117,8 +123,8 @@ class ChangingTable(StoredTable):
         ids = hash_rows(records, table.primary_key, seed=1 if table.division.is_routed else 1 + self.partition)
         records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})
         has_resets = RESETS_VERSION in records.schema.names
-        reset_rows = np.flatnonzero(records[RESETS_VERSION].to_numpy() if has_resets else [])
-        records = match_names(records, self.store.schema)
+        is_reset = records[RESETS_VERSION].to_numpy() if has_resets else np.zeros(len(records), np.bool_)
+        sent_records, records = records, match_names(records, self.store.schema)
         regions = Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids))
         if table.has_change_data:
             if table.division.is_routed:
@@ -127,8 +133,10 @@ class ChangingTable(StoredTable):
         stored = self.store.read(regions)
         if table.division.is_routed:
             records = self._keep_stored_ids(records, stored)
+        if _needs_completion(sent_records, stored):
+            records = complete_rows(table, stored, records, RecordFlags(find_unstated(sent_records, table), is_reset))
         versions = pa.concat_tables([stored, records]).combine_chunks()
-        causes, states = self._follow_versions(versions, len(stored) + reset_rows)
+        causes, states = self._follow_versions(versions, len(stored) + np.flatnonzero(is_reset))
         previous = np.where(starts_of(*keys_of(states)), -1, np.arange(len(states)) - 1)
         new = np.flatnonzero(causes >= len(stored))
         states = inherit_values(states, previous[new], new)
@@ -180,12 +188,12 @@ class ChangingTable(StoredTable):
         ranks[by_version] = places
         is_newest = ranks[in_order] == np.maximum.accumulate(ranks[in_order])
         # A tombstone without a version deletes all before it.
-        is_burial = _read_flags(versions, TOMBSTONE)
+        is_burial = flags_of(versions, TOMBSTONE)
         for name in self.declared.version_beyond_key:
             is_burial = is_burial & versions[name].is_null().to_numpy()
         is_change = is_newest | is_burial[in_order]
         states = take_rows(versions, in_order[np.maximum.accumulate(places * is_newest)[is_change]])
-        is_deleted = _read_flags(states, TOMBSTONE) | ~is_newest[is_change]
+        is_deleted = flags_of(states, TOMBSTONE) | ~is_newest[is_change]
         return in_order[is_change], with_columns(states, {TOMBSTONE: is_deleted})
 
     def _sort_by_version(self, versions: pa.Table, in_order: I64, reset_rows: I64) -> I64:
@@ -210,21 +218,22 @@ class ChangingTable(StoredTable):
         tombstones = changes[TOMBSTONE]
         is_deleted: Mask = (tombstones.fill_null(True) if tombstones.null_count else tombstones).to_numpy()
         if self.declared.deleted:
-            is_deleted = is_deleted | _read_flags(changes, self.declared.deleted)
+            is_deleted = is_deleted | flags_of(changes, self.declared.deleted)
         # Plans rely on NOT NULL, so such a row waits for its value.
         required = [column.name for column in self.declared.columns if not column.is_nullable]
         return is_deleted | find_unknown_values(changes, required)
 
 
-def _read_flags(rows: pa.Table, column: str) -> Mask:
-    """Return a boolean column, with false for null."""
-    flags = rows[column]
-    is_set: Mask = (flags.fill_null(False) if flags.null_count else flags).to_numpy()
-    return is_set
+def _needs_completion(records: pa.Table, stored: pa.Table) -> bool:
+    """Even a whole record does if it is late, and some columns of its row are older still. A copied row is complete."""
+    if COLUMN_VERSIONS in records.schema.names:
+        return False
+    has_older_columns = COLUMN_VERSIONS in stored.schema.names and stored[COLUMN_VERSIONS].null_count < len(stored)
+    return UNSTATED in records.schema.names or has_older_columns
 
 
 def _fill_tombstones(rows: pa.Table) -> pa.Table:
-    return with_columns(rows, {TOMBSTONE: _read_flags(rows, TOMBSTONE)}) if rows[TOMBSTONE].null_count else rows
+    return with_columns(rows, {TOMBSTONE: flags_of(rows, TOMBSTONE)}) if rows[TOMBSTONE].null_count else rows
 
 
 def _sort_rows(rows: pa.Table, columns: Sequence[str]) -> I64:

@@ -2,11 +2,14 @@
 
 An event's position is its time, and its id follows from its offset. Runs are only merged with their neighbours, so all ids of
 a run are below those of the next. If the identity includes the time, the scope is a hash of its other parts, and the rows are
-their own index. Any other identity needs a separate index, so that the files of the rows still cover short times.
+their own index. Any other identity needs a separate index, so that the files of the rows still cover short times. So do retry
+ids, from the first event that has one.
 """
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -18,6 +21,7 @@ from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
+    is_among,
     is_among_sorted,
     keys_of,
     numbers_of,
@@ -30,15 +34,20 @@ from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, find_valid, hash_rows, positions_of
 from fluvial.stream_apps.views.storage.kernels import sort_keys
 from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.sections import Run
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.store import ALL_POSITIONS, KEY_COLUMNS, MergePolicy, Store
-from fluvial.stream_apps.views.tables.stored import KEY_TYPES, RECORD_OFFSET, ROWS, StoredTable, match_names
+from fluvial.stream_apps.views.tables.repetitions import Conflicts, Retries, find_conflicts, find_retries
+from fluvial.stream_apps.views.tables.sender_columns import RETRY_ID
+from fluvial.stream_apps.views.tables.stored import KEY_TYPES, RECORD_OFFSET, ROWS, Received, StoredTable, match_names
 
 # Wide rows fill a file before they are many.
 SEALED_BYTES = 2 << 20
 # Events whose offsets are unknown, or of another partition, are numbered from here. So they precede all others.
 FIRST_RENUMBERED_OFFSET = -(1 << 46)
+# The names of the stores with the indexes.
 IDENTITIES = "identities"
+RETRY_IDS = "retry_ids"
 _PARTITION_BITS = 16
 
 
@@ -50,6 +59,22 @@ def offset_of_event(ids: I64) -> I64:
 def partition_of_event(ids: I64) -> I64:
     """Return the partitions that store the events with some ids."""
     return ids & ((1 << _PARTITION_BITS) - 1)
+
+
+class _Identified(NamedTuple):
+    """Some events, divided by their identities.
+
+    Attributes:
+        new: the first event of each identity, and those without one.
+        entries: the rows that the index gets for these, sorted. None if the table has no identity.
+        duplicates: the other events, if there are any.
+        original_ids: for each duplicate, the id of the first event with its identity.
+    """
+
+    new: pa.Table
+    entries: pa.Table | None = None
+    duplicates: pa.Table | None = None
+    original_ids: I64 = np.zeros(0, np.int64)
 
 
 class EventTable(StoredTable):
@@ -65,36 +90,79 @@ class EventTable(StoredTable):
         stores = {ROWS: Store(self._workspace, schema, is_by_time=True, policy=policy, adapt=match_names)}
         if self.declared.identity and self.declared.time not in self.declared.identity:
             stores[IDENTITIES] = Store(self._workspace, self._derive_schema(KEY_TYPES), is_by_time=False)
+        if RETRY_ID in self.history.types:
+            stores[RETRY_IDS] = Store(self._workspace, self._derive_schema(KEY_TYPES), is_by_time=False)
         return stores
 
+    @property
+    def indexes(self) -> list[Store]:
+        """The stores other than that of the rows."""
+        return [store for name, store in self.stores.items() if name != ROWS]
+
+    @property
+    def _identity_index(self) -> Store:
+        return self.stores.get(IDENTITIES, self.store)
+
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
-        events = self.add_with_ids(records, offsets << _PARTITION_BITS | self.partition)
-        return with_columns(events, {RECORD_OFFSET: offset_of_event(numbers_of(events, ID))})
+        return _with_offsets(self.add_with_ids(records, offsets << _PARTITION_BITS | self.partition))
+
+    def receive(self, records: pa.Table, offsets: I64) -> Received:
+        events = _as_events(records, offsets << _PARTITION_BITS | self.partition)
+        retries = self._find_retries(events) if RETRY_ID in records.schema.names else None
+        identified = self._identify(take_rows(events, retries.is_new) if retries else events, self._identity_index)
+        duplicates = identified.duplicates
+        if retries and duplicates and np.isin(retries.original_ids, numbers_of(duplicates, ID)).any():
+            # Only a stored event can have retries. Otherwise, the rows would depend on where the batches end.
+            middle = len(records) // 2
+            first = self.receive(records[:middle], offsets[:middle])
+            second = self.receive(records[middle:], offsets[middle:])
+            return Received(pa.concat_tables([first.changes, second.changes]), [*first.conflicts, *second.conflicts])
+        conflicts: list[Conflicts] = []
+        if not self.declared.ignores_conflicts:
+            conflicts += retries.conflicts if retries else []
+            if duplicates:
+                conflicts += find_conflicts(self.declared, duplicates, self._read_originals(identified))
+        self._write(identified)
+        return Received(_with_offsets(identified.new), conflicts)
 
     def add_distinct(self, records: pa.Table, offsets: I64) -> None:
         """Store events that repeat no stored one. Looking up a whole history would read the index again for each part."""
-        self._add(records, offsets << _PARTITION_BITS | self.partition, None)
+        self._write(self._identify(_as_events(records, offsets << _PARTITION_BITS | self.partition), None))
 
     def add_with_ids(self, records: pa.Table, ids: I64) -> pa.Table:
-        """Store events with some ascending ids, and return those that are no repetitions."""
-        return self._add(records, ids, self.stores.get(IDENTITIES, self.store))
+        """Store events with some ascending ids, and return those that are the first of their identity."""
+        identified = self._identify(_as_events(records, ids), self._identity_index)
+        self._write(identified)
+        return identified.new
 
-    def _add(self, records: pa.Table, ids: I64, searched_index: Store | None) -> pa.Table:
-        self.note_keys(records)
-        events = with_sign(with_columns(records, {ID: ids}), ADDED)
-        index = self.stores.get(IDENTITIES, self.store)
-        if self.declared.identity:
-            events = self._index_new_events(events, index, searched_index)
-        if not self.declared.identity or index is not self.store:
+    def _write(self, identified: _Identified) -> None:
+        events = identified.new
+        self.note_keys(events)
+        if identified.entries is not None:
+            self._identity_index.write(identified.entries)
+        if identified.entries is None or IDENTITIES in self.stores:
             keys = {SCOPE: np.zeros(len(events), np.int64), POSITION: self._find_times(events)}
             self.store.write(match_names(with_columns(events, keys), self.store.schema))
-        return events
+        self._index_retry_ids(events)
+
+    def update_indexes(self, changes: pa.Table) -> None:
+        """Let the indexes follow changes that the caller writes into the store of the rows."""
+        if index := self.stores.get(IDENTITIES):
+            index.write(self._derive_index_entries(changes, index))
+        self._index_retry_ids(changes)
+
+    def _index_retry_ids(self, changes: pa.Table) -> None:
+        if RETRY_IDS in self.stores and RETRY_ID in changes.schema.names:
+            entries = changes.select([RETRY_ID, ID, SIGN]).rename_columns({RETRY_ID: SCOPE}).drop_null()
+            index = self.stores[RETRY_IDS]
+            index.write(match_names(with_columns(entries, {POSITION: np.zeros(len(entries), np.int64)}), index.schema))
 
     def erase(self, find_erased: Callable[[pa.Table], Mask], positions: range = ALL_POSITIONS) -> pa.Table:
         changes = with_sign(self.store.cut_out(find_erased, positions), REMOVED).sort_by(ID)
-        if len(changes) and IDENTITIES in self.stores:
+        if len(changes):
             erased_ids = numbers_of(changes, ID)
-            self.stores[IDENTITIES].cut_out(lambda entries: is_among_sorted(numbers_of(entries, ID), erased_ids))
+            for index in self.indexes:
+                index.cut_out(lambda entries: is_among_sorted(numbers_of(entries, ID), erased_ids))
         return changes.drop_columns([SCOPE, POSITION])
 
     def delete(self, find_deleted: Callable[[pa.Table], Mask], positions: range) -> Segment | None:
@@ -109,8 +177,9 @@ class EventTable(StoredTable):
 
     def expire(self, horizon_ms: int) -> None:
         """Drop the events before a later horizon."""
-        if IDENTITIES in self.stores and len(bounds := self._list_expiring_ids(horizon_ms)):
-            self.stores[IDENTITIES].drop_expired(Expiry(ID, bounds))
+        if self.indexes and len(bounds := self._list_expiring_ids(horizon_ms)):
+            for index in self.indexes:
+                index.drop_expired(Expiry(ID, bounds))
         self.store.drop_before(1000 * horizon_ms)
         # A column that only expired rows lacked is complete. The last period shows that the table has had records.
         periods = self.history.periods
@@ -151,7 +220,7 @@ class EventTable(StoredTable):
     def _find_times(self, events: pa.Table) -> I64:
         return positions_of(events, Access(position=self.declared.time))
 
-    def derive_index_entries(self, events: pa.Table, index: Store) -> pa.Table:
+    def _derive_index_entries(self, events: pa.Table, index: Store) -> pa.Table:
         """Return the rows that its index has for some events."""
         table = self.declared
         ids = numbers_of(events, ID)
@@ -162,32 +231,67 @@ class EventTable(StoredTable):
         positions = self._find_times(events) if index is self.store else hash_rows(identities, names, seed=1) >> 3
         return match_names(with_columns(events, {SCOPE: scopes, POSITION: positions}), index.schema)
 
-    def _index_new_events(self, events: pa.Table, index: Store, searched_index: Store | None) -> pa.Table:
-        """Add the events that are no repetitions to an index, and return them."""
+    def _identify(self, events: pa.Table, searched_index: Store | None) -> _Identified:
+        """Find the events whose identity a stored or an earlier one has. It changes nothing."""
         table = self.declared
-        entries = self.derive_index_entries(events, index)
+        if not table.identity or not len(events):
+            return _Identified(events)
+        index = self._identity_index
+        entries = self._derive_index_entries(events, index)
         scopes, positions, ids = keys_of(entries)
         order = sort_keys((scopes, positions, ids))
         regions = Regions.of_sorted((scopes[order], positions[order], ids))
         compared = table.identity_columns if index is self.store else ()
         columns = [*KEY_COLUMNS, *compared]
         stored = index.empty.select(columns) if searched_index is None else searched_index.read(regions, columns)
-        if len(stored) or len(regions) < len(events):
-            order = order[self._find_first_occurrences(stored, entries.select(stored.schema.names))[order]]
-        index.write(take_rows(entries, order))
-        is_new = np.zeros(len(events), np.bool_)
-        is_new[order] = True
-        return take_rows(events, is_new)
+        if not len(stored) and len(regions) == len(events):
+            return _Identified(events, take_rows(entries, order))
+        original_ids = self._find_original_ids(stored, entries.select(stored.schema.names))
+        is_new = original_ids == ids
+        new_entries = take_rows(entries, order[is_new[order]])
+        return _Identified(take_rows(events, is_new), new_entries, take_rows(events, ~is_new), original_ids[~is_new])
 
-    def _find_first_occurrences(self, stored: pa.Table, entries: pa.Table) -> Mask:
-        """Return which entries of the index repeat neither a stored nor an earlier one."""
+    def _find_original_ids(self, stored: pa.Table, entries: pa.Table) -> I64:
+        """Return for each new entry of the index the id of the first entry with its identity, which may be its own."""
         both = pa.concat_tables([stored, entries])
         identities = both.drop_columns(list(KEY_COLUMNS))
         if identities.num_columns:
             identities, _ = self._choose_identities(identities)
-        is_first = np.zeros(len(both), np.bool_)
-        is_first[group_equal_rows(identities, numbers_of(both, SCOPE), numbers_of(both, POSITION)).first_rows] = True
-        return is_first[len(stored) :]
+        groups = group_equal_rows(identities, numbers_of(both, SCOPE), numbers_of(both, POSITION))
+        return numbers_of(both, ID)[groups.first_rows[groups.numbers[len(stored) :]]]
+
+    def _read_originals(self, identified: _Identified) -> pa.Table:
+        """Return the original of each duplicate. It is stored, or one of the new events."""
+        assert identified.duplicates is not None
+        names = [ID, *(column.name for column in self.declared.columns)]
+        ids = identified.original_ids
+        is_in_batch = is_among(ids, numbers_of(identified.new, ID))
+        if IDENTITIES in self.stores:
+            stored = self._read_events(np.unique(ids[~is_in_batch]), names)
+        else:
+            entries = self._derive_index_entries(take_rows(identified.duplicates, ~is_in_batch), self.store)
+            stored = self.store.read(Regions.of_rows(numbers_of(entries, SCOPE), numbers_of(entries, POSITION)))
+        in_batch = take_rows(identified.new, np.unique(numbers_of(identified.new, ID).searchsorted(ids[is_in_batch])))
+        originals = pa.concat_tables([stored.select(names), in_batch.select(names)])
+        order = np.argsort(numbers_of(originals, ID))
+        return take_rows(originals, order[numbers_of(originals, ID).searchsorted(ids, sorter=order)])
+
+    def _find_retries(self, events: pa.Table) -> Retries:
+        self._add_hidden_column(RETRY_ID, "BIGINT")
+        retry_ids = np.unique(events[RETRY_ID].drop_null().to_numpy())
+        entries = self.stores[RETRY_IDS].read(Regions.of_scopes(retry_ids))
+        names = [ID, RETRY_ID, *(column.name for column in self.declared.columns)]
+        return find_retries(self.declared, events, self._read_events(np.sort(numbers_of(entries, ID)), names))
+
+    def _read_events(self, ids: I64, names: Sequence[str]) -> pa.Table:
+        """Return some columns of the stored events with some ascending ids, in that order."""
+        parts = [self.store.empty.select(names)]
+        for run in _select_runs(self.store.runs, ids):
+            for page in run.pages:
+                is_selected = is_among_sorted(numbers_of(page.open([ID]), ID), ids)
+                if is_selected.any():
+                    parts.append(take_rows(page.open(names), is_selected))
+        return pa.concat_tables(parts).sort_by(ID)
 
     def _choose_identities(self, events: pa.Table) -> tuple[pa.Table, Mask]:
         """Return events in which only the deciding one of alternative columns has a value, and which have an identity."""
@@ -200,3 +304,25 @@ class EventTable(StoredTable):
                 is_decided |= find_valid(as_array(events[name]))
             has_identity &= is_decided
         return events, has_identity
+
+
+def _as_events(records: pa.Table, ids: I64) -> pa.Table:
+    return with_sign(with_columns(records, {ID: ids}), ADDED)
+
+
+def _with_offsets(events: pa.Table) -> pa.Table:
+    return with_columns(events, {RECORD_OFFSET: offset_of_event(numbers_of(events, ID))})
+
+
+def _select_runs(runs: Sequence[Run], ids: I64) -> list[Run]:
+    """Return the runs that may have some ascending ids. Only one id of each run is known without reading it."""
+
+    def find_known_id(run: Run) -> int:
+        return run.pages[0].first_key[-1]
+
+    numbers = set[int]()
+    while len(ids):
+        later = bisect_right(runs, ids[0], key=find_known_id)
+        numbers |= {later - 1, later}
+        ids = ids[ids.searchsorted(find_known_id(runs[later])) :] if later < len(runs) else ids[:0]
+    return [runs[number] for number in sorted(numbers) if 0 <= number < len(runs)]

@@ -5,7 +5,7 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Self
+from typing import NamedTuple, Self
 
 import numpy as np
 import pyarrow as pa
@@ -15,7 +15,7 @@ from fluvial.base.formats.avro.change_fields import CHANGE_TYPES
 from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.errors import CheckpointError
-from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, take_rows, with_columns
@@ -23,6 +23,7 @@ from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.key_placement import ANY_KEY, FIRST_DIVISOR, include_keys
+from fluvial.stream_apps.views.tables.repetitions import Conflicts
 from fluvial.stream_apps.views.tables.widening import find_type_conflicts
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
@@ -36,6 +37,13 @@ HISTORY = "history"
 # Followed by the name of the key column, because it says nothing about another one.
 KEY_DIVISOR = "key_divisor"
 DOUBTS = "doubts"
+
+
+class Received(NamedTuple):
+    """The changes that some records cause, as `StoredTable.apply` returns them, and the events that are refused."""
+
+    changes: pa.Table
+    conflicts: Sequence[Conflicts] = ()
 
 
 class StoredTable(ABC):
@@ -80,6 +88,10 @@ class StoredTable(ABC):
         """Store the next records, and return the changes of each with its `RECORD_OFFSET`. Those of one id are in order."""
 
     @abstractmethod
+    def receive(self, records: pa.Table, offsets: I64) -> Received:
+        """Like `apply`, for records from the log. They may have the columns of `sender_columns`."""
+
+    @abstractmethod
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
         """Remove rows from the files as if their records had never come, and return the changes."""
 
@@ -94,6 +106,16 @@ class StoredTable(ABC):
     def read_stored_part(self, number: int, fields: Sequence[str] | None = None) -> pa.Table:
         """Like `read_part`, but the files may also decide the order."""
         return self.read_part(number, fields)
+
+    def _add_hidden_column(self, name: str, sql_type: str) -> None:
+        """Store a further column from now on, like one that is no longer declared. Other tables do not pay for it."""
+        if name in self.history.types:
+            return
+        states = {store_name: arrays_of(store.state()) for store_name, store in self.stores.items()}
+        self.history = replace(self.history, types={**self.history.types, name: sql_type})
+        self.stores = self._open_stores()
+        for store_name, arrays in states.items():
+            self.stores[store_name].restore(arrays)
 
     def number_at(self, offset: int) -> int:
         """Return the least number that an event at an offset of its log can have."""

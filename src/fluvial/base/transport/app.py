@@ -208,6 +208,8 @@ class BatchApp(faust.App):  # type: ignore[misc]
     on_revoked: Revoked | None = None
     #: Returns the metadata that is committed with the offset of a partition, in at most so many bytes.
     describe_commit: Callable[[TP, int], str] | None = None
+    #: Returns `CommitNotes.horizon_ms`.
+    find_horizon: Callable[[TP], int] | None = None
     #: That of the deployment which the service follows. It is committed too, and `fluvial apply` waits for it.
     revision: int = 0
     #: What these two know is committed as well; see `commit_notes`.

@@ -1,4 +1,4 @@
-"""What a service says about itself in the metadata of its commits: a partition's bad range, and the tasks that keep failing.
+"""What a service says about itself in the metadata of its commits: a partition's bad range and horizon, and failing tasks.
 
 Every service may commit, and whoever shows its lag reads the commits anyway. They also outlast restarts and rebalances.
 
@@ -29,10 +29,14 @@ NO_CHECKPOINT = "cannot write a checkpoint"
 
 @dataclass(frozen=True, slots=True)
 class CommitNotes:
-    """The notes of one partition. A process adds its ``failures`` to one of its partitions."""
+    """The notes of one partition. A process adds its ``failures`` to one of its partitions.
+
+    A table refuses the events before its ``horizon_ms``, which is 0 while none have expired.
+    """
 
     bad_range: BadRange | None = None
     failures: tuple[LastingFailure, ...] = ()
+    horizon_ms: int = 0
 
 
 NO_NOTES = CommitNotes()
@@ -45,7 +49,7 @@ def encode_notes(notes: CommitNotes, max_bytes: int) -> str:
     # Whole minutes, or each commit would differ from the last.
     failures = [replace(one, seconds=one.seconds // 60 * 60, error=shorten_error(one.error)) for one in notes.failures]
     while True:
-        fields = asdict(CommitNotes(notes.bad_range, tuple(failures)))
+        fields = asdict(replace(notes, failures=tuple(failures)))
         text = _SEPARATOR + base64.b85encode(zlib.compress(json.dumps(fields).encode())).decode() + _TERMINATOR
         if len(text) + _GROUP_LENGTH <= max_bytes:
             return _PADDING * _GROUP_LENGTH + text
@@ -77,7 +81,8 @@ def read_notes(metadata: str) -> CommitNotes:
     if stored := fields["bad_range"]:
         places = {name: RecordPlace(*stored[name]) for name in ("first", "last")}
         bad_range = BadRange(**(stored | places | {"limits": tuple(stored["limits"])}))
-    return CommitNotes(bad_range, tuple(LastingFailure(**failure) for failure in fields["failures"]))
+    failures = tuple(LastingFailure(**failure) for failure in fields["failures"])
+    return CommitNotes(bad_range, failures, fields.get("horizon_ms", 0))
 
 
 def shorten_error(text: str) -> str:

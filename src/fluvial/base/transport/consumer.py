@@ -476,7 +476,9 @@ def collect_notes(app: Any, tp: TP) -> CommitNotes:
     """Return what an app commits with a partition. Its failures go with the first of its partitions."""
     failures = app.list_failures()
     has_failures = failures and tp == min(app.consumer.prefixes, default=tp)
-    return CommitNotes(app.pauses.find_bad_range(tp) if app.pauses else None, tuple(failures) if has_failures else ())
+    bad_range = app.pauses.find_bad_range(tp) if app.pauses else None
+    horizon_ms = app.find_horizon(tp) if app.find_horizon else 0
+    return CommitNotes(bad_range, tuple(failures) if has_failures else (), horizon_ms)
 
 
 class BatchSchema(faust.Schema):  # type: ignore[misc]

@@ -18,6 +18,8 @@ EXPRESSION_ERROR = "ExpressionError"
 ROW_TOO_LARGE = "RowTooLarge"
 # The stage of an MQTT message that the gateway has rejected. Its payload is that message, which never became a record.
 RECEIVE_STAGE = "receive"
+# The error of an event whose identity its table has with other values.
+CONFLICT = "Conflict"
 _PIPELINES = re.compile(r" \(pipelines: ([\w:, ]+)\); kept in \S+$")
 
 # A dead letter has the unchanged record and a description of the error.

@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
+from operator import add
 from typing import NamedTuple
 
 import numpy as np
@@ -16,6 +18,8 @@ NOW = 0
 # A key and a value.
 Record = tuple[bytes | None, bytes | None]
 Headers = list[tuple[str, bytes | None]]
+# For each name of a header, the value of each record. A record has no header whose value is null.
+HeaderColumns = Mapping[str, Spans | Sequence[bytes | None]]
 
 
 class ProducerRecord(NamedTuple):
@@ -94,7 +98,7 @@ class OutgoingRecords:
 
     def count_bytes(self) -> int:
         """Return the size of all keys, values and headers."""
-        header_bytes = sum(len(name) + len(value or b"") for headers in self.headers or () for name, value in headers)
+        header_bytes = sum(map(len, filter(None, chain.from_iterable(chain.from_iterable(self.headers or ())))))
         header_bytes += len(self) * sum(len(name) + len(value or b"") for name, value in self.shared_headers)
         return int((np.maximum(self.keys.length, 0) + np.maximum(self.values.length, 0)).sum()) + header_bytes
 
@@ -104,7 +108,7 @@ def from_columns(
     values: Spans,
     partition: int | I64 | None,
     timestamps: I64 | None,
-    headers: Mapping[str, Spans] | None,
+    headers: HeaderColumns | None,
 ) -> OutgoingRecords:
     """Return records from columns; see `Publisher.publish`.
 
@@ -119,7 +123,7 @@ def from_columns(
         values,
         None if partition is None else np.full(n, partition, np.int64),
         timestamps,
-        _group_by_record(headers) if headers else None,
+        group_by_record(headers) if headers else None,
     )
 
 
@@ -134,6 +138,11 @@ def from_records(records: Sequence[ProducerRecord]) -> OutgoingRecords:
     )
 
 
-def _group_by_record(headers: Mapping[str, Spans]) -> list[Headers]:
-    rows = zip(*(values.tolist() for values in headers.values()), strict=True)
-    return [[(name, value) for name, value in zip(headers, row, strict=True) if value is not None] for row in rows]
+def group_by_record(headers: HeaderColumns) -> list[Headers]:
+    """Return the headers of each record."""
+    grouped: list[Headers] = []
+    for name, column in headers.items():
+        values = column.tolist() if isinstance(column, Spans) else column
+        own: list[Headers] = [[] if value is None else [(name, value)] for value in values]
+        grouped = list(map(add, grouped, own, strict=True)) if grouped else own
+    return grouped

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice, repeat
+from itertools import islice, repeat, zip_longest
 from operator import length_hint
 from typing import Any
 
@@ -41,6 +41,8 @@ START_LOOKUP_SECONDS = 0.2
 CLOSED = "the publisher was closed"
 
 ReportCallback = Callable[[KafkaError | None, Message], None]
+# Some records with the headers of each, or with none at all.
+_FewRecords = tuple[DeliveryChunk, Sequence[Record], Sequence[Headers]]
 
 
 class ProducerStoppedError(Exception):
@@ -91,7 +93,7 @@ class ProducerThread:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.Thread(target=self._run, name="fluvial-publisher", daemon=True)
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._few: list[tuple[DeliveryChunk, Sequence[Record]]] = []
+        self._few: list[_FewRecords] = []
         self._settled_chunks: list[DeliveryChunk] = []
         self._stop_reason: str | None = None
         self._last_sent_at = float("-inf")
@@ -109,11 +111,11 @@ class ProducerThread:
         self._enqueue(partial(self._send, chunk, records))
         self._hurry_after_pause()
 
-    def send_few(self, chunk: DeliveryChunk, records: Sequence[Record]) -> None:
+    def send_few(self, chunk: DeliveryChunk, records: Sequence[Record], headers: Sequence[Headers]) -> None:
         """Like `send`. The calls of one turn of the event loop are one job."""
         if not self._few:
             self._loop.call_soon(self._enqueue_few)
-        self._few.append((chunk, records))
+        self._few.append((chunk, records, headers))
 
     def _enqueue_few(self) -> None:
         if self._few:
@@ -235,13 +237,14 @@ class ProducerThread:
         if self._is_starting:
             self._speed_up_start(chunk.delivery.topic)
 
-    def _send_few(self, chunks: Sequence[tuple[DeliveryChunk, Sequence[Record]]]) -> None:
+    def _send_few(self, chunks: Sequence[_FewRecords]) -> None:
         self._skips_linger = False
-        for chunk, records in chunks:
+        produce: Callable[..., None] = self._client.produce
+        for chunk, records, headers in chunks:
             callback = self._new_callback(chunk, 1)
-            for key, value in records:
+            for (key, value), own_headers in zip_longest(records, headers):
                 try:
-                    self._client.produce(chunk.delivery.topic, value, key, BY_KEY, callback)
+                    produce(chunk.delivery.topic, value, key, BY_KEY, callback, None, NOW, own_headers or None)
                 except KafkaException as e:
                     chunk.failed_hashes.append(hash_record(key, value))
                     self._fail(chunk, KafkaError(e.args[0].code()), key, BY_KEY)
@@ -291,12 +294,10 @@ class ProducerThread:
         keys = records.keys.as_iterable()
         arguments: list[Iterable[Any]] = [remaining_topics, records.values.as_iterable(), keys, partitions, callbacks]
         produce: Callable[..., None] = self._client.produce
-        if records.timestamps is not None or records.headers is not None:
-            arguments.append(repeat(NOW) if records.timestamps is None else records.timestamps.tolist())
-            arguments.append(repeat([]) if records.headers is None else records.headers)
-            produce = partial(self._produce_with_headers, records.shared_headers)
-        elif records.shared_headers:
-            produce = partial(produce, headers=records.shared_headers)
+        if records.timestamps is not None or records.headers is not None or records.shared_headers:
+            # By position, because keywords cost as much as the headers. The first is another name for the callback.
+            timestamps = repeat(NOW) if records.timestamps is None else records.timestamps.tolist()
+            arguments += [repeat(None), timestamps, _list_headers(records)]
         calls = map(produce, *arguments, strict=False)
         while length_hint(remaining_topics):
             self._raise_if_stopped()
@@ -307,11 +308,6 @@ class ProducerThread:
                 key = records.keys.bytes_at(row)
                 chunk.failed_hashes.append(hash_record(key, records.values.bytes_at(row)))
                 self._fail(chunk, KafkaError(e.args[0].code()), key, partitions[row])
-
-    def _produce_with_headers(self, shared_headers: Headers, *arguments: Any) -> None:
-        *leading_arguments, timestamp, headers = arguments
-        produce: Callable[..., None] = self._client.produce
-        produce(*leading_arguments, timestamp=timestamp, headers=shared_headers + headers or None)
 
     def _fail(self, chunk: DeliveryChunk, error: KafkaError, key: bytes | None, partition: int | None) -> None:
         """Count a record that librdkafka has refused, or reported as failed."""
@@ -338,6 +334,13 @@ class ProducerThread:
 
     def _describe_fatal(self, error: KafkaError) -> str:
         return self._stop_reason or f"{KafkaError(error.code()).str()}: {error.str()}"
+
+
+def _list_headers(records: OutgoingRecords) -> Iterable[Headers | None]:
+    shared = records.shared_headers
+    if records.headers is None:
+        return repeat(shared or None)
+    return [shared + own or None for own in records.headers] if shared or not all(records.headers) else records.headers
 
 
 def describe_timeout(topic: str, seconds: float) -> str:

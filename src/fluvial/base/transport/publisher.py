@@ -4,7 +4,7 @@ A trace travels in a header of the first record of those that are published toge
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from types import TracebackType
 from typing import Self
@@ -19,7 +19,15 @@ from fluvial.base.transport.deliveries import Delivery as Delivery
 from fluvial.base.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
 from fluvial.base.transport.fencing import require_lease
 from fluvial.base.transport.gapless import GaplessProducerThread
-from fluvial.base.transport.outgoing import Headers, OutgoingRecords, Record, from_columns, from_records
+from fluvial.base.transport.outgoing import (
+    HeaderColumns,
+    Headers,
+    OutgoingRecords,
+    Record,
+    from_columns,
+    from_records,
+    group_by_record,
+)
 from fluvial.base.transport.outgoing import ProducerRecord as ProducerRecord
 from fluvial.base.transport.producer import CLOSED, ProducerOptions, ProducerThread
 from fluvial.errors import PublishError
@@ -122,13 +130,13 @@ class Publisher:
         *,
         partition: int | I64 | None = None,
         timestamps: I64 | None = None,
-        headers: Mapping[str, Spans] | None = None,
+        headers: HeaderColumns | None = None,
     ) -> Delivery:
         """Pass n records to the producer, waiting only for capacity; records of one partition keep their order.
 
         ``keys`` and ``values`` have n spans each (length −1 is null), and must not change until they are acknowledged.
         ``partition`` is one number or n, where −1 lets the key decide. ``timestamps`` has n epoch milliseconds, where 0 is
-        the current time. ``headers`` has n values for each name; a record has no header whose value is null.
+        the current time. ``headers`` has n values for each name.
 
         Raises:
             PublishError: the publisher is `fatal`, so nothing more can be published.
@@ -142,7 +150,9 @@ class Publisher:
         """Pass a few single records to the producer; otherwise like `publish`."""
         return await self._publish(topic, from_records(records))
 
-    def publish_at_once(self, topic: str, records: Sequence[Record]) -> "asyncio.Future[None] | None":
+    def publish_at_once(
+        self, topic: str, records: Sequence[Record], headers: HeaderColumns | None = None
+    ) -> "asyncio.Future[None] | None":
         """Like `publish`, but far cheaper for a few records. Return None instead of waiting for capacity or failing at once.
 
         The future is that of a `Delivery`. The caller may cancel it or give it an error, which does not stop the records.
@@ -158,7 +168,7 @@ class Publisher:
         require_lease()
         delivery = Delivery(topic, len(records), self._loop)
         chunk = self._add_chunk(delivery, len(records), size)
-        self._producer.send_few(chunk, records)
+        self._producer.send_few(chunk, records, group_by_record(headers) if headers else ())
         self._watch(chunk)
         return delivery.future
 
@@ -296,24 +306,11 @@ class Publisher:
         await asyncio.wait([self._stopped], timeout=CLOSE_SECONDS)
 
 
-async def publish_traced(
-    publisher: Publisher, topic: str, keys: Spans, values: Spans, span: TraceSpan | None
-) -> list[Delivery]:
-    """Publish columns of records in order; with a span, the first record has its header.
-
-    Raises:
-        PublishError: see `Publisher.publish`.
-    """
-    if span is None or not len(values):
-        return [await publisher.publish(topic, keys, values)]
-    first = ProducerRecord(keys.bytes_at(0), values.bytes_at(0), ((TRACEPARENT, span.traceparent.encode()),))
-    first_delivery = await publisher.publish_records(topic, [first])
-    rest = np.arange(1, len(values))
-    return (
-        [first_delivery, await publisher.publish(topic, keys.take(rest), values.take(rest))]
-        if len(rest)
-        else [first_delivery]
-    )
+def add_trace_header(headers: HeaderColumns, records: int, span: TraceSpan | None) -> HeaderColumns:
+    """Return the headers of some records, of which the first also has that of a span."""
+    if span is None or not records:
+        return headers
+    return {**headers, TRACEPARENT: [span.traceparent.encode(), *[None] * (records - 1)]}
 
 
 def traceparents(records: RecordColumns) -> list[str]:

@@ -12,6 +12,7 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.partitioner import NO_KEY, partition_for
 from fluvial.errors import FluvialError
 from fluvial.producers.files.events import WorkerCheck
+from fluvial.producers.gateway.validation import explain_expiry
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
@@ -45,8 +46,7 @@ class HorizonCheck:
     ) -> None:
         """``read_horizons`` returns the present horizon of each partition, or raises a `FluvialError`."""
         self._now_ms = now_ms
-        plan = catalog.plans()[table.topic]
-        self._has_pipelines = len(plan.steps) > len(plan.tables) + len(plan.views)
+        self._has_pipelines = catalog.has_pipelines_on(table.topic)
         self._table = table
         self._other_check = other_check
         self._read_horizons = read_horizons
@@ -67,7 +67,7 @@ class HorizonCheck:
         if self._has_pipelines:
             self.published_expired += len(expired_rows)
             return rejections
-        reasons = {horizon_ms: self._explain(horizon_ms) for horizon_ms in self._horizons.tolist()}
+        reasons = {horizon_ms: explain_expiry(self._table.time, horizon_ms) for horizon_ms in self._horizons.tolist()}
         return rejections + [(row, reasons[missed_horizons[row]]) for row in expired_rows]
 
     def list_notes(self) -> list[str]:
@@ -107,6 +107,3 @@ class HorizonCheck:
         # A record without a key can get to any partition.
         horizons = np.where(partitions == NO_KEY, self._horizons.max(), self._horizons[partitions])
         return np.where(times.valid & (times.values < horizons), horizons, 0)
-
-    def _explain(self, horizon_ms: int) -> str:
-        return f"{self._table.time}: expired, because it is before the table's horizon of {iso_from_ms(horizon_ms)}"

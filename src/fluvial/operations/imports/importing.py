@@ -13,12 +13,16 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.sql_types import IGNORES_CONFLICTS
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.connection import bootstrap_servers
+from fluvial.base.transport.outgoing import Headers
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
+from fluvial.base.transport.row_headers import ALL_NULLS, UNSTATED_HEADER
 from fluvial.errors import FluvialError
+from fluvial.operations.imports.conflicts import ConflictCheck
 from fluvial.operations.imports.event_check import ImportCheck
 from fluvial.operations.imports.horizon_check import HorizonCheck, may_have_horizon
 from fluvial.producers.convert.named_fields import METRIC, SENSOR_ID, VALUE, RowBuilder
@@ -40,6 +44,7 @@ from fluvial.producers.files.importing import (
     dry_run_file,
 )
 from fluvial.producers.files.input_files import InputFile
+from fluvial.producers.files.record_file import RecordFile
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.ticks import TopicClock, broker_clock, clock_from, read_newest_timestamp
@@ -61,7 +66,7 @@ class ImportSummary:
     """The result of an import, in which every event and tick is acknowledged, or of a dry run.
 
     ``pseudonyms`` are the fields that are replaced. ``series`` is only known after a dry run. ``notes`` are about lines that
-    share an identity, damaged texts and expired events.
+    share an identity, damaged texts and expired events. ``conflicts`` are the published events that the table is known to refuse.
     """
 
     files: Sequence[FileSummary]
@@ -70,6 +75,7 @@ class ImportSummary:
     pseudonyms: Sequence[str]
     series: Sequence[ImportedSeries] = ()
     notes: Sequence[str] = ()
+    conflicts: int = 0
 
     @property
     def events(self) -> int:
@@ -103,7 +109,7 @@ def _choose_point_rows(into: EventTopic, request: ImportRequest) -> RowBuilder |
     sources = {*request.columns.values(), *request.melt, *(field.name for field in fields)}
     if table is None or {SENSOR_ID, VALUE} <= sources or METRIC in request.columns.values():
         return None
-    return RowBuilder(fields, table, into.key, into.event_time)
+    return RowBuilder(fields, table, into.key, into.event_time, into.table_identity)
 
 
 def rejected_path(file: InputFile, directory: Path | None) -> Path:
@@ -172,7 +178,8 @@ async def import_files(
         preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
         in_order = await asyncio.to_thread(_check_if_ordered, into, plan, sources, completing)
         publisher.shared_headers = build_write_headers(await asyncio.to_thread(protect))
-        with _sorting(into, in_order) as order:
+        publisher.shared_headers += _describe_parts(plan, sources)
+        with _sorting(into, in_order) as order, ConflictCheck(settings, catalog, into.topic) as conflict_check:
             check = DataCheck(sources, plan) if in_order is None else None
             importer = Importer(
                 publisher,
@@ -181,6 +188,7 @@ async def import_files(
                 into.event_time if completing else None,
                 order=order,
                 check=check,
+                observe=conflict_check.add,
                 notes=event_notes,
             )
             files = [
@@ -189,6 +197,7 @@ async def import_files(
             ]
             shared = await asyncio.to_thread(check.finish) if check else in_order
             await importer.publish_sorted()
+            conflicts, conflict_notes = await asyncio.to_thread(conflict_check.finish)
         ticks = 0
         if completing:
             keys, latest = importer.latest.result()
@@ -198,7 +207,23 @@ async def import_files(
             )
     notes = [*(shared.notes if shared else ()), *event_notes.finish()]
     notes += await asyncio.to_thread(horizon_check.list_notes) if horizon_check else []
-    return ImportSummary(files, ticks, settings.clients.clock() - started, privacy.pseudonyms, notes=notes)
+    if plan.table is not None and not into.schema.get(IGNORES_CONFLICTS):
+        conflicts = conflicts or event_notes.conflicts
+    seconds = settings.clients.clock() - started
+    return ImportSummary(
+        files, ticks, seconds, privacy.pseudonyms, notes=[*notes, *conflict_notes], conflicts=conflicts
+    )
+
+
+def _describe_parts(plan: ImportPlan, sources: Sequence[SourceFile]) -> Headers:
+    """Return the header by which a line of line protocol keeps the other columns of its row, wherever these are in a file.
+
+    With a check of several columns, the lines must be whole rows, because it can only be evaluated for those.
+    """
+    has_parts = all(isinstance(source, RecordFile) and source.has_parts for source in sources)
+    if plan.table is None or not has_parts or any(len(check.columns) > 1 for check in plan.table.checks):
+        return []
+    return [(UNSTATED_HEADER, ALL_NULLS.encode())]
 
 
 async def dry_run(

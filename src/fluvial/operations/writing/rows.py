@@ -27,7 +27,7 @@ from fluvial.serving.sql import Database, LimitError, Options, StatementError
 from fluvial.serving.sql.views.tables import DeletableEventsSource
 from fluvial.serving.sql.zones import duckdb_zone
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION
-from fluvial.stream_apps.views.tables.changing import RESETS_VERSION
+from fluvial.stream_apps.views.tables.sender_columns import RESETS_VERSION
 
 # Subqueries must not take the empty table for the stored one, so it is outside of the default schema.
 _TYPED_SCHEMA = "typed"

@@ -22,10 +22,11 @@ from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.base.transport.registry import open_registry
 from fluvial.errors import FluvialError, PublishError
 from fluvial.operations.erase.deletion import EventDeletion
+from fluvial.operations.imports.conflicts import predict_effects
+from fluvial.operations.imports.former_rows import FormerRows
 from fluvial.operations.imports.horizon_check import HorizonCheck
 from fluvial.operations.imports.importing import build_worker_check
-from fluvial.operations.writing.former_rows import FormerRows
-from fluvial.operations.writing.ignored_rows import explain_ignored_rows, find_ignored_rows, may_ignore_rows
+from fluvial.operations.writing.ignored_rows import explain_ignored_rows, may_ignore_rows
 from fluvial.operations.writing.rows import compute_inserted_rows, find_deleted_events, find_deletions
 from fluvial.operations.writing.scripts import Delete, Insert
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
@@ -44,9 +45,10 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.table_schemas import find_event_time
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
-from fluvial.stream_apps.views.messages.write_headers import build_reset_headers, build_write_headers
-from fluvial.stream_apps.views.tables.changing import RESETS_VERSION
+from fluvial.stream_apps.views.messages.sender_headers import build_reset_headers
+from fluvial.stream_apps.views.messages.write_headers import build_write_headers
 from fluvial.stream_apps.views.tables.completeness import TableLacks
+from fluvial.stream_apps.views.tables.sender_columns import RESETS_VERSION
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 CHUNK_ROWS = 65_536
@@ -220,9 +222,17 @@ def _predict_result(
     if former_rows is None or not may_ignore_rows(statement):
         return WriteResult(total)
     try:
-        ignored_rows = find_ignored_rows(former_rows.read_partitions(), batches, decoder)
+        ignored_rows, conflicts = predict_effects(
+            former_rows.read_partitions(), [(one.keys, one.values) for one in batches], decoder
+        )
     except FluvialError as error:
         return WriteResult(total, (f"cannot check whether {name} ignores any of the rows: {error.message}",))
+    if conflicts:
+        number, reason = next(iter(conflicts.items()))
+        raise StatementError(
+            f"{name} refuses {len(conflicts):,} of {total:,} rows, and has the others; row {number}: {reason}",
+            hint=f"the refused rows are dead letters: `fluvial dead-letters list {name}`",
+        )
     if not ignored_rows:
         return WriteResult(total)
     examples = ", ".join(f"row {number}" for number in ignored_rows[:SHOWN_REASONS])

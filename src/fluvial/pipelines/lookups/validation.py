@@ -1,6 +1,7 @@
 """Validation of the versions of lookups that clients send. They take the same way as events, but have other rules."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.encoder import Encoder
@@ -51,7 +52,13 @@ class VersionValidator(EventValidator):
         """Return None, so that the lines are parsed and passed to `from_objects`."""
 
     def from_columns(
-        self, columns: Mapping[str, Column], now_ms: int, invalid: InvalidRows | None = None, *, prefix: KeyPrefix = ""
+        self,
+        columns: Mapping[str, Column],
+        now_ms: int,
+        invalid: InvalidRows | None = None,
+        *,
+        prefix: KeyPrefix = "",
+        objects: Sequence[Any] = (),
     ) -> ValidatedBatch:
         """See `EventValidator`."""
         invalid = invalid or InvalidRows(len(columns[self.key]))

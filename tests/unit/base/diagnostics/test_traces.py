@@ -15,6 +15,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from fluvial.base.diagnostics.traces import MAX_LINKS, NO_TRACING, TRACEPARENT, TraceError, Tracer, open_tracer
 from fluvial.base.formats.columnar.records import RecordColumns, Spans
 from fluvial.base.transport import publisher
+from fluvial.base.transport.outgoing import group_by_record
 from fluvial.base.web.keys import Grant
 from fluvial.producers.gateway.grpc_service import grpc_server
 from fluvial.producers.gateway.http_app import http_app
@@ -125,31 +126,9 @@ def test_traceparents_are_found_in_record_headers() -> None:
     assert len(publisher.traceparents(records(many))) == MAX_LINKS
 
 
-class RecordingPublisher:
-    """A publisher that stores the records."""
-
-    def __init__(self) -> None:
-        self.values: list[tuple[bytes | None, tuple[tuple[str, bytes], ...]]] = []
-
-    async def publish(self, topic: str, keys: Spans, values: Spans) -> str:
-        self.values += [(values.bytes_at(i), ()) for i in range(len(values))]
-        return "delivery"
-
-    async def publish_records(self, topic: str, given: Any) -> str:
-        self.values += [(r.value, r.headers) for r in given]
-        return "delivery"
-
-
-class AcknowledgingPublisher(HeldPublisher):
-    """Also accepts records with headers."""
-
-    async def publish_records(self, topic: str, given: Any) -> "asyncio.Future[None]":
-        return await self.publish(topic, spans([]), spans([]))
-
-
 async def test_gateway_continues_the_trace_of_a_request() -> None:
     made, exporter = memory(ratio=0.0)
-    service = ingest_service(AcknowledgingPublisher(), traces=made)
+    service = ingest_service(HeldPublisher(), traces=made)
     allow = {"Bearer all": Grant("all"), "all": Grant("all")}.get
     app = http_app(service, allow, lambda: asyncio.sleep(0), max_body_bytes=10_000)  # type: ignore[arg-type]
     server, _ = grpc_server(service, allow, window_bytes=10_000, max_message_bytes=10_000)  # type: ignore[arg-type]
@@ -176,18 +155,14 @@ async def test_gateway_continues_the_trace_of_a_request() -> None:
 
 @pytest.mark.parametrize("n", [0, 1, 5])
 def test_first_record_of_a_traced_batch_has_the_traceparent(n: int) -> None:
-    texts = [str(i).encode() for i in range(n)]
-    plain, traced = RecordingPublisher(), RecordingPublisher()
     made, _ = memory()
     span = made.sending("t", n)
     assert span is not None
-    asyncio.run(publisher.publish_traced(plain, "t", spans(texts), spans(texts), None))  # type: ignore[arg-type]
-    asyncio.run(publisher.publish_traced(traced, "t", spans(texts), spans(texts), span))  # type: ignore[arg-type]
+    others = {"other": [b"1"] * n}
+    assert publisher.add_trace_header(others, n, None) == others
+    headers = group_by_record(publisher.add_trace_header(others, n, span))
     span.end()
-    assert [v for v, _ in traced.values] == [v for v, _ in plain.values] == texts
-    assert [bool(h) for _, h in traced.values] == [i == 0 for i in range(n)]
-    if n:
-        assert traced.values[0][1] == ((TRACEPARENT, span.traceparent.encode()),)
+    assert headers == [[("other", b"1"), (TRACEPARENT, span.traceparent.encode())], *[[("other", b"1")]] * 4][:n]
 
 
 def test_spans_are_exported_before_the_service_exits() -> None:

@@ -187,9 +187,9 @@ async def test_concurrent_streams_are_slowed_down_but_not_rejected(
 ) -> None:
     publish = served.publisher.publish
 
-    async def slowly(*records: Any) -> "asyncio.Future[None]":
+    async def slowly(*records: Any, headers: Any) -> "asyncio.Future[None]":
         await asyncio.sleep(0.001)
-        return await publish(*records)
+        return await publish(*records, headers=headers)
 
     monkeypatch.setattr(served.publisher, "publish", slowly)
 

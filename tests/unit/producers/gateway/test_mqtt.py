@@ -46,6 +46,7 @@ def test_plain_payloads() -> None:
     assert [(e["value"], e["event_time"]) for e in (first, second)] == [(1, NOW_MS), (2, NOW_MS)]
     assert number["sequence"] < first["sequence"] < second["sequence"]
     (reading,) = read_live_message({"sensor_id": "s1"}, b'[{"n": "x:temp", "v": 3, "t": -1}]')
+    assert reading.pop("sequence") > 0
     assert reading == {"sensor_id": "s1", "metric": "temp", "value": 3, "event_time": NOW_MS - 1000, "unit": None}
 
 

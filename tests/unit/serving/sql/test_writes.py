@@ -13,6 +13,7 @@ import pymysql
 import pytest
 
 from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.base.transport.row_headers import RESET_HEADER
 from fluvial.base.web.keys import Grant
 from fluvial.errors import CheckpointError, PublishError
 from fluvial.operations.writing import table_writer
@@ -22,11 +23,10 @@ from fluvial.serving.sql.views.tables import StoredTableSource
 from fluvial.settings import Settings, WorkerSettings
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.table_reader import PendingRead, TablePartition
-from fluvial.stream_apps.views.messages.write_headers import RESET_HEADER
 from fluvial.stream_apps.views.runtime.table_updates import open_table
-from fluvial.stream_apps.views.tables.changing import RESETS_VERSION
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
+from fluvial.stream_apps.views.tables.sender_columns import RESETS_VERSION
 from support import mysql
 from support.api import api_client
 from support.commands import Commands, environment
@@ -101,7 +101,7 @@ class MemoryReader:
 
     def begin_read(self):
         partitions = self.read()
-        return PendingRead(self._table.declared.name == "readings", lambda: partitions)
+        return PendingRead(self._table.declared.name == "readings", 0, lambda: partitions)
 
 
 @pytest.fixture(scope="module")
@@ -181,7 +181,7 @@ def test_statements_change_a_table_as_in_duckdb(commands, select, seed):
     for _ in range(5):
         statements = [random_statement(rng) for _ in range(5)]
         counts = [reference.execute(statement).fetchall()[0][0] for statement in statements]
-        printed = commands.run("sql", "\n;".join(statements)).out
+        printed = commands.run("sql", "--accept-data-loss", "\n;".join(statements)).out
         assert [int(line.split()[0]) for line in printed.splitlines()] == counts, statements
         assert select("FROM lines ORDER BY ALL") == reference.sql("FROM lines ORDER BY ALL").fetchall(), statements
 
@@ -206,7 +206,7 @@ def test_defaults_apply_as_in_duckdb_and_checks_spare_deletions(commands, select
     INSERT INTO orders BY NAME SELECT id + 10 AS id, stage, term * 2 AS term FROM orders;
     DELETE FROM orders WHERE id IN (2, 14);
     """
-    commands.run("sql", script, "--zone", "Asia/Tokyo")
+    commands.run("sql", "--accept-data-loss", script, "--zone", "Asia/Tokyo")
     reference = connect_duckdb(setup=f"CREATE TYPE stage AS ENUM ('new', 'paid'); CREATE TABLE {ORDERS}; {script}")
     as_texts = "SELECT COLUMNS(*)::VARCHAR FROM orders ORDER BY ALL"
     assert select(as_texts) == reference.sql(as_texts).fetchall()
@@ -235,7 +235,9 @@ def test_count_leaves_out_the_outdated_versions_of_random_statements(commands, m
                 newest_revisions[meter] = revision
                 effective_rows += 1
         insert = f"INSERT INTO meters (meter, revision, building) VALUES {', '.join(map(str, rows))}"
-        printed = commands.run("sql", f"{insert}; DELETE FROM meters WHERE meter = '{rng.choice('abc')}'")
+        printed = commands.run(
+            "sql", "--accept-data-loss", f"{insert}; DELETE FROM meters WHERE meter = '{rng.choice('abc')}'"
+        )
         assert int(printed.out.split()[0]) == effective_rows
         assert ("greater version (revision)" in printed.err) == (effective_rows < len(rows))
 
@@ -257,20 +259,32 @@ def test_a_deletion_wins_over_the_current_version_and_older_ones(commands, selec
     commands.run(
         "sql", "INSERT INTO meters VALUES ('a', 9, 'north', NULL), ('b', 9, 'south', false), ('c', 1, 'x', true)"
     )
-    assert commands.run("sql", "DELETE FROM meters WHERE building = 'north'").out == "1 row deleted from Meters\n"
+    assert (
+        commands.run("sql", "--accept-data-loss", "DELETE FROM meters WHERE building = 'north'").out
+        == "1 row deleted from Meters\n"
+    )
     commands.run("sql", "INSERT INTO meters (meter, revision, building) VALUES ('a', 8, 'late')")
     assert select("SELECT meter FROM meters") == [("b",)]
     commands.run("sql", "INSERT INTO meters (meter, revision, building) VALUES ('a', 9, 'back')")
-    assert commands.run("sql", "DELETE FROM meters; DELETE FROM meters").out.split()[::5] == ["2", "0"]
+    assert commands.run("sql", "--accept-data-loss", "DELETE FROM meters; DELETE FROM meters").out.split()[::5] == [
+        "2",
+        "0",
+    ]
 
 
 def test_rows_with_wide_keys_and_null_versions_are_deleted(commands, select):
-    commands.run("sql", f"INSERT INTO accounts VALUES ({10**30}, '2999-01-01'), (1, NULL); DELETE FROM accounts")
+    commands.run(
+        "sql",
+        "--accept-data-loss",
+        f"INSERT INTO accounts VALUES ({10**30}, '2999-01-01'), (1, NULL); DELETE FROM accounts",
+    )
     assert select("FROM accounts") == []
 
 
 def test_a_table_that_another_hides_is_the_one_that_is_read(commands, select):
-    commands.run("sql", "INSERT INTO series VALUES (1), (2); DELETE FROM series WHERE series.id = 1")
+    commands.run(
+        "sql", "--accept-data-loss", "INSERT INTO series VALUES (1), (2); DELETE FROM series WHERE series.id = 1"
+    )
     assert select('FROM "raw:series"') == [(2,)]
 
 
@@ -282,13 +296,13 @@ def test_a_pseudonym_is_not_replaced_again_by_a_deletion(commands, select, tmp_p
     commands.run("sql", "INSERT INTO meters VALUES ('ada', 1, 'north', NULL)")
     [(pseudonym,)] = select("SELECT meter FROM meters")
     assert pseudonym != "ada"
-    commands.run("sql", "DELETE FROM meters")
+    commands.run("sql", "--accept-data-loss", "DELETE FROM meters")
     assert select("FROM meters") == []
 
 
 def test_statements_can_use_macros_and_saved_queries(commands, select):
     commands.run("sql", "INSERT INTO lines VALUES (1, 'tea', gross(5)), (2, 'rum', gross(10))")
-    commands.run("sql", "DELETE FROM lines WHERE item IN (SELECT item FROM dear)")
+    commands.run("sql", "--accept-data-loss", "DELETE FROM lines WHERE item IN (SELECT item FROM dear)")
     assert select("SELECT item, price::INTEGER FROM lines") == [("tea", 6)]
 
 
@@ -398,7 +412,11 @@ async def test_the_api_and_the_mysql_protocol_only_read(database, store, kafka, 
 
 
 def test_deletion_frees_only_the_keys_with_versions_in_the_future(commands, select):
-    commands.run("sql", "INSERT INTO places VALUES (1, '2962-01-01', 1), (2, '2020-01-01', 1); DELETE FROM places")
+    commands.run(
+        "sql",
+        "--accept-data-loss",
+        "INSERT INTO places VALUES (1, '2962-01-01', 1), (2, '2020-01-01', 1); DELETE FROM places",
+    )
 
     commands.run("sql", "INSERT INTO places VALUES (1, '2019-01-01', 2), (2, '2019-01-01', 2), (1, '2018-01-01', 3)")
 

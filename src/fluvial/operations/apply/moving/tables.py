@@ -27,7 +27,7 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.sections import Run
 from fluvial.stream_apps.views.tables.change_data import TRUNCATIONS_SCOPE
 from fluvial.stream_apps.views.tables.changing import ChangingTable
-from fluvial.stream_apps.views.tables.events import IDENTITIES, EventTable
+from fluvial.stream_apps.views.tables.events import EventTable
 from fluvial.stream_apps.views.tables.history import combine_histories, find_accepted_retention
 from fluvial.stream_apps.views.tables.stored import StoredTable, match_names
 
@@ -140,8 +140,7 @@ class TableMove:
         target = self.targets[task]
         assert isinstance(target, EventTable)
         target.note_keys(changes)
-        if index := target.stores.get(IDENTITIES):
-            index.write(target.derive_index_entries(changes, index))
+        target.update_indexes(changes)
         store = target.store
         first_ids = self._first_ids[task]
         run_numbers = np.array(first_ids[1:], np.int64).searchsorted(numbers_of(changes, ID), "right")

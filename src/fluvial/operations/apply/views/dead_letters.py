@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from fluvial.base.formats.avro.decoder import Decoder
-from fluvial.base.transport.dead_letters import named_pipelines
+from fluvial.base.transport.dead_letters import CONFLICT, named_pipelines
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.messages import Offsets
 from fluvial.base.transport.registry import Registry, open_registry
@@ -147,6 +147,7 @@ def _select_valid(
     horizon_ms: int,
 ) -> set[RecordId]:
     """Return the records that the table is sure to accept, even if its horizon moves before it reads them."""
+    letters = [letter for letter in letters if letter.error_type != CONFLICT]  # that depends on the stored events
     if not letters:
         return set()
     plan = catalog.plans(table.name)[table.task_topic]

@@ -10,7 +10,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from fluvial.base.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE, TAKES_TIME_OF_RECEIPT
+from fluvial.base.formats.avro.sql_types import (
+    IGNORES_CONFLICTS,
+    IGNORES_UNKNOWN_FIELDS,
+    SQL_TABLE,
+    SQL_TYPE,
+    TAKES_TIME_OF_RECEIPT,
+)
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, KeptGeneration, Rebuild, ViewRebuild
 from fluvial.deployment.changes import HarmlessLoss
@@ -635,6 +641,7 @@ def _describe_table(schema: Mapping[str, Any]) -> dict[str, str]:
         "record key": f"({', '.join(rules.get('record_key', ()))})",
         "unknown_fields": "'ignore'" if schema.get(IGNORES_UNKNOWN_FIELDS) else "'reject'",
         "missing_time": "'received'" if schema.get(TAKES_TIME_OF_RECEIPT) else "'reject'",
+        "on_conflict": "'ignore'" if schema.get(IGNORES_CONFLICTS) else "'reject'",
     } | {
         f"column {field['name']}": field[SQL_TYPE] + (" NOT NULL" if field["name"] in not_null else "")
         for field in schema["fields"]

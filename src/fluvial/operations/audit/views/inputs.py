@@ -11,7 +11,7 @@ from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.columnar.records import Mask, RecordColumns, before_offset
 from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.base.transport.erased import read_erased, select_records, without_erased
-from fluvial.operations.audit.views.reference import OFFSET, RESET, ViewReference
+from fluvial.operations.audit.views.reference import OFFSET, ViewReference
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
@@ -22,7 +22,8 @@ from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_marks
 from fluvial.stream_apps.views.messages.expiry_marks import trace_horizon
-from fluvial.stream_apps.views.messages.write_headers import find_undone_records, find_version_resets
+from fluvial.stream_apps.views.messages.sender_headers import with_sender_columns
+from fluvial.stream_apps.views.messages.write_headers import find_undone_records
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.worker.validation import validate_records
@@ -154,8 +155,7 @@ class TableInput:
                 if len(rows):
                     events = events_to_arrow(self._table, batch.events, rows, schema)
                     events = events.append_column(OFFSET, [batch.offset[rows]])
-                    reset_offsets = records.offset[find_version_resets(records)]
-                    events = events.append_column(RESET, [np.isin(batch.offset[rows], reset_offsets)])
+                    events = with_sender_columns(events, records, batch.offset[rows])
                     reference.add_records(self._table.name, events, fetched.partition)
                 deletions = {
                     offset: mark

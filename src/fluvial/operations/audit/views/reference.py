@@ -18,6 +18,7 @@ from fluvial.base.formats.columnar.records import I64
 from fluvial.base.formats.quoting import quote_name
 from fluvial.base.results.python_values import list_values
 from fluvial.operations.audit.views.external_rows import ARRIVAL, PARTITION, select_external_rows
+from fluvial.operations.audit.views.noted_records import select_first_attempts, select_retries_of, select_whole_rows
 from fluvial.stream_apps.declare.sql.definitions import SqlTable, View
 from fluvial.stream_apps.plan.views.clock import CLOCK_FUNCTIONS
 from fluvial.stream_apps.plan.views.function_calls import define_functions
@@ -25,13 +26,21 @@ from fluvial.stream_apps.plan.views.memory_meter import MAX_RESULT_BYTES, Statem
 from fluvial.stream_apps.plan.views.metering import meter_query
 from fluvial.stream_apps.plan.views.planner import find_upstream
 from fluvial.stream_apps.plan.views.table_schemas import hidden_columns
+from fluvial.stream_apps.views.tables.sender_columns import RESETS_VERSION, RETRY_ID, UNSTATED
 
 Row = Sequence[Any]
 
 # Records need this column if `delete_events` may follow.
-# Whether a record makes its key forget the earlier ones.
-RESET = "__reset"
 OFFSET = "__log_offset"
+# What a log has besides the values of its records.
+_LOG_TYPES = {
+    ARRIVAL: "BIGINT",
+    PARTITION: "INTEGER",
+    OFFSET: "BIGINT",
+    RESETS_VERSION: "BOOLEAN",
+    RETRY_ID: "BIGINT",
+    UNSTATED: "VARCHAR",
+}
 
 # Sums of doubles depend on the order of their terms. The absolute tolerance is for those that cancel to zero.
 RELATIVE_TOLERANCE = 1e-9
@@ -51,18 +60,22 @@ class ViewReference:
         self._selects: dict[str, str] = {}
         # The tables for which `store_rows` is up to date.
         self._stored_names: set[str] = set()
+        # The tables whose rows follow from their records, and those of them with parts of rows or retry ids.
+        self._logged_tables: dict[str, SqlTable] = {}
+        self._names_with_notes: set[str] = set()
         self.define(tables, views)
 
     def define(self, tables: Iterable[SqlTable], views: Iterable[View]) -> None:
         """Turn to other views. A table keeps its records, and again has the rows that follow from these."""
         for table in tables:
-            self._selects[table.name] = _select_current_rows(table)
+            self._logged_tables[table.name] = table
+            self._selects[table.name] = self._select_logged_rows(table)
             columns = ", ".join(
                 f"{quote_name(column.name)} {column.type}" for column in (*table.columns, *hidden_columns(table))
             )
+            details = ", ".join(f"{name} {sql_type}" for name, sql_type in _LOG_TYPES.items())
             self._execute(
-                f"CREATE TEMP TABLE IF NOT EXISTS {_log_of(table.name)} "
-                f"({columns}, {ARRIVAL} BIGINT, {PARTITION} INTEGER, {OFFSET} BIGINT, {TOMBSTONE} BOOLEAN, {RESET} BOOLEAN)"
+                f"CREATE TEMP TABLE IF NOT EXISTS {_log_of(table.name)} ({columns}, {details}, {TOMBSTONE} BOOLEAN)"
             )
             self._define_rows(table.name)
         self._views = {view.name: view for view in views}
@@ -81,9 +94,7 @@ class ViewReference:
     def schema_of(self, table_name: str) -> pa.Schema:
         """Return the schema of a table's records: its columns and `TOMBSTONE`."""
         return (
-            self._connection.sql(
-                f"FROM {_log_of(table_name)} SELECT * EXCLUDE ({ARRIVAL}, {PARTITION}, {OFFSET}, {RESET}) LIMIT 0"
-            )
+            self._connection.sql(f"FROM {_log_of(table_name)} SELECT * EXCLUDE ({', '.join(_LOG_TYPES)}) LIMIT 0")
             .to_arrow_table()
             .schema
         )
@@ -95,6 +106,17 @@ class ViewReference:
         self._connection.register("__records", records.append_column(ARRIVAL, arrivals))
         self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records SELECT *, {partition} AS {PARTITION}")
         self._connection.unregister("__records")
+        if table_name not in self._names_with_notes and {RETRY_ID, UNSTATED}.intersection(records.schema.names):
+            self._names_with_notes.add(table_name)
+            self._selects[table_name] = self._select_logged_rows(self._logged_tables[table_name])
+            self._define_rows(table_name)
+
+    def _select_logged_rows(self, table: SqlTable) -> str:
+        """Retries and parts of rows need a slower query."""
+        log = _log_of(table.name)
+        if table.name in self._names_with_notes and not table.has_external_changes:
+            log = f"({select_whole_rows(table, log) if table.primary_key else select_first_attempts(table, log)})"
+        return _select_current_rows(table, log)
 
     def delete_events(self, table: SqlTable, partition: int, offsets: I64, mark_offset: int) -> None:
         """Remove the records at some offsets, with their repetitions before the mark. Marks must come in their order."""
@@ -106,6 +128,10 @@ class ViewReference:
             identity = f"struct_pack({', '.join(f'part{number} := {part}' for number, part in enumerate(parts))})"
             conditions = " AND ".join([is_earlier, is_deleted, *(f"{part} IS NOT NULL" for part in parts)])
             is_deleted += f" OR {identity} IN (FROM {log} SELECT {identity} WHERE {conditions})"
+        if table.name in self._names_with_notes:
+            is_deleted += (
+                f" OR {ARRIVAL} IN ({select_retries_of(table, log, f'{is_earlier} AND {OFFSET} IN (FROM __deleted)')})"
+            )
         self._connection.register("__deleted", pa.table({"deleted_offset": offsets}))
         self._execute(f"DELETE FROM {log} WHERE {is_earlier} AND ({is_deleted})")  # noqa: S608 -- quoted
         self._connection.unregister("__deleted")
@@ -119,7 +145,7 @@ class ViewReference:
     def choose_split_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
         """Take the rows of `has_split_rows` from a stored table. It may only lack those that a record deletes."""
         self._drop_stored_rows(table.name)
-        logged = _select_current_rows(table)
+        logged = self._select_logged_rows(table)
         stored = quote_name(f"__stored_{table.name}")
         self._execute(f"CREATE OR REPLACE TEMP TABLE {stored} AS FROM ({logged}) LIMIT 0")
         for rows in parts:
@@ -144,7 +170,9 @@ class ViewReference:
 
     def replace_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
         """Give a table exactly these rows, instead of records among which its rules choose."""
-        self._selects[table.name] = _select_current_rows(SqlTable(table.name, table.topic, table.columns))
+        self._selects[table.name] = _select_current_rows(
+            SqlTable(table.name, table.topic, table.columns), _log_of(table.name)
+        )
         self.clear_records(table.name)
         self._define_rows(table.name)
         for rows in parts:
@@ -157,7 +185,9 @@ class ViewReference:
 
     def store_rows(self, table: SqlTable) -> None:
         """Choose among the versions and repetitions of a table's rows once, for all queries until its records change."""
-        if table.name not in self._stored_names and (table.primary_key or table.identity):
+        if table.name not in self._stored_names and (
+            table.primary_key or table.identity or table.name in self._names_with_notes
+        ):
             self._execute(f"CREATE TEMP TABLE {_chosen_rows_of(table.name)} AS {self._selects[table.name]}")
             self._stored_names.add(table.name)
             self._define_rows(table.name)
@@ -224,12 +254,12 @@ def _chosen_rows_of(table_name: str) -> str:
     return quote_name(f"__chosen_{table_name}")
 
 
-def _select_current_rows(table: SqlTable) -> str:
+def _select_current_rows(table: SqlTable, log: str) -> str:
     """Return the query for the newest version of each primary key, or the first event of each identity."""
     if table.has_external_changes:
-        return select_external_rows(table, _log_of(table.name))
+        return select_external_rows(table, log)
     columns = ", ".join(quote_name(column.name) for column in table.columns)
-    records = f"SELECT {columns} FROM {_log_of(table.name)}"  # noqa: S608 -- quoted
+    records = f"SELECT {columns} FROM {log}"  # noqa: S608 -- quoted
     if table.primary_key:
         key = ", ".join(map(quote_name, table.primary_key))
         order = ", ".join(f"{quote_name(name)} DESC NULLS LAST" for name in (*table.version, ARRIVAL))
@@ -238,9 +268,9 @@ def _select_current_rows(table: SqlTable) -> str:
         missing_parts = [f"{quote_name(name)} IS NULL" for name in table.version_beyond_key]
         has_no_version = " AND ".join([TOMBSTONE, *missing_parts])
         exists += f" AND {ARRIVAL} > max(if({has_no_version}, {ARRIVAL}, -1)) OVER (PARTITION BY {key})"
-        since_reset = f"{ARRIVAL} >= max(if({RESET}, {ARRIVAL}, -1)) OVER (PARTITION BY {key})"
+        since_reset = f"{ARRIVAL} >= max(if({RESETS_VERSION}, {ARRIVAL}, -1)) OVER (PARTITION BY {key})"
         if table.version:
-            records = f"FROM (FROM {_log_of(table.name)} QUALIFY {since_reset}) SELECT {columns}"
+            records = f"FROM (FROM {log} QUALIFY {since_reset}) SELECT {columns}"
         return f"{records} QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {order}) = 1 AND {exists}"
     if not table.identity:
         return records

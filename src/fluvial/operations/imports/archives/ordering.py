@@ -3,34 +3,35 @@
 After partitions were added, the changes of one key are in two of them, and the later change must be published later.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Self
 
 import numpy as np
 
 from fluvial.base.formats.columnar.columns import concat_spans
-from fluvial.base.formats.columnar.records import I64, Mask, Spans
+from fluvial.base.formats.columnar.records import I64, Spans
 
 
 @dataclass(frozen=True, slots=True)
 class TimedRecords:
     """The keys and values of n records, and the ``timestamps`` (epoch ms) of the archived records that they repeat.
 
-    ``is_reset`` says which of them make their keys forget their versions.
+    ``headers`` has the values of all `ROW_HEADERS`.
     """
 
     keys: Spans
     values: Spans
     timestamps: I64
-    is_reset: Mask
+    headers: Mapping[str, Spans]
 
     def __len__(self) -> int:
         return len(self.timestamps)
 
     def take(self, rows: I64) -> Self:
         """Return some of the records."""
-        return type(self)(self.keys.take(rows), self.values.take(rows), self.timestamps[rows], self.is_reset[rows])
+        headers = {name: values.take(rows) for name, values in self.headers.items()}
+        return type(self)(self.keys.take(rows), self.values.take(rows), self.timestamps[rows], headers)
 
 
 def merge_partitions(partitions: Iterable[Iterator[TimedRecords]]) -> Iterator[TimedRecords]:
@@ -64,5 +65,5 @@ def _sort_by_timestamp(batches: list[TimedRecords]) -> TimedRecords:
     keys = concat_spans([batch.keys for batch in batches])
     values = concat_spans([batch.values for batch in batches])
     timestamps = np.concatenate([batch.timestamps for batch in batches])
-    is_reset = np.concatenate([batch.is_reset for batch in batches])
-    return TimedRecords(keys, values, timestamps, is_reset).take(np.argsort(timestamps, kind="stable"))
+    headers = {name: concat_spans([batch.headers[name] for batch in batches]) for name in batches[0].headers}
+    return TimedRecords(keys, values, timestamps, headers).take(np.argsort(timestamps, kind="stable"))

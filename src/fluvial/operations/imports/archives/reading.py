@@ -12,6 +12,7 @@ from fluvial.base.formats.columnar.columns import values_of
 from fluvial.base.formats.columnar.records import RecordColumns, take_columns
 from fluvial.base.transport.deployment import RecordedEdit
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, select_records
+from fluvial.base.transport.row_headers import read_row_headers
 from fluvial.operations.imports.archives.conversion import ConvertedRecords, RecordConverter
 from fluvial.operations.imports.archives.finding import ArchivedTopic
 from fluvial.operations.imports.archives.ordering import TimedRecords, merge_partitions
@@ -21,7 +22,6 @@ from fluvial.producers.files.events import MAX_EVENT_BYTES, WorkerCheck
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
-from fluvial.stream_apps.views.messages.write_headers import find_version_resets
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +134,7 @@ class ArchiveReader:
     def _encode(self, converted: ConvertedRecords) -> TimedRecords:
         keys = self._rules.record_keys(converted.columns)
         values = self._encoder.encode(converted.columns)
-        return TimedRecords(keys, values, converted.records.timestamp, find_version_resets(converted.records))
+        return TimedRecords(keys, values, converted.records.timestamp, read_row_headers(converted.records))
 
     def _find_refused(self, converted: ConvertedRecords, encoded: TimedRecords) -> dict[int, str]:
         """Return the rows that Kafka or the workers would refuse, or have refused at the time, with the reasons."""

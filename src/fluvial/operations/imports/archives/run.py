@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fluvial.base.archive.reader import ArchiveError
 from fluvial.base.diagnostics.counts import count_of
@@ -16,9 +16,11 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.erased import AnnouncedDeletion, read_deletions, read_erased
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import Registry, open_registry
+from fluvial.base.transport.row_headers import drop_unused_headers
 from fluvial.operations.imports.archives.finding import ArchivedTopic
 from fluvial.operations.imports.archives.ordering import TimedRecords
 from fluvial.operations.imports.archives.reading import ArchiveReader, ArchiveSurvey, ImportTarget, TopicHistory
+from fluvial.operations.imports.conflicts import ConflictCheck
 from fluvial.operations.imports.horizon_check import HorizonCheck
 from fluvial.operations.imports.importing import build_horizon_check, build_worker_check
 from fluvial.producers.convert.privacy import fields_of_topic
@@ -28,7 +30,7 @@ from fluvial.producers.ticks import event_clock
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.views.messages.write_headers import build_reset_headers, build_write_headers
+from fluvial.stream_apps.views.messages.write_headers import build_write_headers
 
 _GUIDE = "docs/backfills.md"
 
@@ -42,6 +44,7 @@ class ArchiveSummary:
     reasons: Counter[str]
     seconds: float
     notes: Sequence[str]
+    conflicts: int = 0
 
 
 class ArchiveImport:
@@ -74,8 +77,12 @@ class ArchiveImport:
 
     def run(self, rejected: RejectedFile, protect: Callable[[], str] = str) -> ArchiveSummary:
         """Publish the records, and note those that the table would refuse in a file. For ``protect``, see `import_files`."""
-        with closing(rejected):
-            return self._import(lambda batches: asyncio.run(self._publish(batches, protect())), rejected.write)
+        with closing(rejected), ConflictCheck(self._settings, self._catalog, self._into.topic) as check:
+            summary = self._import(
+                lambda batches: asyncio.run(self._publish(batches, protect(), check)), rejected.write
+            )
+            conflicts, notes = check.finish()
+        return replace(summary, notes=[*summary.notes, *notes], conflicts=conflicts)
 
     def try_out(self) -> ArchiveSummary:
         """Return the summary that an import would have."""
@@ -107,15 +114,16 @@ class ArchiveImport:
             notes += destination.check.list_notes()
         return ArchiveSummary(events, reader.removed, reasons.counts, self._settings.clients.clock() - started, notes)
 
-    async def _publish(self, batches: Iterator[TimedRecords], statement: str) -> int:
+    async def _publish(self, batches: Iterator[TimedRecords], statement: str, check: ConflictCheck) -> int:
         count = 0
         # The order of a key's records decides which one stays.
         async with open_publisher(self._settings.kafka, gapless=True) as publisher:
             publisher.shared_headers = build_write_headers(statement)
             while (batch := await asyncio.to_thread(next, batches, None)) is not None:
                 await publisher.publish(
-                    self._into.topic, batch.keys, batch.values, headers=build_reset_headers(batch.is_reset)
+                    self._into.topic, batch.keys, batch.values, headers=drop_unused_headers(batch.headers)
                 )
+                check.add(batch.keys, batch.values)
                 count += len(batch)
         return count
 

@@ -258,7 +258,7 @@ def test_partitions_are_merged_by_time_but_keep_their_own_order(seed):
 
     def cut_into_batches(partition):
         names = spans_from_strings([f"{partition} {row}" for row in range(30)])
-        records = TimedRecords(names, names, times[partition], np.zeros(len(names), np.bool_))
+        records = TimedRecords(names, names, times[partition], {"name": names})
         return map(records.take, np.split(np.arange(30), np.sort(rng.integers(0, 30, 5))))
 
     merged = merge_partitions(map(cut_into_batches, range(3)))

@@ -1,4 +1,4 @@
-"""Reads a table as it was before a statement. Most of that can wait until the workers have got the statement's rows."""
+"""Reads a table as it was before a write. Most of that can wait until the workers have got the write's rows."""
 
 from collections.abc import Callable
 
@@ -17,9 +17,11 @@ class FormerRows:
         self._open_reader = open_reader
         self._state: PendingRead | list[StoredTable] | FluvialError
         self.may_have_horizon = True
+        self.unstored_records = 0
         try:
             self._state = open_reader().begin_read()
             self.may_have_horizon = self._state.may_have_horizon
+            self.unstored_records = self._state.unstored_records
         except FluvialError as error:
             self._state = error
 

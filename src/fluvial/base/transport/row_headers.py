@@ -1,0 +1,45 @@
+"""The headers of a record that decide which row it becomes. Whoever publishes a record again must keep them."""
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from fluvial.base.formats.columnar.columns import repeat_text
+from fluvial.base.formats.columnar.records import I64, Longs, RecordColumns, Spans
+from fluvial.base.formats.record_batches import header_values
+
+# Eight bytes that all copies of an event share, so that a table without a fitting identity stores it once.
+RETRY_ID_HEADER = "fluvial-retry-id"
+# The names of the columns for which the sender has given no value, separated by commas.
+UNSTATED_HEADER = "fluvial-unstated"
+# In the place of these names: all columns in which the record has null. An import gives all its records the same headers.
+ALL_NULLS = "*"
+# The key of the record forgets its earlier versions, so that later records count whatever these were.
+RESET_HEADER = "fluvial-reset-version"
+ROW_HEADERS = (RETRY_ID_HEADER, UNSTATED_HEADER, RESET_HEADER)
+
+RETRY_ID_BYTES = 8
+
+
+def list_retry_ids(first: bytes, numbers: I64) -> list[bytes]:
+    """Return the values of `RETRY_ID_HEADER` that are so far after another. Tables store neighbours more cheaply."""
+    retry_ids = (np.frombuffer(first, ">i8") + numbers).astype(">i8")
+    return list(retry_ids.view(f"V{RETRY_ID_BYTES}").tolist())
+
+
+def decode_retry_ids(values: Spans) -> Longs:
+    """Return the numbers in the values of `RETRY_ID_HEADER`. A value of another length is no id."""
+    has_id = values.length == RETRY_ID_BYTES
+    retry_ids = np.zeros(len(values), np.int64)
+    retry_ids[has_id] = values.buffer[values.start[has_id, np.newaxis] + np.arange(RETRY_ID_BYTES)].view(">i8").ravel()
+    return Longs(retry_ids, has_id)
+
+
+def read_row_headers(records: RecordColumns) -> dict[str, Spans]:
+    """Return the value of each record in each of the `ROW_HEADERS`. It is null where a record lacks that header."""
+    return {name: header_values(records, name) or repeat_text(None, len(records)) for name in ROW_HEADERS}
+
+
+def drop_unused_headers(headers: Mapping[str, Spans]) -> dict[str, Spans]:
+    """Return the headers that any record has."""
+    return {name: values for name, values in headers.items() if (values.length >= 0).any()}

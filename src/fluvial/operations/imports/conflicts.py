@@ -1,0 +1,131 @@
+"""Tells a write which of its records the table will ignore or refuse, by applying them to a fork of the stored rows."""
+
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import NamedTuple, Self
+
+import numpy as np
+
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.formats.columnar.records import RecordColumns, Spans
+from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.partitioner import partition_for
+from fluvial.base.transport.registry import open_registry
+from fluvial.errors import FluvialError
+from fluvial.operations.imports.former_rows import FormerRows
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
+from fluvial.stream_apps.views.storage.changes import numbers_of
+from fluvial.stream_apps.views.tables.decoding import events_to_arrow
+from fluvial.stream_apps.views.tables.events import offset_of_event
+from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, StoredTable
+
+# The ids of events follow from offsets, and no log gets this far.
+_FIRST_OFFSET = 1 << 44
+# An import repeats the work of the workers for at most so many of its events, and so many that they have yet to store.
+MAX_CHECKED_EVENTS = 1_000_000
+_ADVICE = "`fluvial status` shows any conflicts as dead letters"
+
+
+class Prediction(NamedTuple):
+    """The numbers of the records that change nothing, from 1, and why the table refuses some of these."""
+
+    ignored_rows: list[int]
+    conflicts: dict[int, str]
+
+
+def predict_effects(
+    partitions: Sequence[StoredTable], batches: Iterable[tuple[Spans, Spans]], decoder: Decoder
+) -> Prediction:
+    """Apply the keys and values of records to forks of all ``partitions`` of a table, which are in their order."""
+    forks = [partition.fork() for partition in partitions]
+    ignored_rows: list[int] = []
+    reasons: dict[int, str] = {}
+    first_offset = _FIRST_OFFSET
+    for keys, values in batches:
+        count = len(values)
+        zeros = np.zeros(count, np.int64)
+        events = decoder.decode(RecordColumns("", 0, np.arange(count), zeros, keys, values, zeros, count))
+        numbers = partition_for(keys, len(forks)).clip(min=0)  # without a key, any partition will do
+        is_ignored = np.ones(count, np.bool_)
+        for number in np.unique(numbers):
+            table = forks[number]
+            rows = np.flatnonzero(numbers == number)
+            records = events_to_arrow(table.declared, events, rows, table.schema)
+            changes, conflicts = table.receive(records, first_offset + rows)
+            is_ignored[numbers_of(changes, RECORD_OFFSET) - first_offset] = False
+            for one in conflicts:
+                reasons |= dict.fromkeys((offset_of_event(one.ids) - _FIRST_OFFSET + 1).tolist(), one.reason)
+        ignored_rows += (np.flatnonzero(is_ignored) + first_offset - _FIRST_OFFSET + 1).tolist()
+        first_offset += count
+    return Prediction(ignored_rows, dict(sorted(reasons.items())))
+
+
+class ConflictReport(NamedTuple):
+    """How many events of an import are known to be conflicts, and what to tell its user."""
+
+    conflicts: int = 0
+    notes: tuple[str, ...] = ()
+
+
+class ConflictCheck:
+    """Compares the events of an import with those that its table had before. Enter it before the first is published. Blocking."""
+
+    def __init__(self, settings: Settings, catalog: Catalog, topic: str) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        tables = (table for table in catalog.tables.values() if table.identity and not table.ignores_conflicts)
+        self._table = next((table for table in tables if table.topic == topic), None)
+        self._readers = ExitStack()
+        self._former_rows: FormerRows | None = None
+        self._batches: list[tuple[Spans, Spans]] = []
+        self._checked_count = 0
+        self._is_complete = True
+
+    def __enter__(self) -> Self:
+        if (table := self._table) is not None:
+            admin = KafkaAdmin.connect(self._settings.kafka)
+            if any(admin.end_offsets(partitions_of(admin.partition_counts([table.topic]))).values()):
+                reader = partial(StoredTableReader, self._settings, self._catalog, table.name)
+                self._former_rows = FormerRows(lambda: self._readers.enter_context(reader()))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._readers.close()
+
+    def add(self, keys: Spans, values: Spans) -> None:
+        """Note the next published records."""
+        if self._former_rows is None:
+            return
+        if self._checked_count < MAX_CHECKED_EVENTS:
+            self._batches.append((keys, values))
+            self._checked_count += len(values)
+        else:
+            self._is_complete = False
+
+    def finish(self) -> ConflictReport:
+        """Return the result. An import must work without access to the stored table, so then there is only a note."""
+        if self._table is None or self._former_rows is None or not self._batches:
+            return ConflictReport()
+        name = self._table.name
+        if self._former_rows.unstored_records > MAX_CHECKED_EVENTS:
+            return ConflictReport(0, (f"{name} is too far behind to compare the events with it. {_ADVICE}",))
+        try:
+            with open_registry(self._settings.registry) as registry:
+                decoder = Decoder(self._catalog.schema_of(self._table.topic), registry)
+                ignored_rows, conflicts = predict_effects(self._former_rows.read_partitions(), self._batches, decoder)
+        except FluvialError as error:
+            return ConflictReport(0, (f"cannot compare the events with {name}: {error.message}. {_ADVICE}",))
+        notes = []
+        if repetitions := len(ignored_rows) - len(conflicts):
+            notes.append(f"{name} has {repetitions:,} of the events already, and counts them once")
+        if conflicts:
+            notes.append(
+                f"{name} refuses {len(conflicts):,} of the events, and keeps them as dead letters "
+                f"(`fluvial dead-letters list {name}`). The first: {next(iter(conflicts.values()))}"
+            )
+        if not self._is_complete:
+            notes.append(f"only the first {self._checked_count:,} events were compared with {name}. {_ADVICE}")
+        return ConflictReport(len(conflicts), tuple(notes))
