@@ -32,11 +32,13 @@ class Client:
 
     A batch is sent after ``batch_events`` events or ``batch_seconds``, and has about ``batch_bytes`` at most. Events
     without a ``sequence`` get a unique one if their table has such a column for numbers. ``sequence_field`` names another
-    column, which must exist; None turns that off. With ``durability`` "process", events survive `kill -9`; with "power",
-    also a power failure. ``tls`` has the certificate authority and the client's certificate, for gateways that require one.
+    column, which must exist; None turns that off. With ``durability`` "power", events survive a power failure. "process"
+    saves a flush of the disk in each `send`, and only survives `kill -9`. ``tls`` has the certificate authority and the
+    client's certificate, for gateways that require one.
 
-    The client learns from a rejection that a table has no ``sequence``, and sends that batch again without it. It checks
-    again every ten minutes. Only the gateway's metrics count these events as rejected.
+    The client learns from a rejection that a table has no ``sequence``, and sends that batch again without it. For a
+    column of 32 bits, it sends the last 31 bits of its numbers. It checks again every ten minutes. Only the gateway's metrics
+    count these events as rejected.
     """
 
     def __init__(
@@ -53,7 +55,7 @@ class Client:
         batch_seconds: float = 1.0,
         timeout_seconds: float = 60.0,
         sequence_field: str | None = "sequence",
-        durability: Durability = "process",
+        durability: Durability = "power",
         tls: SSLContext | None = None,
     ) -> None:
         """Open the buffer and start to send its events.
@@ -176,7 +178,7 @@ class AsyncClient:
         batch_seconds: float = 1.0,
         timeout_seconds: float = 60.0,
         sequence_field: str | None = "sequence",
-        durability: Durability = "process",
+        durability: Durability = "power",
         tls: SSLContext | None = None,
     ) -> None:
         self._make = lambda: Client(

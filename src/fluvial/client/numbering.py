@@ -1,16 +1,22 @@
-"""Leaves the client's own numbers out for tables that have no column for them.
+"""Fits the client's own numbers to a table: it may have a narrow column for them, or none.
 
 `Client.send` does not wait for the network, so the buffer numbers events without knowing their table. The reasons of
-rejections tell the sender later, from gateways of any release. A rejected event is not stored, so it can be sent again.
+rejections tell the sender later. A rejected event is not stored, so it can be sent again.
 """
 
 from __future__ import annotations
 
 import re
 import time
+from typing import Literal
 
-# After so long, a table is offered the numbers again: it may have got the column.
+DEFAULT_FIELD = "sequence"
+# After so long, a table is offered the whole numbers again: its declaration may have changed.
 RECHECK_SECONDS = 600.0
+# An INTEGER gets the remainder of a division by this.
+SHORT_NUMBERS = 1 << 31
+
+Form = Literal["whole", "short", "omitted"]
 
 # A number that is too large for its column is not among these: without it, different events could count as duplicates.
 _UNWANTED = re.compile(
@@ -19,51 +25,52 @@ _UNWANTED = re.compile(
 _REQUIRED = "sequence: missing"
 
 
-def _format_ending(number: int) -> str:
-    return f'"sequence": {number}}}'
+def _format_ending(field: str, number: int) -> str:
+    return f'"{field}": {number}}}'
 
 
-def _remove_number(number: int, event: str) -> str:
-    """Return an event's JSON without the sequence that the buffer has appended, if it has."""
-    ending = _format_ending(number)
-    if event == "{" + ending:
-        return "{}"
-    fields = event.removesuffix(", " + ending)
-    return event if fields == event else fields + "}"
-
-
-def protect_own_sequence(number: int, event: str) -> str:
+def protect_own_sequence(field: str, number: int, event: str) -> str:
     """Return the JSON of an event that the buffer does not number. A final space tells a caller's equal sequence apart."""
-    return event + " " if event.endswith(_format_ending(number)) else event
+    return event + " " if event.endswith(_format_ending(field, number)) else event
 
 
 class Numbering:
-    """Whether the events of one topic are sent with their numbers."""
+    """The form in which the events of one topic have their numbers. Only `DEFAULT_FIELD` is ever omitted."""
 
-    def __init__(self) -> None:
-        self._is_omitted = False
+    def __init__(self, field: str) -> None:
+        self._field = field
+        self._form: Form = "whole"
         self._rejected_at = 0.0
         self._last_rejected_number = 0
 
     def start_batch(self) -> None:
-        """Return to numbers if that is due."""
+        """Return to whole numbers if that is due."""
         if time.monotonic() - self._rejected_at >= RECHECK_SECONDS:
-            self._is_omitted = False
+            self._form = "whole"
 
     def format_event(self, number: int, event: str) -> str:
         """Return the JSON to send for a buffered event."""
-        return _remove_number(number, event) if self._is_omitted else event
+        ending = _format_ending(self._field, number)
+        if self._form == "whole" or not event.endswith(ending):
+            return event
+        fields = event.removesuffix(ending)
+        if self._form == "short":
+            return fields + _format_ending(self._field, number % SHORT_NUMBERS)
+        return fields.removesuffix(", ") + "}"
 
-    def is_cause(self, number: int, event: str, reason: str) -> bool:
-        """Return whether an event was rejected for having or lacking its number, and deserves another attempt."""
-        if _remove_number(number, event) == event:
-            return False
-        if self._is_omitted:
-            return reason == _REQUIRED and number > self._last_rejected_number
-        return _UNWANTED.match(reason) is not None
+    def find_other_form(self, number: int, event: str, reason: str) -> Form | None:
+        """Return the form for another attempt, if an event was rejected for its number or for lacking that."""
+        if not event.endswith(_format_ending(self._field, number)):
+            return None
+        if self._form == "omitted":
+            return "whole" if reason == _REQUIRED and number > self._last_rejected_number else None
+        if _UNWANTED.match(reason):
+            return "omitted"
+        is_too_large = self._form == "whole" and number >= SHORT_NUMBERS and reason.startswith(f"{self._field}: ")
+        return "short" if is_too_large else None
 
-    def switch(self, rejected_number: int) -> None:
-        """Use the other form from now on, after the rejection of events up to a number."""
-        self._is_omitted = not self._is_omitted
+    def switch(self, form: Form, rejected_number: int) -> None:
+        """Use another form from now on, after the rejection of events up to a number."""
+        self._form = form
         self._rejected_at = time.monotonic()
         self._last_rejected_number = rejected_number

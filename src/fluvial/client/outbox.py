@@ -36,6 +36,10 @@ CREATE TABLE IF NOT EXISTS rejected (number INTEGER PRIMARY KEY, topic TEXT NOT 
 CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value INTEGER NOT NULL) WITHOUT ROWID;
 """
 VERSION = 1
+# A new file begins below this number. That leaves as many again before a double, as in JavaScript, would round them.
+FIRST_NUMBERS = 1 << 52
+# Without flushes, each start skips more numbers than a power failure can lose. The gap is random, as it can be lost too.
+MIN_GAP, MAX_GAP = 1 << 20, 1 << 30
 # The write-ahead log is merged into the file at 2 MB. The reserve has space for that, and for what deletions write
 # meanwhile.
 LOG_PAGES = 500
@@ -63,9 +67,9 @@ class BufferedEvent(NamedTuple):
 class Outbox:
     """A bounded queue on disk for one process. Thread-safe.
 
-    If an event lacks ``sequence_field``, it is set to the event's number. Numbers are never reused, even after a
-    restart, so that a duplicate can be distinguished from a second event. ``durability`` "process" survives `kill -9`;
-    "power" also survives a power failure, at the cost of a disk flush per call.
+    If an event lacks ``sequence_field``, it is set to the event's number. Numbers are never reused, so that a
+    duplicate can be distinguished from a second event: each new file begins at a random one. ``durability`` "process"
+    survives `kill -9`; "power" also survives a power failure, at the cost of a disk flush per call.
     """
 
     def __init__(
@@ -84,7 +88,6 @@ class Outbox:
         """
         self._most = most
         self._when_full = when_full
-        self._sequence_field = sequence_field
         self._changed = threading.Condition()
         self._closed = False
         self._last_facts: dict[str, int] | None = None
@@ -94,6 +97,13 @@ class Outbox:
             with self._store.transaction():
                 self._store.execute("INSERT INTO facts VALUES ('name', ?)", (secrets.randbits(62),))
         self.name = self._fact("name")
+        self.sequence_field = sequence_field
+        (last,) = self._store.execute("SELECT coalesce(max(seq), 0) FROM sqlite_sequence").fetchone()
+        if not last:
+            last = secrets.randbelow(FIRST_NUMBERS)
+        elif durability == "process":  # a power failure may have lost events that a gateway has got
+            last += MIN_GAP + secrets.randbelow(MAX_GAP - MIN_GAP)
+        self._last_number: int = last
 
     def append(self, topic: str, events: Sequence[Mapping[str, Any]], position: int | None = None) -> None:
         """Store events. Afterwards they will be delivered, even if this process is killed.
@@ -117,16 +127,19 @@ class Outbox:
         with self._changed:
             self._store.need_reserve(empty=not self._waiting)
             self._make_room(len(events))
+            rows = []
+            for number, (event, text) in enumerate(zip(events, texts), self._last_number + 1):
+                if self.sequence_field is None:
+                    rows.append((number, topic, text))
+                elif event.get(self.sequence_field) is None:
+                    # The number comes last, where `Numbering` finds it.
+                    fields = {name: value for name, value in event.items() if name != self.sequence_field}
+                    rows.append((number, topic, _json({**fields, self.sequence_field: number})))
+                else:
+                    rows.append((number, topic, protect_own_sequence(self.sequence_field, number, text)))
+            self._last_number += len(rows)
             with self._store.transaction():
-                (last,) = self._store.execute("SELECT coalesce(max(seq), 0) FROM sqlite_sequence").fetchone()
-                for i, event in enumerate(events):
-                    if self._sequence_field is not None and event.get(self._sequence_field) is None:
-                        # The number comes last, where `Numbering` finds it.
-                        fields = {name: value for name, value in event.items() if name != self._sequence_field}
-                        texts[i] = _json({**fields, self._sequence_field: last + 1 + i})
-                    else:
-                        texts[i] = protect_own_sequence(last + 1 + i, texts[i])
-                self._store.executemany("INSERT INTO events (topic, event) VALUES (?, ?)", [(topic, t) for t in texts])
+                self._store.executemany("INSERT INTO events (number, topic, event) VALUES (?, ?, ?)", rows)
                 if position is not None:
                     self._store.execute("INSERT OR REPLACE INTO facts VALUES ('position', ?)", (position,))
             self._waiting += len(events)

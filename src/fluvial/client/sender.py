@@ -14,12 +14,13 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from itertools import groupby
 from ssl import SSLContext, create_default_context
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
-from .numbering import Numbering
+from .numbering import DEFAULT_FIELD, Numbering
 from .outbox import BufferedEvent, Outbox, OutboxError
 
 log = logging.getLogger(__name__)
@@ -38,6 +39,8 @@ SIZE_ERRORS = frozenset({408, 413})
 CALLER_ERRORS = frozenset({401, 403, 404, 405})
 # … with these, nothing to this topic.
 TOPIC_ERRORS = frozenset({403, 404})
+# The header with the numbers of a batch has at most so many ranges. Many proxies allow 8 kB for all headers.
+MAX_RANGES = 250
 # After these problems, the gateway may have stored the batch.
 UNKNOWN_OUTCOMES = frozenset({PROBLEMS + "unavailable", PROBLEMS + "fault"})
 
@@ -159,7 +162,9 @@ class Sender:
         self._held: dict[str, float] = {}
         # A batch that was sent and may have been stored. It is sent again unchanged, so that it is recognised.
         self._unsettled: list[BufferedEvent] = []
-        self._numberings: defaultdict[str, Numbering] = defaultdict(Numbering)
+        self._numberings: defaultdict[str, Numbering] = defaultdict(
+            lambda: Numbering(outbox.sequence_field or DEFAULT_FIELD)
+        )
         self.last_problem: str | None = None
         self.acknowledged = 0
 
@@ -189,7 +194,9 @@ class Sender:
         try:
             now = time.monotonic()
             self._held = {topic: until for topic, until in self._held.items() if until > now}
-            batch = self._unsettled or self._outbox.oldest(self._most, self._batch_bytes, excluding=tuple(self._held))
+            batch = self._unsettled or _limit_ranges(
+                self._outbox.oldest(self._most, self._batch_bytes, excluding=tuple(self._held))
+            )
             if not batch and self._held:
                 return min(1.0, *(until - now for until in self._held.values()))
             return self._send(batch, failures) if batch else None
@@ -213,6 +220,8 @@ class Sender:
         batch_name = f"{self._outbox.name:x} {batch[0].number} ".encode()
         name = hashlib.blake2b(batch_name + body, digest_size=16, person=b"fluvial-batch").hexdigest()
         headers = {"Content-Type": "application/x-ndjson", "Idempotency-Key": name}
+        # With these, a table also recognises the events in another batch, as after a restart.
+        headers["Fluvial-Event-Numbers"] = f"{self._outbox.name:x}; {batch[0].number}; {_format_ranges(batch)}"
         self._unsettled = batch
         try:
             answer = gateway.post(f"/v1/topics/{quote(batch[0].topic)}/events", body, headers)
@@ -250,7 +259,10 @@ class Sender:
         if found.get("accepted") != len(accepted):
             return self._failed("the gateway's response does not account for all events", 5)
         numbering = self._numberings[batch[0].topic]
-        retried = {w.number: w for w, reason in rejected if numbering.is_cause(w.number, w.event, reason)}
+        forms = {
+            w.number: form for w, reason in rejected if (form := numbering.find_other_form(w.number, w.event, reason))
+        }
+        retried = {w.number: w for w, _ in rejected if w.number in forms}
         rejected = [(w, reason) for w, reason in rejected if w.number not in retried]
         self.acknowledged += len(accepted)  # before `settle`, which ends a wait in `flush`
         try:
@@ -259,7 +271,7 @@ class Sender:
             self.acknowledged -= len(accepted)
             raise
         if retried:
-            numbering.switch(max(retried))
+            numbering.switch(forms[max(forms)], max(forms))
         self._unsettled = list(retried.values())
         self.last_problem = None
         self._fits += 1
@@ -289,3 +301,18 @@ class Sender:
         delay: float = jitter * min(MAX_DELAY_SECONDS, FIRST_DELAY_SECONDS * 2 ** min(failures, 20))
         requested_delay = float(retry_after) if retry_after and retry_after.isdigit() else 0.0
         return max(delay, min(requested_delay, MAX_DELAY_SECONDS) * random.uniform(1.0, 1.2))  # noqa: S311
+
+
+def _list_ranges(batch: Sequence[BufferedEvent]) -> list[list[BufferedEvent]]:
+    """Return the runs of events with consecutive numbers. Those of other topics lie between them."""
+    runs = groupby(enumerate(batch), lambda pair: pair[1].number - pair[0])
+    return [[event for _, event in run] for _, run in runs]
+
+
+def _limit_ranges(batch: Sequence[BufferedEvent]) -> list[BufferedEvent]:
+    return [event for run in _list_ranges(batch)[:MAX_RANGES] for event in run]
+
+
+def _format_ranges(batch: Sequence[BufferedEvent]) -> str:
+    base = batch[0].number
+    return ",".join(f"{run[0].number - base}-{run[-1].number - base}" for run in _list_ranges(batch))

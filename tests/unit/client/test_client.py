@@ -51,7 +51,7 @@ def test_events_arrive_in_order_with_sequence_numbers(gateway: FakeGateway, tmp_
         assert c.waiting == 0
         assert c.acknowledged == 20
     assert [e["value"] for e in gateway.accepted] == list(range(20))
-    assert [e["sequence"] for e in gateway.accepted] == list(range(1, 21))
+    assert [e["sequence"] - gateway.accepted[0]["sequence"] for e in gateway.accepted] == list(range(20))
 
 
 @pytest.mark.parametrize("failure", ["after", (503, {"type": "urn:fluvial:problem:unavailable"}, {})])
@@ -118,7 +118,25 @@ def test_buffered_events_and_sequence_numbers_survive_a_restart(gateway: FakeGat
     with client(gateway.url, tmp_path) as c:
         c.send(*events(1, 5))
         assert c.flush(60)
-    assert [(e["value"], e["sequence"]) for e in gateway.accepted] == [(i, i + 1) for i in range(6)]
+    first_number = gateway.accepted[0]["sequence"]
+    assert [(e["value"], e["sequence"]) for e in gateway.accepted] == [(i, first_number + i) for i in range(6)]
+
+
+@pytest.mark.parametrize("accident", ["new file", "power failure"])
+def test_numbers_are_never_used_again(gateway: FakeGateway, tmp_path: Path, accident: str) -> None:
+    path = tmp_path / "own.db"
+
+    def send_events() -> None:
+        with client(gateway.url, tmp_path, buffer=path, durability="process") as c:
+            c.send(*events(3))
+            assert c.flush(60)
+
+    send_events()
+    flushed_content = path.read_bytes()
+    for _ in range(3):
+        send_events()
+        path.write_bytes(flushed_content if accident == "power failure" else b"")
+    assert len({e["sequence"] for e in gateway.accepted}) == 12
 
 
 def test_killed_process_loses_no_event_that_send_accepted(gateway: FakeGateway, tmp_path: Path) -> None:
@@ -164,7 +182,9 @@ def test_rejected_events_are_kept_with_reasons(gateway: FakeGateway, tmp_path: P
     with client(gateway.url, tmp_path, batch_seconds=0.2) as c:
         c.send(*events(3))
         assert c.flush(60)
-        assert [(w.number, reason) for w, reason in c.rejected()] == [(2, "value: missing")]
+        assert [(w.number, reason) for w, reason in c.rejected()] == [
+            (gateway.accepted[0]["sequence"] + 1, "value: missing")
+        ]
         assert c.acknowledged == 2
 
 

@@ -164,7 +164,7 @@ def test_only_the_event_that_makes_a_batch_invalid_is_rejected(gateway: FakeGate
     with client(gateway.url, tmp_path, batch_seconds=0.2) as c:
         c.send(*({"value": i} for i in range(20)))
         assert c.flush(60)
-        assert [(w.number, reason) for w, reason in c.rejected()] == [(6, "odd")]
+        assert [(w.number, reason) for w, reason in c.rejected()] == [(gateway.accepted[0]["sequence"] + 5, "odd")]
     assert [e["value"] for e in gateway.accepted] == [i for i in range(20) if i != 5]
 
 

@@ -2,6 +2,7 @@
 
 import sqlite3
 from contextlib import closing
+from unittest.mock import ANY
 
 import pytest
 
@@ -91,7 +92,20 @@ def test_table_that_gets_a_sequence_gets_the_numbers(gateway, tmp_path, column, 
         serve_table(gateway, column)
         monkeypatch.setattr(numbering, "RECHECK_SECONDS", seconds)
         deliver(client, {"id": 2})
-    assert gateway.accepted == [{"id": 1}, {"id": 2, "sequence": 2}]
+    assert gateway.accepted == [{"id": 1}, {"id": 2, "sequence": ANY}]
+
+
+@pytest.mark.parametrize("field", ["sequence", "n"])
+def test_narrow_column_gets_shorter_numbers(gateway, tmp_path, field):
+    serve_table(gateway, f"{field} INTEGER NOT NULL")
+    with Client(
+        gateway.url, key="k", topic="t", buffer=tmp_path / "b.db", batch_seconds=0, sequence_field=field
+    ) as client:
+        deliver(client, {"id": 1}, {"id": 2})
+        deliver(client, {"id": 3})
+        assert client.rejected() == []
+    assert len({event[field] for event in gateway.accepted}) == 3
+    assert gateway.requests == 3
 
 
 def test_earlier_buffer_reaches_an_earlier_gateway_and_retries_keep_their_key(gateway, tmp_path):
