@@ -35,6 +35,7 @@ from fluvial.producers.ticks import event_clock
 from fluvial.services.engine import ServicesFacet
 from fluvial.services.following import following_declarations, require_registered, require_stored
 from fluvial.services.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
+from fluvial.services.table_watch import TableWatch
 from fluvial.services.timed_garbage import collect_garbage_by_time
 from fluvial.settings import GatewaySettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -93,6 +94,8 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
                 traces=tracing,
                 responses=ResponseStore(gateway.idempotency_bytes),
             )
+
+            table_watch = await asyncio.to_thread(TableWatch, settings, catalog, ingest)
 
             async def kafka() -> str | None:
                 try:
@@ -154,10 +157,12 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
                 if gateway.mqtt_url is not None:
                     gateway_routes(gateway, _list_fields(validators))  # they may need a removed column
                 ingest.topics = validators
+                table_watch.add_tables(edited)
                 # `fluvial apply` may delete their topics, which must not make the gateway unready.
                 full_names.intersection_update(edited.event_topics)
 
             async with (
+                table_watch.running(),
                 following_declarations(settings, catalog, switch),
                 _run_bridge(ingest, topics, counts, gateway, letters.publish, stop_bridge) as bridging,
                 collect_garbage_by_time(),
