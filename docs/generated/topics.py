@@ -38,6 +38,7 @@ MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `
 | `<topic>.source.dead-letter` | invalid records of an [external source](sources.md) | `fluvial.DeadLetter` |
 | `<topic>.source.position` | how far that source is copied; compacted, one partition | none: JSON |
 | `social.deletions` | deleted posts; created by [`fluvial feed`](sources.md#deleted-posts) | `fluvial.social.PostDeletion` |
+| `fluvial.pseudonym-keys` | fingerprints of the pseudonym keys; created at their first use; one partition | none: JSON |
 | `fluvial.feeds.cursors` | positions of feeds; created by `fluvial feed`; compacted, one partition | none: JSON |
 | `TABLE` | the records of a table | [that of its columns](records.md#column-types) |
 | `fluvial.VIEW` | the changes of a view | [that of its columns](results.md#kafka-consumers) |

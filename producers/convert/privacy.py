@@ -11,7 +11,7 @@ import re
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +31,9 @@ from fluvial.stream_apps.plan.graph import Catalog
 
 log = logging.getLogger(__name__)
 
-KEY_LINE = re.compile(r"([a-z0-9]{1,8}) ([0-9a-f]{64})")
+# Stands for the digits of a key that nobody has any more.
+LOST = "lost"
+KEY_LINE = re.compile(rf"([a-z0-9]{{1,8}}) (?:([0-9a-f]{{64}})|{LOST})")
 # A pseudonym, and the name of its key.
 PSEUDONYM = re.compile(r"([a-z0-9]{1,8})\.[0-9a-f]{32}")
 # Fields with ids of posts. Ids of Bluesky contain the decentralised identifier (DID) of the author.
@@ -42,6 +44,10 @@ DID = re.compile(rb"did:[a-z0-9]+:")
 ALL_POSTS = b"/*"
 
 DELETIONS = "social.deletions"
+
+
+class PseudonymKeyError(SettingsError):
+    """The pseudonym keys of this process are not known to be those of the deployment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +72,7 @@ class PrivacyRules:
     ``pseudonyms`` are text fields that are replaced. ``dropped`` fields are removed; they have a default or may be
     null. ``post_ids`` that contain an author are replaced with ``id_key``. This is always the first key: a post must
     keep its id when keys are rotated, otherwise its duplicates and its deletion are not recognised.
+    With a ``refusal``, there is no key, and `apply` raises a `PseudonymKeyError` with that text.
     """
 
     key: PseudonymKey | None
@@ -73,6 +80,7 @@ class PrivacyRules:
     dropped: tuple[str, ...]
     post_ids: tuple[str, ...] = ()
     id_key: PseudonymKey | None = None
+    refusal: str = ""
 
     @property
     def changes(self) -> bool:
@@ -81,6 +89,8 @@ class PrivacyRules:
 
     def apply(self, columns: Mapping[str, Column], fields: Sequence[EventField]) -> dict[str, Column]:
         """Return the columns without private data."""
+        if self.refusal:
+            raise PseudonymKeyError(self.refusal)
         out = dict(columns)
         for name in self.pseudonyms:
             assert self.key is not None
@@ -138,6 +148,11 @@ def pseudonym_keys(path: Path) -> tuple[PseudonymKey, ...]:
     Raises:
         SettingsError: the file cannot be created or read, or other users can read it.
     """
+    return tuple(key for key in read_key_lines(path) if key.secret)
+
+
+def read_key_lines(path: Path) -> tuple[PseudonymKey, ...]:
+    """Like `pseudonym_keys`, but with the keys that are declared lost, whose secret is empty."""
     if not path.exists():
         try:
             _create_key_file(path)
@@ -152,10 +167,10 @@ def pseudonym_keys(path: Path) -> tuple[PseudonymKey, ...]:
     if status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
         raise SettingsError(f"{path} can be read by others", hint=f"chmod 600 {path}")
     lines = [KEY_LINE.fullmatch(line.strip()) for line in path.read_text().splitlines() if line.strip()]
-    found = tuple(PseudonymKey(m[1], bytes.fromhex(m[2])) for m in lines if m is not None)
-    if not found or len(found) < len(lines):
+    keys = tuple(PseudonymKey(m[1], bytes.fromhex(m[2] or "")) for m in lines if m is not None)
+    if not keys or len(keys) < len(lines) or not keys[-1].secret:
         raise SettingsError(f"{path}: a line is not a key", hint="each line needs a name, a space and 64 hex digits")
-    return found
+    return keys
 
 
 def dry_run_keys(path: Path) -> tuple[PseudonymKey, ...]:
@@ -166,7 +181,7 @@ def dry_run_keys(path: Path) -> tuple[PseudonymKey, ...]:
 def _create_key_file(path: Path) -> None:
     """Create a file with one new key, atomically: gateways that start in the same directory must share the key.
 
-    Its name is random, so pseudonyms show if another gateway has created its own key by mistake.
+    Its name is random, so that pseudonyms show which key has made them.
     """
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
@@ -178,8 +193,8 @@ def _create_key_file(path: Path) -> None:
         with suppress(FileExistsError):
             os.link(temporary, path)
             log.warning(
-                "created %s with the new pseudonym key %s: back it up, and copy it to all other gateways, feeds and imports; "
-                "with another key, their authors get other pseudonyms", path, name,
+                "created %s with the new pseudonym key %s: back it up, and copy it to all other gateways, feeds and imports",
+                path, name,
             )  # fmt: skip
     finally:
         temporary.unlink(missing_ok=True)
@@ -259,8 +274,9 @@ def topic_privacy_rules(
     read_keys: Callable[[Path], Sequence[PseudonymKey]] = pseudonym_keys,
     *,
     key: PseudonymKey | None = None,
+    refusal: str = "",
 ) -> PrivacyRules:
-    """Return the privacy rules of a topic.
+    """Return the privacy rules of a topic. ``refusal`` says why no pseudonyms can be applied.
 
     ``pseudonyms`` has the form of `gateway.pseudonyms`; ``key`` replaces the current pseudonym key. Keys are only read
     if they are needed. By default their file is created if it is missing.
@@ -279,8 +295,15 @@ def topic_privacy_rules(
             )
     if not privacy.pseudonyms:
         return privacy
+    if refusal:
+        return replace(privacy, refusal=refusal)
     keys = read_keys(gateway.pseudonym_keys)
     return privacy_rules(topic, fields, key or keys[-1], pseudonyms, gateway.dropped_fields, id_key=keys[0])
+
+
+def has_pseudonyms(gateway: GatewaySettings, field: str) -> bool:
+    """Whether a field of any topic is replaced by pseudonyms."""
+    return any(place.strip().rpartition(":")[2] == field for place in gateway.pseudonyms.split(","))
 
 
 def stored_ids(gateway: GatewaySettings, field: str, *values: str) -> tuple[str, ...]:
@@ -292,7 +315,7 @@ def stored_ids(gateway: GatewaySettings, field: str, *values: str) -> tuple[str,
         SettingsError: the file of pseudonym keys does not exist, or is not private.
     """
     spellings = tuple(spelling for value in values for spelling in list_spellings(value))
-    if all(place.strip().rpartition(":")[2] != field for place in gateway.pseudonyms.split(",")):
+    if not has_pseudonyms(gateway, field):
         return spellings
     if not gateway.pseudonym_keys.exists():
         raise SettingsError(

@@ -30,6 +30,7 @@ from fluvial.base.transport.deliveries import DeliveryError, hash_record
 from fluvial.base.transport.publisher import Publisher, add_trace_header
 from fluvial.base.web.keys import Grant, RateLimiter
 from fluvial.errors import FluvialError, PublishError
+from fluvial.producers.convert.privacy import PseudonymKeyError
 from fluvial.producers.gateway.combining import CheckedEvents, EventList, RequestCombiner
 from fluvial.producers.gateway.device_times import LiveMessages
 from fluvial.producers.gateway.event_numbers import EVENT_NUMBERS
@@ -407,7 +408,7 @@ class IngestService:
                 with contextlib.suppress(SchemaNotCachedError):
                     return batch.check(validator, self.clock_ms(), batch.grant.prefix)
             return await asyncio.to_thread(batch.check, validator, self.clock_ms(), batch.grant.prefix)
-        except RegistryUnavailableError as e:
+        except (RegistryUnavailableError, PseudonymKeyError) as e:
             raise BatchRejectedError("unavailable", e.message, hint="retry later", retry_after_seconds=5) from e
 
     async def _wait_for_kafka[T](self, acknowledgement: Awaitable[T]) -> T:

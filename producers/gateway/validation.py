@@ -175,6 +175,8 @@ class EventValidator:
 
     def warm_up(self) -> None:
         """Compile or load the kernels now, so that the first batch does not wait for it."""
+        if self._privacy.refusal:
+            return
         sample = {f.name: f.symbols[0] if f.symbols else SAMPLES.get(f.kind) for f in self.fields}
         values = self.from_objects([sample], SAMPLE_MS).values
         self.from_objects([{**sample, self.time_field: TIME_AS_TEXT}, None], SAMPLE_MS)
@@ -365,7 +367,9 @@ def rejected_events(invalid: InvalidRows) -> list[RejectedEvent]:
     ]
 
 
-def event_validators(settings: Settings, catalog: Catalog, registry: Registry) -> dict[str, EventValidator]:
+def event_validators(
+    settings: Settings, catalog: Catalog, registry: Registry, key_refusal: str = ""
+) -> dict[str, EventValidator]:
     """Return the validator of every declared event topic, warmed up, by the name that clients use: without the prefix.
 
     Raises:
@@ -375,18 +379,24 @@ def event_validators(settings: Settings, catalog: Catalog, registry: Registry) -
     topics = [t.name for t in catalog.topics if t.role == "events"]
     return {
         t.removeprefix(settings.kafka.topic_prefix): event_validator(
-            settings, event_topic(catalog, t), registry, settings.gateway.pseudonyms
+            settings, event_topic(catalog, t), registry, settings.gateway.pseudonyms, key_refusal=key_refusal
         )
         for t in topics
     }
 
 
 def event_validator(
-    settings: Settings, into: EventTopic, registry: Registry, pseudonyms: str, key: PseudonymKey | None = None
+    settings: Settings,
+    into: EventTopic,
+    registry: Registry,
+    pseudonyms: str,
+    key: PseudonymKey | None = None,
+    key_refusal: str = "",
 ) -> EventValidator:
     """Return the validator of one topic, warmed up.
 
-    ``pseudonyms`` has the form of `gateway.pseudonyms`; ``key`` replaces the current pseudonym key.
+    ``pseudonyms`` has the form of `gateway.pseudonyms`; ``key`` replaces the current pseudonym key. With a
+    ``key_refusal``, a validator that needs a key raises a `PseudonymKeyError` for all events.
 
     Raises:
         SettingsError: a private field does not exist, or the file of pseudonym keys is not private.
@@ -404,8 +414,10 @@ def event_validator(
         encoder=Encoder(into.schema, into.schema_id(registry)),
         decoder=Decoder(into.schema, schemas),
         max_ahead_ms=int(settings.worker.max_ahead_seconds * 1000),
-        privacy=topic_privacy_rules(settings.gateway, into.topic, into.schema, pseudonyms, key=key),
         identity=into.table_identity,
+        privacy=topic_privacy_rules(
+            settings.gateway, into.topic, into.schema, pseudonyms, key=key, refusal=key_refusal
+        ),
     )
     validator.warm_up()
     return validator

@@ -90,7 +90,6 @@ def test_feed_on_another_machine_resumes_after_a_kill(cluster_settings: Settings
     s = cluster_settings
     provision(s.kafka, s.registry, s.cassandra, s.worker.group, load_catalog(s))
     name, commits = f"feed-{uuid.uuid4().hex[:8]}", recorded_commits()
-    pseudonyms = {"FLUVIAL_GATEWAY__PSEUDONYM_KEYS": str(tmp_path / "pseudonyms.keys")}
     start_offsets = ends(s.kafka, "social.posts", s.kafka.partitions)
     schemas, reader = registry(s.registry.url), reader_schema("fluvial.social.SocialPost", SCHEMA_DIR)
 
@@ -109,7 +108,7 @@ def test_feed_on_another_machine_resumes_after_a_kill(cluster_settings: Settings
 
         def feed(machine: str) -> AbstractContextManager["subprocess.Popen[bytes]"]:
             (tmp_path / machine).mkdir()
-            commands = Commands(environment(s, **pseudonyms), tmp_path / machine)
+            commands = Commands(environment(s), tmp_path / machine)
             return commands.started("feed", "bluesky", "--jetstream", "2", "--url", url, "--name", name)
 
         with feed("a"):

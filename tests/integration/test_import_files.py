@@ -41,9 +41,10 @@ MAX_ORACLE_RECORDS = 1_000
 
 
 @pytest.fixture
-def settings(kafka: KafkaSettings, registry: RegistrySettings) -> Settings:
+def settings(kafka: KafkaSettings, registry: RegistrySettings, cluster_settings: Settings) -> Settings:
     """Return settings without pseudonyms."""
-    return Settings(kafka=kafka, registry=registry, gateway=GatewaySettings(pseudonyms=""))
+    gateway = GatewaySettings(pseudonyms="", pseudonym_keys=cluster_settings.gateway.pseudonym_keys)
+    return Settings(kafka=kafka, registry=registry, gateway=gateway)
 
 
 @pytest.fixture
@@ -204,12 +205,12 @@ async def test_edits_become_posts_with_one_hashtag(
 ) -> None:
     path = file_of()
     request = REAL_EDITS if file_of is wikipedia_edits else EDITS
-    gateway_settings = GatewaySettings(pseudonyms=f"{target_topic}:author_id", pseudonym_keys=tmp_path / "keys")
+    gateway_settings = settings.gateway.model_copy(update={"pseudonyms": f"{target_topic}:author_id"})
     settings = settings.model_copy(update={"gateway": gateway_settings})
     summary, found, catalog = await import_and_read(settings, target_topic, POST, request, [path], tmp_path)
     events = events_of(found, "author_id")
     expected: Counter[tuple[Any, ...]] = Counter()
-    (key,) = pseudonym_keys(tmp_path / "keys")
+    (key,) = pseudonym_keys(settings.gateway.pseudonym_keys)
     with gzip.open(path, "rt") if path.suffix == ".gz" else path.open() as file:
         for line in file:
             e = json.loads(line)

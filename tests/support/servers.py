@@ -234,13 +234,14 @@ def cluster_settings(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> "Settings":
     """Return settings for Kafka, the schema registry and Cassandra, with a directory for files like `fluvial up`."""
-    from fluvial.settings import Settings, StorageSettings
+    from fluvial.settings import GatewaySettings, Settings, StorageSettings
     from fluvial.settings.loading import local_storage
 
-    # Processes that share the servers must share the storage too.
+    # Processes that share the servers must share the storage and the pseudonym keys too.
     directory = os.environ.get("FLUVIAL_TEST_CLUSTER_DIR") or os.environ.get(SHARED) or tmp_path_factory.mktemp("files")
     storage = StorageSettings(**local_storage(Path(directory)))
-    return Settings(kafka=kafka, registry=registry, cassandra=cassandra, storage=storage)
+    gateway = GatewaySettings(pseudonym_keys=Path(directory).absolute() / "pseudonyms.keys")
+    return Settings(kafka=kafka, registry=registry, cassandra=cassandra, storage=storage, gateway=gateway)
 
 
 @contextmanager

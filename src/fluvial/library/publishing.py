@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.errors import PipelineError
 from fluvial.library.events import EventData, EventRecords, encode_events
 from fluvial.producers.convert.privacy import check_private_fields
@@ -107,6 +108,7 @@ class EventPublisher:
         settings, catalog = self._settings, self._catalog
         check_private_fields(settings.gateway, catalog)
         partitions = partition_counts(settings.kafka, {topic})
+        claim_pseudonym_keys(settings, [topic])
         with open_registry(settings.registry) as registry:
             if topic in catalog.event_topics:
                 validator = event_validator(

@@ -102,9 +102,11 @@ async def open_copiers(
     if not topics:
         yield Copiers(())
         return
+    from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
     from fluvial.producers.external.conversion import new_converter
     from fluvial.producers.external.copier import Copier
 
+    claim_pseudonym_keys(settings, [topic.name for topic in topics])
     with open_registry(settings.registry) as registry:
         parts = []
         for topic in topics:

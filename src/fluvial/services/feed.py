@@ -15,6 +15,7 @@ from fluvial.base.transport.admin import admin_client, partition_counts
 from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.monitoring.health import monitored
+from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.deployment.provision.topics import ensure_topics, retention_ms, topic_spec
 from fluvial.errors import PublishError, SettingsError
 from fluvial.producers.convert.privacy import DELETIONS, check_private_fields, fields_of_topic, pseudonym_keys
@@ -99,6 +100,7 @@ async def run_feed(
         FluvialError: Kafka or the registry does not answer, or Kafka did not acknowledge records.
     """
     check_private_fields(settings.gateway, catalog)
+    await asyncio.to_thread(claim_pseudonym_keys, settings, {*catalog.event_topics, settings.kafka.topic(POSTS_TOPIC)})
     with stop_on_signal() as stop, open_registry(settings.registry) as registry:
         table = await asyncio.to_thread(table_validators, settings, catalog, registry, table_name) if table_name else []
         await asyncio.to_thread(_create_topics, settings.kafka)

@@ -18,8 +18,10 @@ from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.base.web.access_log import access_log, begin_request, observed_logins
 from fluvial.base.web.http_server import HttpServer
 from fluvial.base.web.loopback import is_loopback, loopback_only
-from fluvial.errors import FluvialError, SettingsError
+from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
+from fluvial.errors import FluvialError, ProvisioningError, SettingsError
 from fluvial.producers.convert.mapping import load_mappings
+from fluvial.producers.convert.privacy import PseudonymKeyError
 from fluvial.producers.gateway.auth import authenticator
 from fluvial.producers.gateway.grpc_service import LoopbackInterceptor, grpc_server, set_serving
 from fluvial.producers.gateway.http_app import http_app
@@ -72,7 +74,7 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
     authenticate = authenticator(gateway, key_digest)
     mappings = load_mappings(gateway.mqtt_mappings, gateway.mqtt_time_zone)
     with open_registry(settings.registry) as registry:
-        topics = await asyncio.to_thread(event_validators, settings, catalog, registry)
+        topics = await asyncio.to_thread(_build_validators, settings, catalog, registry)
         lookups = await asyncio.to_thread(
             catalog.load_facet(ServicesFacet).list_version_validators, settings, catalog, registry
         )
@@ -178,6 +180,16 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
             log.info("gateway: all accepted events are in Kafka")
 
 
+def _build_validators(settings: Settings, catalog: Catalog, registry: Registry) -> dict[str, EventValidator]:
+    """Without the deployment's pseudonym keys, only the topics that need them are unavailable. Blocking."""
+    try:
+        claim_pseudonym_keys(settings, catalog.event_topics)
+    except (PseudonymKeyError, ProvisioningError) as error:
+        log.error("gateway: events with pseudonyms are refused until a restart: %s", error)
+        return event_validators(settings, catalog, registry, "this gateway cannot apply pseudonyms; its log says why")
+    return event_validators(settings, catalog, registry)
+
+
 def _build_changed_validators(
     settings: Settings, registry: Registry, current: Catalog, edited: Catalog, known_topics: Set[str]
 ) -> dict[str, EventValidator]:
@@ -196,7 +208,7 @@ def _build_changed_validators(
     if altered := [table for table in stored_tables if table.topic in altered_topics]:
         require_stored(settings, altered)
     partition_counts(settings.kafka, changed_topics)  # the gateway may lack the permission for a new one
-    validators = event_validators(settings, edited, registry)
+    validators = _build_validators(settings, edited, registry)
     return {name: validator for name, validator in validators.items() if validator.topic in changed_topics}
 
 

@@ -6,6 +6,7 @@ from fluvial.base.formats.columnar.records import Column
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.producers.convert.privacy import check_private_fields
 from fluvial.producers.event_topics import event_topic
 from fluvial.producers.gateway.validation import event_validator
@@ -78,6 +79,7 @@ class TableSimulation:
         """
         check_private_fields(settings.gateway, catalog)
         partitions = partition_counts(settings.kafka, {table.topic for table in tables})
+        claim_pseudonym_keys(settings, partitions)
         self._now_ms: Callable[[], int] = event_clock(settings.kafka, partitions)
         with open_registry(settings.registry) as registry:
             self._validators = {

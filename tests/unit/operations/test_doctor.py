@@ -18,12 +18,11 @@ from fluvial.base.web.keys import KeyFile
 from fluvial.cli import build_app
 from fluvial.operations import doctor
 from fluvial.operations.doctor.advice import Advice, check_skew, convert_findings
-from fluvial.operations.doctor.cassandra import check_consistency, check_pseudonyms, replicas_for
+from fluvial.operations.doctor.cassandra import check_consistency, replicas_for
 from fluvial.operations.doctor.configuration import check_settings, loopback
 from fluvial.operations.doctor.kafka import check_groups
 from fluvial.operations.doctor.machine import check_disk, check_keys, check_packages
 from fluvial.operations.doctor.state import check_cache
-from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.settings import Settings
 
 
@@ -96,14 +95,6 @@ def test_missing_permission_is_not_a_missing_worker() -> None:
 )
 def test_problematic_setting_is_reported_with_reason_and_fix(sections: Any, level: str, part: str) -> None:
     assert any(part in what for what in advice(check_settings(settings(**sections)), level))
-
-
-def test_pseudonyms_of_another_key_file_are_reported(tmp_path: Path) -> None:
-    (mine,), (other,) = (pseudonym_keys(tmp_path / name) for name in ("mine", "other"))
-    ids = ["ada", *(key.pseudonym(b"ada").decode() for key in (mine, other))]
-    assert list(check_pseudonyms(ids[:2], tmp_path / "mine")) == list(check_pseudonyms(ids, tmp_path / "none")) == []
-    [found] = check_pseudonyms(ids, tmp_path / "mine")
-    assert found.what == f"stored pseudonyms are of the key {other.name}, which is not in {tmp_path / 'mine'}"
 
 
 def test_keys_that_expire_soon_are_reported(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.dead_letters.letters import TOO_LARGE_TO_KEEP, RedriveFailure, StoredDeadLetter
+from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.producers.external.conversion import Conversion, Converter, new_converter
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
@@ -36,6 +37,7 @@ class ExternalLetters:
         record = letter.record
         if record.topic not in self._converters:
             topic = self._topics[record.topic]
+            claim_pseudonym_keys(self._settings, [topic.name])
             self._converters[record.topic] = new_converter(self._settings, self._catalog, self._registry, topic)
             for position in read_positions(self._settings.kafka, [topic.name]).values():
                 self._converters[record.topic].adopt_encodings(position.encodings)

@@ -23,10 +23,11 @@ from fluvial.base.transport.command_lease import name_transactional_id
 from fluvial.base.transport.deployment import deployment_topic
 from fluvial.base.transport.erased import ERASED_TOPIC
 from fluvial.base.transport.lease_topic import name_lease_topic
+from fluvial.deployment.provision.key_fingerprints import FINGERPRINTS_TOPIC
 from fluvial.deployment.provision.tables import DDL_SECONDS, CqlSession
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
 from fluvial.errors import ProvisioningError
-from fluvial.producers.convert.privacy import DELETIONS
+from fluvial.producers.convert.privacy import DELETIONS, fields_of_topic
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.declare.topics import Topic, starts_topic
 from fluvial.stream_apps.plan.copy_names import copier_id, letter_topic, position_topic
@@ -89,12 +90,28 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     Raises:
         PipelineError: the settings name an unknown pipeline.
     """
-    lease_acls = _list_lease_acls(settings)
-    division_acls = _list_division_acls(settings, catalog) if catalog.tables else {}
+    further_acls = (
+        _list_lease_acls(settings),
+        _list_division_acls(settings, catalog) if catalog.tables else {},
+        _list_fingerprint_acls(settings, catalog),
+    )
     return tuple(
-        replace(one, acls=(*one.acls, *lease_acls.get(one.service, ()), *division_acls.get(one.service, ())))
+        replace(one, acls=(*one.acls, *(acl for acls in further_acls for acl in acls.get(one.service, ()))))
         for one in _list_first_rights(settings, catalog)
     )
+
+
+def _list_fingerprint_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple[Acl, ...]]:
+    """Return what services need to check their pseudonym keys, and to record them. Every feed has pseudonyms by default."""
+    kafka = settings.kafka
+    topic = kafka.topic(FINGERPRINTS_TOPIC)
+    reading = (_topics([topic], "Read"), _groups([kafka.id(READER_GROUPS["topics"])], "Describe"))
+    recording = (*reading, _topics([topic], "Create", "DescribeConfigs", "Write"))
+    private_topics = {name for name in catalog.event_topics if fields_of_topic(settings.gateway.pseudonyms, name)}
+    recorders = ["feed", *(["gateway", "import"] if private_topics else [])]
+    if any(topic.name in private_topics for topic in catalog.external_topics(settings.worker.pipelines)):
+        recorders += ["copier", "dead-letters", "init"]
+    return dict.fromkeys(recorders, recording) | {"erase": reading}
 
 
 def _list_lease_acls(settings: Settings) -> dict[str, tuple[Acl, ...]]:

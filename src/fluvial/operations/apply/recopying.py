@@ -17,6 +17,7 @@ from fluvial.base.transport.registry import open_registry
 from fluvial.base.transport.transactions import TransactionalPublisher
 from fluvial.deployment.changes import ChangeError, UnfinishedError
 from fluvial.deployment.provision.alterations import replace_schema
+from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.errors import PublishError
 from fluvial.operations.apply.planning.copies import CopyChange, NewCopy
@@ -114,6 +115,7 @@ class Recopying:
 
     def fill(self) -> None:
         """Copy the current records of the source into the topics, which must have been created again."""
+        claim_pseudonym_keys(self._settings, [self._topic.name])
         erased = ErasedIdFilter(read_erased_ids(self._settings.kafka, self._topic), self._planned.source.topic_id)
         with open_registry(self._settings.registry) as registry:
             converter = new_converter(self._settings, self._catalog, registry, self._topic).without_erased(erased)

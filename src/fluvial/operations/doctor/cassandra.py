@@ -1,20 +1,18 @@
 """Examine the nodes, the keyspace and its tables."""
 
-from collections.abc import Iterable, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any
 
 from fluvial.base.cassandra import connected
 from fluvial.base.cassandra.future_timestamps import require_writable_generation
-from fluvial.base.query import describe_table, describe_tables, known_keys
-from fluvial.base.query.tables import KNOWN_PARTITIONS, TOMBSTONES_HINT
+from fluvial.base.query import describe_tables
+from fluvial.base.query.tables import TOMBSTONES_HINT
 from fluvial.deployment.monitoring.readability import find_read_failure
 from fluvial.deployment.monitoring.servers import table_sizes
 from fluvial.deployment.provision.replication import count_nodes, read_replication
 from fluvial.deployment.provision.tables import TableDefinitions, ensure_keyspace, verify_table
 from fluvial.operations.doctor.advice import Advice, check_skew, convert_findings
 from fluvial.operations.doctor.configuration import loopback
-from fluvial.producers.convert.privacy import PSEUDONYM, pseudonym_keys
 from fluvial.settings import Settings
 from fluvial.sinks.scans import table_lifetimes
 from fluvial.stream_apps.plan.graph import Catalog
@@ -75,11 +73,6 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
         comparisons += [verify_table(tables, spec) for spec in specs]
         yield from convert_findings("tables", comparisons)
         yield from check_readability(session, settings, catalog)
-        hidden = {place.strip() for place in settings.gateway.pseudonyms.split(",")}
-        for p in present:
-            if p.table.partition_key and f"{p.source}:{p.table.partition_key[0]}" in hidden:
-                keys = known_keys(session, describe_table(session, keyspace, p.table.name), KNOWN_PARTITIONS)
-                yield from check_pseudonyms((key[0] for key in keys), settings.gateway.pseudonym_keys)
 
 
 def check_readability(session: Any, settings: Settings, catalog: Catalog) -> Iterator[Advice]:
@@ -121,20 +114,4 @@ def check_consistency(write: str, read: str, replication: int) -> Iterator[Advic
         yield Advice(
             "warning", "cassandra", f"writes at {write} need all {replication} replicas",
             "one unavailable node stops the sink", "use LOCAL_QUORUM",
-        )  # fmt: skip
-
-
-def check_pseudonyms(ids: Iterable[str], path: Path) -> Iterator[Advice]:
-    """Check that stored pseudonyms are of keys in this machine's file, if it has one.
-
-    Raises:
-        SettingsError: other users can read the file.
-    """
-    if not path.exists():
-        return
-    used = {found[1] for i in ids if (found := PSEUDONYM.fullmatch(i))}
-    if others := sorted(used - {key.name for key in pseudonym_keys(path)}):
-        yield Advice(
-            "warning", "pseudonyms", f"stored pseudonyms are of the key {', '.join(others)}, which is not in {path}",
-            "one author counts as several", "use the same file for all gateways, feeds and imports",
         )  # fmt: skip

@@ -33,6 +33,7 @@ from fluvial.base.transport.messages import write_records
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.provision.key_fingerprints import require_pseudonym_keys
 from fluvial.deployment.provision.topics import KEEP_DEAD_LETTERS, KEEP_RECORDS, required_retentions
 from fluvial.deployment.snapshots.kept_erasures import ErasureScope
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
@@ -53,7 +54,7 @@ from fluvial.operations.erase.tables import ErasedTableRows, ExpectedRows, Subje
 from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics
 from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows
 from fluvial.operations.erase.views.run import ViewErasure
-from fluvial.producers.convert.privacy import stored_ids
+from fluvial.producers.convert.privacy import has_pseudonyms, stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.settings import Settings
@@ -131,6 +132,8 @@ class Erasure:
         self._has_views = bool(catalog.tables)
 
     def _list_stored_ids(self, name: str, values: Collection[str]) -> frozenset[str]:
+        if has_pseudonyms(self._settings.gateway, name):
+            require_pseudonym_keys(self._settings)
         ids = set(stored_ids(self._settings.gateway, name, *values))
         ids.update(text for value in values for text in as_sql_values(self.column_types, value))
         if len(ids) > MAX_STORED_IDS:

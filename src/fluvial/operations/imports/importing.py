@@ -21,6 +21,7 @@ from fluvial.base.transport.outgoing import Headers
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
 from fluvial.base.transport.row_headers import ALL_NULLS, UNSTATED_HEADER
+from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.errors import FluvialError
 from fluvial.operations.imports.conflicts import ConflictCheck
 from fluvial.operations.imports.event_check import ImportCheck
@@ -151,7 +152,7 @@ async def import_files(
         ImportFileError: the data show that the mapping is wrong. Nothing has been published.
         ProvisioningError, SchemaError: the topic or its schema is missing.
         PublishError: an event was not acknowledged.
-        SettingsError: a private field does not exist, or the file of pseudonym keys is not private.
+        SettingsError: a private field does not exist, or the pseudonym keys are not private, or not the deployment's.
     """
     rejected_paths = [rejected_path(s.file, rejected_directory) for s in sources]
     for path, count in Counter(rejected_paths).items():
@@ -163,6 +164,7 @@ async def import_files(
     check_beginnings(sources, plan)
     event_notes = EventNotes(plan, into.identities)
     check_private_fields(settings.gateway, catalog, into.topic)
+    await asyncio.to_thread(claim_pseudonym_keys, settings, [into.topic])
     privacy = topic_privacy_rules(settings.gateway, into.topic, into.schema, settings.gateway.pseudonyms)
     partitions = partition_counts(settings.kafka, {into.topic})[into.topic]
     with open_registry(settings.registry) as registry:

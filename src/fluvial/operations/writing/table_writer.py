@@ -20,6 +20,7 @@ from fluvial.base.formats.columnar.records import Mask
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.errors import FluvialError, PublishError
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.operations.imports.conflicts import predict_effects
@@ -174,6 +175,7 @@ class TableWriter:
         settings = self._settings
         topic = event_topic(self._catalog, name)
         check_private_fields(settings.gateway, self._catalog)
+        claim_pseudonym_keys(settings, [name])
         privacy = topic_privacy_rules(settings.gateway, name, topic.schema, settings.gateway.pseudonyms)
         clock_ms = event_clock(settings.kafka, partition_counts(settings.kafka, {name}))
         with open_registry(settings.registry) as registry:

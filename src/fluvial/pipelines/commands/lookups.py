@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from fluvial.pipelines.declare.lookups import Lookup
+    from fluvial.producers.convert.privacy import PrivacyRules
     from fluvial.settings import Settings
     from fluvial.stream_apps.plan.graph import Catalog
 
@@ -81,7 +82,6 @@ def load(
     Example: fluvial lookups load meters meters.csv --timezone Europe/Berlin
     """
     from fluvial.pipelines.lookups.new_versions import FileRules, read_files
-    from fluvial.pipelines.lookups.preparation import version_privacy
     from fluvial.pipelines.lookups.storing import compare_versions, store_versions
     from fluvial.pipelines.lookups.versions import read_history
     from fluvial.producers.convert.time_formats import check_format
@@ -101,7 +101,7 @@ def load(
     )
     sources = open_sources(input_files(files), options)
     print_findings(sources)
-    privacy = version_privacy(settings.gateway, catalog, lookup)
+    privacy = _read_privacy_rules(settings, catalog, lookup)
     versions, notes = read_files(
         lookup, sources, FileRules(request, _milliseconds(valid_from), privacy, last_line_wins)
     )
@@ -131,14 +131,13 @@ def set_(
     Example: fluvial lookups set meters flat-2 building=south --valid-from 2026-03-30
     """
     from fluvial.pipelines.lookups.new_versions import parse_version
-    from fluvial.pipelines.lookups.preparation import version_privacy
     from fluvial.pipelines.lookups.versions import effective_versions, valid_at
 
     settings, catalog, lookup = _find(name)
     texts, time_ms = parse_pairs("FIELD=VALUE", fields), _milliseconds(valid_from)
     if unknown := [field for field in texts if field not in lookup.fields]:
         raise LookupsError(f"lookup {name} has no field {unknown[0]!r}", hint=f"use {', '.join(lookup.fields)}")
-    privacy = version_privacy(settings.gateway, catalog, lookup)
+    privacy = _read_privacy_rules(settings, catalog, lookup)
     version = parse_version(lookup, {**texts, lookup.key: key}, time_ms, privacy)
     stored = _read_history(settings, catalog, lookup, key)
     if len(before := valid_at(effective_versions(lookup, stored), time_ms)):
@@ -156,10 +155,9 @@ def delete(name: NameArgument, key: KeyArgument, valid_from: ValidFromOption = "
     Example: fluvial lookups delete meters flat-3 --valid-from 2026-04-01
     """
     from fluvial.pipelines.lookups.new_versions import parse_version
-    from fluvial.pipelines.lookups.preparation import version_privacy
 
     settings, catalog, lookup = _find(name)
-    privacy = version_privacy(settings.gateway, catalog, lookup)
+    privacy = _read_privacy_rules(settings, catalog, lookup)
     version = parse_version(lookup, {lookup.key: key, DELETED: "true"}, _milliseconds(valid_from), privacy)
     stored = _read_history(settings, catalog, lookup, key)
     _require_versions(stored, lookup, key)
@@ -216,6 +214,15 @@ def _find(name: str) -> "tuple[Settings, Catalog, Lookup]":
 
     settings, catalog = settings_and_catalog()
     return settings, catalog, find_lookup(graph_of(catalog).lookups, name)
+
+
+def _read_privacy_rules(settings: "Settings", catalog: "Catalog", lookup: "Lookup") -> "PrivacyRules":
+    from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
+    from fluvial.pipelines.lookups.preparation import private_field, version_privacy
+
+    if private_field(settings.gateway, catalog, lookup) is not None:
+        claim_pseudonym_keys(settings, catalog.event_topics)
+    return version_privacy(settings.gateway, catalog, lookup)
 
 
 def _milliseconds(text: str) -> int:

@@ -29,6 +29,7 @@ from fluvial.base.web.keys import KeyFile
 from fluvial.client import outbox
 from fluvial.deployment.changes import services
 from fluvial.deployment.dead_letters.letters import parse_resolution
+from fluvial.deployment.provision import key_fingerprints
 from fluvial.deployment.provision.tables import stored_table
 from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.deployment.stores.sink_progress import read_sink_progress
@@ -131,6 +132,7 @@ READERS = [
     ("erasure entry", lambda: erased_list(KafkaSettings()).decode(NEWER)),
     ("dead letter mark", lambda: parse_resolution(NEWER)),
     ("feed cursor", lambda: _decode_cursor(NEWER)),
+    ("key fingerprints", lambda: key_fingerprints._open_topic(KafkaSettings()).decode(NEWER)),
     ("mark", process_mark),
     ("pack", receive_pack),
     ("alert correction", lambda: list(_read_messages(make_mark("fluvial-alert-correction", NEWER), np.arange(1), 0))),

@@ -22,6 +22,7 @@ from fluvial.deployment.changes.compare import describe_changes
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.reach import Cut, ReachFinder
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
+from fluvial.deployment.provision.key_fingerprints import require_pseudonym_keys
 from fluvial.operations.apply.planning.copy_surveys import (
     SECOND_MS,
     CopyReader,
@@ -352,6 +353,8 @@ class CopyPlanner:
                 f"{gateway.pseudonym_keys} does not exist, so a new copy of {self._topic.name} would have other pseudonyms",
                 hint="set gateway.pseudonym_keys to the file of the copiers",
             )
+        if privacy.pseudonyms:
+            require_pseudonym_keys(self._settings)
         return privacy
 
     def _losses(self, new_copy: NewCopy, missing: int, in_source: SourceSurvey) -> Iterator[str]:
