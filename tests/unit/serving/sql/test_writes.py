@@ -132,6 +132,7 @@ def kafka(catalog, monkeypatch):
         table_writer, "StoredTableReader", lambda *args: nullcontext(MemoryReader(publisher.tables[args[-1]]))
     )
     monkeypatch.setattr(table_writer, "partition_counts", lambda *_: {})
+    monkeypatch.setattr(table_writer, "claim_pseudonym_keys", lambda *_: None)
     monkeypatch.setattr(table_writer, "event_clock", lambda *_: lambda: 1_800_000_000_000)
     monkeypatch.setattr(
         StoredTableSource, "_read", lambda source, _: ([publisher.tables[source._name]], TableLacks(source._name))
