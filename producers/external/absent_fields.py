@@ -4,7 +4,7 @@ JSON may leave out a null, so an absent field is only suspicious next to one tha
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -43,8 +43,16 @@ class AbsentFields:
         aliases = (alias for path in source.aliases for alias in list_aliases(source, path))
         self.paths = [paths[0] for paths in self._alternatives.values()]
         self.known_names = {name for path in (*mapping.paths, *aliases) for name in (path, *path.split("."))}
-        known_name = "|".join(map(re.escape, sorted(self.known_names)))
-        self._only_known_names = rf'^(?:[^"]|"(?:{known_name})"|{_TEXT_VALUE})*$'
+        self._paths_and_aliases = {paths[0]: paths for paths in self._alternatives.values()}
+
+    def find_missing(self, documents: Documents) -> dict[str, Mask]:
+        """Return for each of the ``paths`` which documents have no value there."""
+        return {paths[0]: documents.cells.shape[position] == MISSING for position, paths in self._alternatives.items()}
+
+    def find_other_names(self, documents: Documents, chosen: I64, names: Collection[str] = ()) -> Mask:
+        """Return which of some documents of plain JSON may have a name that is neither known nor among ``names``."""
+        name = "|".join(map(re.escape, sorted(self.known_names.union(filter(str.isprintable, names)))))
+        return ~find_matches(_read_texts(documents, chosen), rf'^(?:[^"]|"(?:{name})"|{_TEXT_VALUE})*$')
 
     def find(self, documents: Documents, is_checked: Mask) -> Mask:
         """Return which of some documents of plain JSON are suspicious."""
@@ -73,9 +81,7 @@ class AbsentFields:
         return BatchFields(documents.records.partition, len(chosen), self._sample(first), self._sample(last), filled)
 
     def _sample(self, record: Any) -> FieldSample:
-        absent = frozenset(
-            paths[0] for paths in self._alternatives.values() if self._find_gap(record, paths) is not None
-        )
+        absent = frozenset(path for path in self.paths if self.find_gap(record, path) is not None)
         return FieldSample(absent, frozenset(self._list_unread_names(record)))
 
     def _list_unread_names(self, record: Any) -> Iterator[str]:
@@ -91,8 +97,8 @@ class AbsentFields:
         incomplete = np.flatnonzero(is_checked & is_missing.any(axis=0))
         if not len(incomplete):
             return {}
-        texts = spans_to_arrow(documents.records.value.take(documents.row[incomplete]), pa.large_binary())
-        has_other_name = ~find_matches(texts, self._only_known_names)
+        texts = _read_texts(documents, incomplete)
+        has_other_name = self.find_other_names(documents, incomplete)
         candidates: dict[int, list[tuple[str, ...]]] = {}
         for paths, lacks_value in zip(self._alternatives.values(), is_missing[:, incomplete], strict=True):
             if len(rows := np.flatnonzero(lacks_value & has_other_name)):
@@ -102,16 +108,20 @@ class AbsentFields:
         return candidates
 
     def _may_be_renamed(self, record: Any, paths: tuple[str, ...]) -> bool:
-        parent = self._find_gap(record, paths)
+        parent = self.find_gap(record, paths[0])
         return parent is not None and not parent.keys() <= self.known_names
 
-    def _find_gap(self, record: Any, paths: tuple[str, ...]) -> dict[str, Any] | None:
+    def find_gap(self, record: Any, path: str) -> dict[str, Any] | None:
         """Return the object that lacks the next step of a path, if the record has none of its aliases either."""
         parent = record
-        for step in paths[0].split("."):
+        for step in path.split("."):
             if not isinstance(parent, dict):
                 break
             if step not in parent:
-                return None if any(has_path(record, path) for path in paths) else parent
+                return None if any(has_path(record, one) for one in self._paths_and_aliases[path]) else parent
             parent = parent[step]
         return None
+
+
+def _read_texts(documents: Documents, chosen: I64) -> pa.Array:
+    return spans_to_arrow(documents.records.value.take(documents.row[chosen]), pa.large_binary())

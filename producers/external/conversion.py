@@ -40,7 +40,9 @@ from fluvial.producers.external.erased_ids import NO_ERASED_IDS, ErasedIdFilter,
 from fluvial.producers.external.fields import VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.key_forms import KeyForms
+from fluvial.producers.external.renamed_fields import RenamedFields
 from fluvial.producers.external.tombstones import find_tombstones
+from fluvial.producers.external.upserts import require_followable_items
 from fluvial.producers.external.vanished_fields import BatchFields
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
 from fluvial.settings import Settings
@@ -132,6 +134,7 @@ class Converter:
         self.absent_fields = AbsentFields(self.source, self.mapping)
         if isinstance(record_format, AliasingFormat):
             record_format.expect_names(self.absent_fields.known_names)
+        self._renamed_fields = RenamedFields(self.absent_fields, self._reader.columns.encodings)
         self.is_changing = self.mapping.is_changing
         self._key_forms = None
         if len(self.mapping.find_key_paths()) == 1 and self.source.format != "debezium":
@@ -164,6 +167,9 @@ class Converter:
         if self._key_forms is not None:
             stray_tombstones = self._key_forms.find_stray_tombstones(documents, is_selected)
             field_errors = list({error.row: error for error in (*field_errors, *stray_tombstones)}.values())
+        if self.mapping.table is not None and self.source.format != "debezium":
+            renames = self._renamed_fields.find(documents, is_selected & self._find_rows(columns))
+            field_errors = list({error.row: error for error in (*renames, *field_errors)}.values())
         columns = self._privacy.apply(with_normal_hashtags(columns), self.mapping.fields)
         all_keys = self._record_keys(columns, len(documents.row))
         is_usable[[error.row for error in field_errors]] = False
@@ -199,15 +205,21 @@ class Converter:
             len(records), events, errors, letters, skipped, filled, taken_as_utc, frozenset(other_units), fields
         )
 
+    def _find_rows(self, columns: Mapping[str, Column]) -> Mask | bool:
+        """Return which documents of a table are no deletions."""
+        assert self.mapping.table is not None
+        is_row: Mask | bool = True
+        for name in (TOMBSTONE, self.mapping.table.deleted):
+            if name and name in columns:
+                is_row &= values_of(columns, name) == 0
+        return is_row
+
     def _add_doubts(
         self, documents: Documents, columns: Mapping[str, Column], is_chosen: Mask, other_units: Mapping[str, Mask]
     ) -> Column:
         """Return the column `DOUBT`, with those doubts that apply to scanned records too."""
-        assert self.mapping.table is not None
         doubts = columns[DOUBT]
-        is_checked = is_chosen & is_null(doubts)
-        for name in filter(None, (TOMBSTONE, self.mapping.table.deleted)):
-            is_checked &= values_of(columns, name) == 0
+        is_checked = is_chosen & is_null(doubts) & self._find_rows(columns)
         for has_other_unit in other_units.values():
             doubts = _with_text(doubts, is_checked & has_other_unit, Doubt.OTHER_UNIT)
         if self.source.format != "json":
@@ -289,6 +301,7 @@ def new_converter(settings: Settings, catalog: Catalog, registry: Registry, topi
     """
     assert topic.source is not None
     schema, gateway = catalog.schema_of(topic.name), settings.gateway
+    require_followable_items(topic, schema)
     check_private_fields(gateway, catalog)
     privacy = topic_privacy_rules(gateway, topic.name, schema, gateway.pseudonyms)
     schema_id = registry.schema_id(f"{topic.name}-value", schema)

@@ -11,7 +11,7 @@ from datetime import UTC, date, datetime
 from typing import Any
 
 from fluvial.base.formats.avro.change_fields import DOUBT, Doubt
-from fluvial.base.formats.avro.sql_types import TIMESTAMPS, TOMBSTONE, SqlType
+from fluvial.base.formats.avro.sql_types import TIMESTAMPS, TOMBSTONE, SqlType, parse_sql_type
 from fluvial.base.formats.columnar.records import RowError
 from fluvial.producers.external.absent_values import DeclaredDefault
 from fluvial.producers.external.fields import INVALID_FIELD, VALIDATE, FieldMapping
@@ -27,6 +27,8 @@ _TIMESTAMP_SIZES = {
     "io.debezium.time.MicroTimestamp": range(3 * 10**14, 10**16),
     "io.debezium.time.Timestamp": range(10**11, 10**13),
 }
+# DECIMAL(18, 3), which cannot be told from a type whose digits nobody has stated.
+_PLAIN_DECIMAL = parse_sql_type("DECIMAL(18,3)")
 _DATE = LogicalType("io.debezium.time.Date")
 # An integer such as 20260301. As days, it would be after the year 9999.
 _COMPACT_DATES = range(1000_01_01, 9999_12_32)
@@ -42,7 +44,7 @@ class ColumnDecoder:
 
     Attributes:
         encodings: the logical type that was decided for a column, by its path and SQL type. Entries that begin with
-            $unit, $columns and $record_key belong to `EpochUnits`, `find_renames` and `KeyForms`.
+            $unit, $columns, $fields and $record_key belong to `EpochUnits`, `find_renames`, `RenamedFields` and `KeyForms`.
     """
 
     def __init__(self, source: External, mapping: FieldMapping) -> None:
@@ -90,7 +92,7 @@ class ColumnDecoder:
             return None
         if sql_type.is_decimal:
             # Flattened rows are declared as plain records, in which digits are a number.
-            return _decode_number(value, sql_type.scale, encoding or (TEXT if self._is_flattened else None))
+            return _decode_number(value, sql_type, encoding or (TEXT if self._is_flattened else None))
         if type(value) is int and abs(value) < _INFINITE_MICROS:
             value = self._decode_time(value, sql_type, encoding)
         if (infinity := _name_infinity(value)) is None:
@@ -141,7 +143,7 @@ def _show_encoding(value: Any, sql_type: SqlType) -> str | None:
     return TEXT if _NUMBER.fullmatch(value) else None
 
 
-def _decode_number(value: Any, scale: int, encoding: str | None) -> Any:
+def _decode_number(value: Any, sql_type: SqlType, encoding: str | None) -> Any:
     if isinstance(value, dict):
         return decode_decimal(value.get("value"), value.get("scale"))
     if not isinstance(value, str) or encoding == TEXT or value == "Infinity":
@@ -150,7 +152,14 @@ def _decode_number(value: Any, scale: int, encoding: str | None) -> Any:
         raise ValueError(f"these digits may be Base64; declare logical_types, with '{TEXT}' if they are not")
     if encoding is not None and not _BASE64.fullmatch(value):
         raise ValueError("unlike the earlier values of its column, this one is not Base64; declare logical_types")
-    return value if encoding is None else decode_decimal(value, scale)
+    if encoding is None:
+        return value
+    if sql_type == _PLAIN_DECIMAL:
+        raise ValueError(
+            "the record does not say the scale of this number, nor does a plain DECIMAL; "
+            f"declare the digits that it has in the database, or logical_types with '{DECIMAL}(SCALE)'"
+        )
+    return decode_decimal(value, sql_type.scale)
 
 
 def _name_infinity(value: Any) -> str | None:

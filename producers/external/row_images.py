@@ -15,6 +15,8 @@ from fluvial.stream_apps.declare.external import External
 Document = dict[str, Any]
 # Where a document has its `RowLayout`.
 LAYOUT = "$layout"
+# Where it has the object that it was made of, if that is not in the envelope of a database.
+PLAIN_RECORD = "$record"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,24 +1,33 @@
 """The records of a changing table in JSON, Avro or Protobuf, with the deletions that they imply. Pure."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from fluvial.base.formats.avro.change_fields import CHANGE_TABLE, DOUBT, Doubt
 from fluvial.base.formats.avro.sql_types import TOMBSTONE
+from fluvial.errors import PipelineError
+from fluvial.producers.convert.mapping import PayloadError
 from fluvial.producers.convert.values import SQL_TRUTH_WORDS
 from fluvial.producers.external.absent_values import fill_absent, has_path
 from fluvial.producers.external.cells import cell_text, find_value
 from fluvial.producers.external.envelopes import DELETING_OPERATIONS, TABLE_IDENTIFIER, Envelope
 from fluvial.producers.external.fields import FieldMapping
 from fluvial.producers.external.placeholders import JSON_MARKS
-from fluvial.producers.external.row_images import Document, RowImages, is_envelope_name
+from fluvial.producers.external.row_images import PLAIN_RECORD, Document, RowImages, is_envelope_name
 from fluvial.producers.external.tombstones import place_key
-from fluvial.stream_apps.declare.external import External
+from fluvial.stream_apps.declare.external import External, template_parts
+from fluvial.stream_apps.declare.topics import Topic
 
 # What a delete has in the place of a version that the database's log lacks.
 _NO_VERSION = re.compile(rb"0?|(1970-01-01|0000-00-00|0001-01-01)([T ][0:.+Z]*)?")
 _TRUE_TEXTS = frozenset(text.encode() for text in ("1", *SQL_TRUTH_WORDS[1::2], *DELETING_OPERATIONS))
+_CANAL_ROWS = "data"
+_ITEMS_STAY = "with explode, an item that leaves its list would keep its row"
+_LIST_HINT = (
+    "store the list in a column such as lines STRUCT(sku VARCHAR, items INTEGER)[], and unnest it in a view. "
+    "If the items are changes of independent rows, read the primary key and a column for the option deleted from them"
+)
 
 
 class UpsertReader:
@@ -32,9 +41,7 @@ class UpsertReader:
         self._version_paths = [source.fields.get(name, name) for name in mapping.table.version]
         deleted = mapping.table.deleted
         self._deleted_paths = [TOMBSTONE, *([source.fields.get(deleted, deleted)] if deleted else [])]
-        # Items with columns of their record belong to it. Others are a batch of changes if they can be deletions.
-        reads_parent = any(not f"{path}.".startswith(f"{source.explode}.") for path in self._images.column_paths)
-        self._has_child_rows = source.explode is not None and (reads_parent or not deleted)
+        self._has_child_rows = _has_child_rows(source, mapping)
         self._source = source
         # JSON may leave out a null, but a record with a schema has all fields of that.
         self._schema_paths = [path for path in self._images.column_paths if source.format != "json" and "." not in path]
@@ -74,13 +81,18 @@ class UpsertReader:
                 yield self._read_row(item, envelope)
 
     def _read_row(self, item: Document, envelope: Envelope | None) -> Document:
-        document = self._images.read(item)
+        document = self._images.read(item) | ({} if envelope else {PLAIN_RECORD: item})
         if envelope:
             document |= self._images.check_columns(item, envelope.prefix) | {CHANGE_TABLE: envelope.table}
         elif any(path not in item for path in self._schema_paths):
             document[DOUBT] = Doubt.ABSENT_COLUMN
         is_batch = envelope is not None and envelope.prefix == f"{self._source.explode}."
-        return document | {DOUBT: Doubt.LIST_ITEM} if self._has_child_rows and not is_batch else document
+        if not self._has_child_rows or is_batch:
+            return document
+        if self._source.explode == _CANAL_ROWS:
+            raise PayloadError(f"this is no record of Canal, so {_ITEMS_STAY}; {_LIST_HINT}")
+        # Only the earlier declarations of a copy get here, when an edit or an audit converts its records again.
+        return document | {DOUBT: Doubt.LIST_ITEM}
 
     def _read_deletion(self, item: Document, envelope: Envelope | None) -> Document:
         """Its other values need not fit their columns."""
@@ -127,6 +139,27 @@ class UpsertReader:
             return {}
         names = {path: path.removeprefix(envelope.prefix) for path in self._images.key_paths}
         return {path: old[name] for path, name in names.items() if name != path and old.get(name) is not None}
+
+
+def require_followable_items(topic: Topic, schema: Mapping[str, Any]) -> None:
+    """Refuse a changing table whose rows are the items of a list, because no record deletes an item that has left it.
+
+    Raises:
+        PipelineError: it is one.
+    """
+    assert topic.source is not None
+    if topic.source.explode not in (None, _CANAL_ROWS) and _has_child_rows(topic.source, FieldMapping(topic, schema)):
+        raise PipelineError(f"external topic {topic.source.topic}: {_ITEMS_STAY}", hint=_LIST_HINT)
+
+
+def _has_child_rows(source: External, mapping: FieldMapping) -> bool:
+    """Items belong to their record, unless they are a batch of changes: each with its own key, and able to be a deletion."""
+    if source.explode is None or mapping.table is None or not mapping.is_changing:
+        return False
+    deleted = mapping.table.deleted
+    paths = [source.fields.get(name, name) for name in (*mapping.table.primary_key, deleted or "")]
+    own_paths = [path for text in paths for path in template_parts(text)[1::2]]
+    return not all(f"{path}.".startswith(f"{source.explode}.") for path in own_paths)
 
 
 def may_be_special(json_records: bytes) -> bool:

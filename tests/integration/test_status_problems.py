@@ -8,6 +8,7 @@ from fluvial.base.formats.avro.schema import DatumWriter
 from fluvial.base.transport.admin import admin_client
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.registry import Registry
+from fluvial.producers.external.vanished_fields import LONG_ABSENCE_EVENTS
 from support.commands import stop
 from support.settings import configured
 from support.transport import fresh_topic
@@ -61,17 +62,18 @@ def test_each_fault_is_a_problem(cluster_settings, tmp_path):
         sales = views.catalog.tables["sales"].topic
         with views.commands.started("run") as service:
             views.publish("sales", [{"shop": "north", "cents": 5}])
-            produce(views, source, b'{"shop": "north", "guests": 2}')
+            produce(views, source, b'{"shop": "north", "guests": 2, "note": "a"}')
             wait_for_problems(views)
 
             produce(views, sales, b"<html>", b"<html>")
             produce(views, source, b'{"shop": "north", "visitors": 2}')
+            produce(views, source, *[b'{"shop": "north", "note": "a"}'] * LONG_ABSENCE_EVENTS)
             with Registry(views.settings.registry) as registry:
                 registry.set_compatibility(f"{sales}-value", "NONE")
                 schema_id = registry.register(f"{sales}-value", RENAMED)
             produce(views, sales, DatumWriter(RENAMED, schema_id).write({"shop": "north", "price": 3}))
             wait_for_problems(
-                views, "2 open dead letters of sales", "lack the field guests", "writes price, but not cents"
+                views, "3 open dead letters of sales and visits", "lack the field guests", "writes price, but not cents"
             )
             run("dead-letters", "discard", "--all", "--reason", "a test", "--yes")
             assert not any("dead letter" in problem for problem in list_problems(views))

@@ -95,13 +95,14 @@ def _provision(
     settings: "Settings", catalog: "Catalog", needed: "list[tuple[str, ServiceRights]]", output: str, quiet: bool
 ) -> None:
     from fluvial.deployment.changes.views.new_views import check_new_views
-    from fluvial.deployment.provision.deployment import provision
+    from fluvial.deployment.provision.deployment import check_new_sources, provision
     from fluvial.deployment.provision.divisions import settle_division
     from fluvial.deployment.snapshots.records import record_first_declarations
     from fluvial.deployment.snapshots.schema_ids import record_schemas, require_recorded_schemas
     from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
     from fluvial.operations.apply.planning.prepared_steps import note_prepared_steps
 
+    check_new_sources(catalog)
     if catalog.tables:
         require_recorded_schemas(settings)
     kept_settings = with_kept_partitions(settings, catalog)

@@ -17,6 +17,7 @@ from fluvial.errors import SchemaError
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
+from fluvial.producers.external.upserts import require_followable_items
 from fluvial.producers.external.vanished_fields import VanishedFields
 from fluvial.stream_apps.declare.topics import Topic
 from fluvial.testing.inputs import EncodedEvent, ExternalRecord, InvalidEvent, decode_events, pair_records
@@ -50,6 +51,7 @@ def copy_records(
             ) from error
         headers = [(name, _as_bytes(header)) for name, header in record.headers.items()]
         records.append(PlainRecord(offset, _timestamp_ms(record), _as_bytes(record.key), value, headers))
+    require_followable_items(topic, schema)
     converter = Converter(topic, schema, record_format, schema_id)
     conversion = converter.convert(columns_of(topic.source.topic, 0, records, len(records)))
     VanishedFields(topic.source.topic, topic.source.format if has_schema else "json").note(conversion.fields)

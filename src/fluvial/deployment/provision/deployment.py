@@ -72,6 +72,18 @@ def provision(
     return ProvisioningReport(tuple(findings))
 
 
+def check_new_sources(catalog: Catalog) -> None:
+    """Refuse external tables that no copier would run. `provision` does not, so that any backup can be restored.
+
+    Raises:
+        PipelineError: there is one.
+    """
+    for topic in catalog.external_topics():
+        from fluvial.producers.external.upserts import require_followable_items  # slow to import
+
+        require_followable_items(topic, catalog.schema_of(topic.name))
+
+
 def _source(admin: KafkaAdmin, topic: Topic, catalog: Catalog) -> Finding:
     """Check the source of a topic. It may be missing: its producer, or the rights to read it, can come later."""
     from fluvial.producers.external.fields import FieldMapping  # slow to import

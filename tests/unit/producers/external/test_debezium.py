@@ -346,3 +346,20 @@ def test_the_suggested_table_has_the_rows_of_postgresql():
 
 def test_no_table_is_suggested_without_a_key():
     assert suggest_change_table(SOURCE, JsonFormat(), [as_records([change("c", 1)])], None) is None
+
+
+@pytest.mark.parametrize(
+    ("sql_type", "options", "expected"),
+    [
+        ("DECIMAL", "", None),
+        ("NUMERIC[]", "", None),
+        ("DECIMAL(10, 2)", "", Decimal("19.99")),
+        ("DECIMAL", ", logical_types = {'x': 'org.apache.kafka.connect.data.Decimal(2)'}", Decimal("19.99")),
+    ],
+)
+def test_base64_decimal_needs_a_stated_scale(sql_type, options, expected):
+    table = declare_external(f"id BIGINT PRIMARY KEY, x {sql_type}", f"format = 'debezium'{options}")
+    rows, errors, _ = follow(table, [change_event("c", {"id": 1, "x": ["B88="] if "[]" in sql_type else "B88="}, 1)])
+    assert [row["x"] for row in rows] == ([expected] if expected else [])
+    assert all("does not say the scale" in error for error in errors)
+    assert len(errors) == (expected is None)

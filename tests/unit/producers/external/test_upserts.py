@@ -9,6 +9,7 @@ from fluvial.base.formats.avro.change_fields import CHANGE_TYPES, Doubt
 from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.cli.infer import sql_text
+from fluvial.errors import PipelineError
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.change_inference import suggest_change_table
 from fluvial.producers.external.conversion import Converter
@@ -19,7 +20,7 @@ from fluvial.producers.external.progress import CopyCounts
 from fluvial.producers.external.time_order import TimeOrder
 from fluvial.producers.table_text import format_table
 from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
-from fluvial.testing import ExternalRecord
+from fluvial.testing import ExternalRecord, run
 from support.batches import framed
 from support.external import source_records
 from support.external_tables import UNAVAILABLE, as_records, declare_external, follow
@@ -135,15 +136,48 @@ def test_a_table_has_the_rows_of_its_source(columns, options, records, expected)
         ("", [plain(1, "a"), ExternalRecord(None, b"1"), plain(1, UNAVAILABLE)], Doubt.UNKNOWN_VALUE),
         (MAXWELL, [maxwell("insert", 1, "a"), maxwell("delete", 1, "b", "other")], Doubt.SHARED_KEY),
         ("format = 'avro'", [{"id": 1, "renamed": "a"}], Doubt.ABSENT_COLUMN),
-        ("", [plain(1, "a"), {"id": 1, "renamed": "a"}], Doubt.ABSENT_COLUMN),
+        ("", [{"id": 1, "x": "a", "note": 1}, {"id": 1, "note": 1}], Doubt.ABSENT_COLUMN),
         ("fields = {'x': 'a.x'}", [{"id": 1, "a": {"y": 1}}, ExternalRecord(None, b"2")], Doubt.ABSENT_COLUMN),
-        (MAXWELL + ", explode = 'data'", [{"data": [{"id": 1, "x": "a"}]}], Doubt.LIST_ITEM),
         ("version = 'x'", [flat(1, "b"), flat(1, "", "true"), flat(1, "a")], Doubt.LOWER_VERSION),
-        ("explode = 'lines', fields = {'id': 'lines.id'}", [{"x": "a", "lines": [{"id": 1}]}], Doubt.LIST_ITEM),
     ],
 )
 def test_what_the_records_cannot_tell_is_a_doubt(options, records, doubt):
     assert follow(declare_external(COLUMNS, options), records).doubts == {doubt: 1}
+
+
+CARTS = """CREATE TABLE lines (id BIGINT, sku VARCHAR, gone BOOLEAN, PRIMARY KEY ({key}))
+WITH (external = 'carts', format = 'json', explode = 'lines', fields = {{'sku': 'lines.sku'{fields}}}{options});
+CREATE MATERIALIZED VIEW skus AS SELECT sku FROM lines;"""
+
+
+def follow_cart(key, fields, options):
+    declaration = Declaration.from_sql(CARTS.format(key=key, fields=fields, options=options))
+    records = [{"id": 1, "lines": [{"sku": "a"}, {"sku": "b"}]}, {"id": 1, "lines": [{"sku": "b", "gone": True}]}]
+    return run(declaration, {"carts": records}).tables["skus"]
+
+
+@pytest.mark.parametrize(
+    ("key", "fields", "options"),
+    [
+        ("id, sku", "", ""),
+        ("sku", "", ""),
+        ("sku", "", ", deleted = 'gone'"),
+        ("id, sku", ", 'gone': 'lines.gone'", ", deleted = 'gone'"),
+    ],
+)
+def test_items_that_could_leave_their_list_unnoticed_are_refused(key, fields, options):
+    with pytest.raises(PipelineError, match=r"would keep its row.*unnest it in a view"):
+        follow_cart(key, fields, options)
+
+
+def test_items_that_are_changes_are_followed():
+    assert follow_cart("sku", ", 'gone': 'lines.gone'", ", deleted = 'gone'") == [{"sku": "a"}]
+
+
+def test_list_that_is_named_like_that_of_canal_is_a_dead_letter():
+    table = declare_external(COLUMNS, MAXWELL + ", explode = 'data'")
+    [error] = follow(table, [{"data": [{"id": 1, "x": "a"}]}]).errors
+    assert "no record of Canal" in error
 
 
 def test_an_epoch_number_in_another_unit_than_its_column_is_reported(caplog):

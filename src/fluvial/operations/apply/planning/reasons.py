@@ -12,6 +12,7 @@ from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.deployment.changes.reach import Cut
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.deployment.provision.deployment import check_new_sources
 from fluvial.deployment.stores.losses import StoreCheck
 from fluvial.deployment.stores.saved_views import SavedViews
 from fluvial.errors import StorageUnavailableError
@@ -121,6 +122,7 @@ class Findings:
 
     def plan_copies(self) -> list[Change]:
         """Return the changes of external topics. The readers of a new copy get a reason."""
+        check_new_sources(self.sources.catalog)
         changes = []
         for name, position in read_positions(self.settings.kafka, self._external).items():
             planner = CopyPlanner(self.sources, self._external[name], position)
