@@ -59,6 +59,7 @@ class Application:
     listed_remainder: int = 0
     listed_factor: int = 1
     has_shares: bool = False
+    has_keyless_readers: bool = False
 
     def write_sql(self) -> str:
         *former_names, count = self.count_names
@@ -67,6 +68,10 @@ class Application:
         further_columns = ", max(cents) AS most" * self.has_maximum + ", 2 * count(*) AS twice" * self.has_double_count
         # The cast fails for some orders, which workers leave out.
         shares = "CREATE MATERIALIZED VIEW shares AS SELECT id, placed, (4 * cents)::TINYINT AS share FROM orders;"
+        keyless_readers = """
+            CREATE MATERIALIZED VIEW best AS SELECT customer, n FROM by_customer ORDER BY n DESC, customer LIMIT 3;
+            CREATE MATERIALIZED VIEW counts WITH (key = 'kind') AS SELECT n % 2 AS kind, n FROM by_customer;
+        """
         return f"""
             CREATE TABLE orders (
                 id BIGINT NOT NULL, customer VARCHAR NOT NULL, placed TIMESTAMPTZ NOT NULL, cents BIGINT,
@@ -89,6 +94,7 @@ class Application:
             CREATE MATERIALIZED VIEW listed WITH (key = 'id') AS
             SELECT id, placed, cents * {self.listed_factor} AS amount FROM orders WHERE id % 3 <> {self.listed_remainder};
             {shares * self.has_shares}
+            {keyless_readers * self.has_keyless_readers}
         """
 
 
@@ -323,7 +329,8 @@ def test_compare_predicts_each_kind_of_edit(traits, monkeypatch):
 @pytest.mark.parametrize("traits", ["routed", *mark_as_trials("retention")])
 def test_events_that_arrive_meanwhile_are_no_differences(traits, monkeypatch):
     monkeypatch.setattr(simulated_site, "TRAFFIC_SECONDS", 0.3)
-    run = BusyRun(traits.replace("retention", ""), 0, Application("retention" in traits), ["rename"])
+    application = Application("retention" in traits, has_keyless_readers=True)
+    run = BusyRun(traits.replace("retention", ""), 0, application, ["rename"])
 
     simulate(run, monkeypatch)
 

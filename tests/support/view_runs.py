@@ -4,6 +4,7 @@ check_views(plan_catalog({"sites": "SELECT DISTINCT site FROM readings"}), seed=
 """
 
 import random
+import re
 from collections import defaultdict
 from contextlib import contextmanager
 from unittest import mock
@@ -17,6 +18,7 @@ from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.plan.views.readable import can_read_output
+from fluvial.stream_apps.plan.views.rounded_columns import find_rounded_columns, has_doubles
 from fluvial.stream_apps.views.messages.result_records import changes_to_records
 from fluvial.stream_apps.views.runtime import schedule
 from fluvial.testing.memory import Deployment, MemoryWorker
@@ -187,7 +189,20 @@ def check_views(catalog, seed, views=None, originals=()):
         rows = run_views(plans, records, checked, partitions) if checked else {}
         for view in checked:
             with naming(view):
-                assert_same_rows(rows[view.name], expected[view.name])
+                assert_same_rows(pin_exact_doubles(view, rows[view.name]), pin_exact_doubles(view, expected[view.name]))
+
+
+def pin_exact_doubles(view, rows):
+    """Turn the doubles into texts for which `compare` and `audit` have no tolerance. The sign of a zero is open."""
+    rounded_names = find_rounded_columns(view)
+    are_exact = [has_doubles(column.type) and column.name not in rounded_names for column in view.columns]
+    return [
+        [
+            re.sub(r"-(0\.0\b)", r"\1", str(value)) if is_exact else value
+            for value, is_exact in zip(row, are_exact, strict=True)
+        ]
+        for row in rows
+    ]
 
 
 def split_groups(default, extended, size, trials=()):

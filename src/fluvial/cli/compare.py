@@ -103,6 +103,8 @@ def _format_view(view: "ViewPreview") -> Iterator[str]:
     rows = view.rows
     counts = f"{rows.added:,} added, {rows.removed:,} removed, {rows.changed:,} changed, {rows.unchanged:,} unchanged"
     yield f"{view.view}{' (new)' if view.is_new else ''}: {counts}"
+    if rows.rounded:
+        yield f"  {rows.rounded:,} of the unchanged differ by less than a billionth in a sum or mean of doubles"
     if rows.not_compared:
         yield f"  {rows.not_compared:,} not compared, because new events have changed them meanwhile"
     if frozen := view.frozen_rows:

@@ -17,10 +17,11 @@ from fluvial.operations.audit.views.reference import ABSOLUTE_TOLERANCE, RELATIV
 from fluvial.operations.compare.results import ColumnDifference, RowDifferences, RowExample
 from fluvial.stream_apps.plan.views.nodes import is_number
 from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.rounded_columns import find_rounded_columns, has_doubles
 
-# "unsettled" has versions of the former rows that workers have changed meanwhile.
-Side = Literal["before", "after", "unsettled"]
-_SIDES: tuple[Side, ...] = ("before", "after", "unsettled")
+# "unsettled" has versions of the former rows that workers have changed meanwhile, and "latest" the last version of each.
+Side = Literal["before", "after", "unsettled", "latest"]
+_SIDES: tuple[Side, ...] = ("before", "after", "unsettled", "latest")
 _TIME_TYPES = ("DATE", "TIMESTAMP", "TIMESTAMP WITH TIME ZONE")
 _FRACTION = quote_text(r"-?\d+\.\d+(?:e[-+]?\d+)?|-?\d+e[-+]?\d+")
 _CONDITIONS: dict[Literal["added", "removed", "changed"], str] = {
@@ -39,6 +40,18 @@ class RowComparison:
         self._columns = {f"c{number}": column for number, column in enumerate(_list_columns(view, edit))}
         self._common = [name for name, column in self._columns.items() if column.type and column.former_type]
         self._identity = None if edit is None else _choose_identity(view, edit)
+        rounded_names = find_rounded_columns(view)
+        self._rounded = [
+            name
+            for name in self._common
+            if self._columns[name].name in rounded_names and _has_doubles(self._columns[name])
+        ]
+        self._key = [name for name in self._common if self._columns[name].name in view.key]
+        traits = view.original.nodes[-1].traits
+        # Otherwise the versions of a row have the same identity, or a row has only one version.
+        self._has_unknown_versions = traits.is_changing and not traits.is_unique_by(
+            view.output_by_name[name] for name in self._identity or ()
+        )
         for side in _SIDES:
             columns = ", ".join(f"{name} {_choose_type(column, side)}" for name, column in self._columns.items())
             self._run(f'CREATE TEMP TABLE "{side}" ({columns})')
@@ -59,18 +72,22 @@ class RowComparison:
     def compare(self, limit: int) -> RowDifferences:
         """Return the differences, with up to ``limit`` examples."""
         self._match_rows()
-        flags = ", ".join(
-            f"before_id IS NOT NULL AND after_id IS NOT NULL AND ({_write_difference(column, name)}) AS {name}_differs"
-            for name, column in self._columns.items()
-        )
+        if self._has_unknown_versions:
+            self._leave_out_unpublished_versions()
+        is_pair = "before_id IS NOT NULL AND after_id IS NOT NULL"
+        differences = {name: _write_difference(column, name) for name, column in self._columns.items()}
+        is_inexact = " OR ".join(differences[name] for name in self._rounded) or "false"
+        differences |= {name: _write_distance(self._columns[name], name) for name in self._rounded}
+        flags = ", ".join(f"{is_pair} AND ({differs}) AS {name}_differs" for name, differs in differences.items())
         is_changed = " OR ".join(f"{name}_differs" for name in self._columns)
         self._run(
             f"CREATE TEMP TABLE flags AS FROM {_join_sides('pairs')} "
-            f"SELECT before_id, after_id, {flags}, {is_changed} AS is_changed"
+            f"SELECT before_id, after_id, {flags}, {is_changed} AS is_changed, "
+            f"{is_pair} AND NOT is_changed AND ({is_inexact}) AS is_rounded"
         )
-        conditions = [*_CONDITIONS.values(), *(f"{name}_differs" for name in self._columns)]
+        conditions = [*_CONDITIONS.values(), "is_rounded", *(f"{name}_differs" for name in self._columns)]
         counts = ", ".join(f"count(*) FILTER ({condition})" for condition in conditions)
-        [(total, changed, added, removed, *by_column)] = self._run(f"FROM flags SELECT count(*), {counts}")
+        [(total, changed, added, removed, rounded, *by_column)] = self._run(f"FROM flags SELECT count(*), {counts}")
         [(not_compared,)] = self._run(
             'SELECT greatest((FROM "before" SELECT count(*)) - (FROM pairs SELECT count(before_id)), '
             '(FROM "after" SELECT count(*)) - (FROM pairs SELECT count(after_id)))'
@@ -81,6 +98,7 @@ class RowComparison:
             removed=removed,
             changed=changed,
             unchanged=total - added - removed - changed,
+            rounded=rounded,
             not_compared=not_compared,
             matched_by=self._identity or (),
             columns=tuple(replace(column, changed=count) for column, count in columns),
@@ -93,14 +111,10 @@ class RowComparison:
 
     def _match_rows(self) -> None:
         """Create the table ``pairs``, which has the id of each settled row once."""
-        exact_names = self._common if self._identity is None else self._identity_names
-        identity = _write_hash([_write_comparable(self._columns[name], name, "DOUBLE") for name in exact_names])
-        # Sums of doubles depend on the order of their terms, so their last digits must not keep rows apart.
-        contents = _write_hash([_write_comparable(self._columns[name], name, "FLOAT") for name in self._common])
-        if self._identity is not None:
-            contents = _write_hash([identity, contents])
+        identity = self._write_identity()
+        contents = self._write_hash(self._common)
         doubles = [name for name in self._common if _has_doubles(self._columns[name])]
-        is_settled = f"{identity} NOT IN (FROM unsettled SELECT {identity})"
+        is_settled = f"NOT {self._write_is_unsettled()}"
         are_comparable = "true" if self._common or self._identity is not None else "false"
         self._create_pairs("equal_pairs", contents, doubles, (is_settled, is_settled), are_comparable)
         if self._identity is None:
@@ -112,6 +126,43 @@ class RowComparison:
         )
         self._create_pairs("pairs", identity, self._common, are_left, "true")
         self._run("INSERT INTO pairs FROM equal_pairs WHERE before_id IS NOT NULL AND after_id IS NOT NULL")
+
+    def _write_hash(self, names: Sequence[str]) -> str:
+        """Sums of doubles depend on the order of their terms, so their last digits must not keep rows apart."""
+        values = (
+            _write_comparable(self._columns[name], name, "FLOAT" if name in self._rounded else "DOUBLE")
+            for name in names
+        )
+        return f"hash({', '.join(values)})" if names else "0::UBIGINT"
+
+    def _write_identity(self) -> str:
+        return self._write_hash(self._common if self._identity is None else self._identity_names)
+
+    def _write_is_unsettled(self) -> str:
+        return f"({self._write_identity()} IN (FROM unsettled SELECT {self._write_identity()}))"
+
+    def _leave_out_unpublished_versions(self) -> None:
+        """Remove one new row from ``pairs`` for each row of its key that workers have changed, and that is not accounted for.
+
+        Workers publish once in an epoch, so they may never publish the version of a row at the moment when the tables were read.
+        Without a unique key, that version looks like an added row.
+        """
+        key = self._write_hash(self._key)
+        is_unsettled = self._write_is_unsettled()
+        sides = " UNION ALL ".join(
+            f'FROM "{side}" SELECT {key} AS row_key, {quote_text(side)} AS side WHERE {is_unsettled}'
+            for side in ("before", "after", "latest")
+        )
+        missing_versions = (
+            f"FROM ({sides}) SELECT row_key, greatest(countif(side = 'before'), countif(side = 'latest')) "
+            "- countif(side = 'after') AS missing GROUP BY row_key"
+        )
+        added_ids = "FROM pairs SELECT after_id WHERE before_id IS NULL"
+        added = f'FROM "after" SELECT rowid AS id, {key} AS row_key WHERE rowid IN ({added_ids})'
+        self._run(
+            f"DELETE FROM pairs WHERE after_id IN (FROM ({added}) JOIN ({missing_versions}) USING (row_key) "  # noqa: S608 -- quoted
+            "SELECT id QUALIFY row_number() OVER (PARTITION BY row_key ORDER BY id) <= missing)"
+        )
 
     def _create_pairs(
         self, table: str, group: str, order: Sequence[str], conditions: tuple[str, str], are_comparable: str
@@ -200,15 +251,11 @@ def _join_sides(pairs: str) -> str:
 
 
 def _has_doubles(column: ColumnDifference) -> bool:
-    return any(word in f"{column.type} {column.former_type}" for word in ("DOUBLE", "FLOAT"))
+    return has_doubles(f"{column.type} {column.former_type}")
 
 
 def _are_numbers(column: ColumnDifference) -> bool:
     return is_number(column.type or "") and is_number(column.former_type or "")
-
-
-def _write_hash(values: Sequence[str]) -> str:
-    return f"hash({', '.join(values)})" if values else "0::UBIGINT"
 
 
 def _write_comparable(column: ColumnDifference, value: str, float_type: str) -> str:
@@ -229,9 +276,13 @@ def _write_difference(column: ColumnDifference, name: str) -> str:
     if not (column.type and column.former_type):
         return f"{old} IS NOT NULL OR {new} IS NOT NULL"
     old_value, new_value = (_write_comparable(column, value, "DOUBLE") for value in (old, new))
-    differs = f"{old_value} IS DISTINCT FROM {new_value}"
-    if not _has_doubles(column):
-        return differs
+    return f"{old_value} IS DISTINCT FROM {new_value}"
+
+
+def _write_distance(column: ColumnDifference, name: str) -> str:
+    """Like `_write_difference`, for a column whose doubles may differ in their last digits."""
+    differs = _write_difference(column, name)
+    old_value, new_value = (_write_comparable(column, f"{side}.{name}", "DOUBLE") for side in "ba")
     if _are_numbers(column):
         return f"{differs} AND NOT {_write_closeness(old_value, new_value)}"
     # The doubles are inside of lists or structs.

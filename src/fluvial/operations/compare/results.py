@@ -37,6 +37,7 @@ class RowDifferences:
     """How the rows of a view would change.
 
     Attributes:
+        rounded: the unchanged rows in which a sum of doubles differs by so little that the order of its terms can explain it.
         not_compared: the rows that workers have changed at the moment of the comparison.
         matched_by: the columns that tell which former row a new one replaces.
     """
@@ -45,6 +46,7 @@ class RowDifferences:
     removed: int = 0
     changed: int = 0
     unchanged: int = 0
+    rounded: int = 0
     not_compared: int = 0
     matched_by: tuple[str, ...] = ()
     columns: tuple[ColumnDifference, ...] = ()

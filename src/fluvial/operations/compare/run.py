@@ -247,7 +247,9 @@ class _EditComparison:
         can_keep = table is not None and frozen is not None and table.keeps_column(frozen.column)
         frozen_count = 0
         kept_count = 0
-        for cells, unsettled_cells in self._published[edit.view.name].read_cells():
+        published = self._published[edit.view.name]
+        comparison.add("latest", edit.read_values(published.read_latest_changes()))
+        for cells, unsettled_cells in published.read_cells():
             values = edit.read_values(cells)
             comparison.add("before", values)
             comparison.add("unsettled", edit.read_values(unsettled_cells))

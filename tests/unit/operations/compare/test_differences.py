@@ -85,13 +85,24 @@ def format_rows(rows: RowDifferences) -> str:
         ("AS SELECT amount FROM orders", "AS SELECT amount + 100 AS amount FROM orders", (5, 5, 0, 0, {})),
         ("AS SELECT amount FROM orders", "AS SELECT customer FROM orders", (5, 5, 0, 0, {})),
         (TOTALS.format(""), "AS SELECT placed, count(*) AS orders FROM orders GROUP BY ALL", (3, 4, 0, 0, {})),
-        # Neither the last digits of doubles nor another type make a difference.
-        ("AS SELECT amount FROM orders", "AS SELECT amount * (1 + 1e-13) AS amount FROM orders", (0, 0, 0, 5, {})),
+        # The last digits of doubles count, unless they follow from a sum.
+        ("AS SELECT amount FROM orders", "AS SELECT amount * (1 + 1e-13) AS amount FROM orders", (5, 5, 0, 0, {})),
+        (
+            "AS SELECT customer, sum(amount) AS a, 1e9 + epoch(max(placed)) AS t FROM orders GROUP BY ALL",
+            "AS SELECT customer, sum(amount) + 1e-13 AS a, 1e9 + epoch(max(placed)) + 0.5 AS t FROM orders GROUP BY ALL",
+            (0, 0, 4, 0, {"t": 4}),
+        ),
         (
             "AS SELECT id, [amount] AS a FROM orders",
             "AS SELECT id, [amount + 1e-13] AS a FROM orders",
-            (0, 0, 0, 5, {}),
+            (0, 0, 5, 0, {"a": 5}),
         ),
+        (
+            "AS SELECT customer, [sum(amount)] AS a FROM orders GROUP BY ALL",
+            "AS SELECT customer, [sum(amount) + 1e-13] AS a FROM orders GROUP BY ALL",
+            (0, 0, 0, 4, {}),
+        ),
+        # Another type makes no difference.
         (
             "AS SELECT id, id AS a FROM orders",
             "AS SELECT id::DOUBLE AS id, id::DECIMAL(9,2) AS a FROM orders",
@@ -135,6 +146,28 @@ def test_rows_that_workers_have_changed_are_not_compared():
     rows = edit.comparison.compare(3)
 
     assert (count(rows), rows.not_compared) == ((0, 1, 0, 2, {}), 1)
+
+
+def test_rows_whose_sums_differ_in_the_last_digits_have_their_own_count():
+    rows = Edit(TOTALS.format(""), TOTALS.format("").replace("sum(amount)", "sum(amount) + 1e-13")).comparison.compare(
+        3
+    )
+
+    assert (count(rows), rows.rounded) == ((0, 0, 0, 4, {}), 4)
+    assert "4 of the unchanged differ" in format_rows(rows)
+
+
+@pytest.mark.parametrize(("limit", "added"), [(2, 0), (3, 1)])
+def test_versions_that_workers_never_publish_are_no_added_rows(limit, added):
+    best = "AS SELECT customer, sum(amount) + {} AS total FROM orders GROUP BY ALL ORDER BY total DESC LIMIT {}"
+    edit = Edit(best.format(0, 2), best.format(1, limit))  # as if each had got an order before the tables were read
+    published = edit.compute(plan_view(best.format(2, 2)))  # and another one in the same epoch
+    for side, values in (("unsettled", edit.former_rows), ("unsettled", published), ("latest", published)):
+        edit.comparison.add(side, values)
+
+    rows = edit.comparison.compare(3)
+
+    assert (count(rows), rows.not_compared) == ((added, 0, 0, 0, {}), 2)
 
 
 def test_examples_have_each_kind_within_the_limit():

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -68,13 +69,22 @@ class PublishedRows:
     def read_cells(self) -> Iterator[tuple[pa.Table, pa.Table]]:
         """Yield the rows as of `catch_up` in parts, each with some versions of the rows that have changed since."""
         self._flush()
-        empty = describe_entries(self._layout).empty_table()
-        changes = pa.concat_tables([empty, *self._changes])
+        changes = self._join_changes()
         changed_digests = changes[KEY_DIGEST].combine_chunks()
-        yield empty, changes.filter(~find_tombstones(changes))
+        yield changes.slice(0, 0), changes.filter(~find_tombstones(changes))
         for entries in self._merge.read_rows():
             cells = entries.filter(~find_expired(self._layout, entries, self._settings.clients.now_ms()))
             yield cells, cells.filter(pc.is_in(cells[KEY_DIGEST], changed_digests))
+
+    def read_latest_changes(self) -> pa.Table:
+        """Return the last version of each row that has changed since `catch_up`, unless it was deleted."""
+        changes = self._join_changes()
+        digests = pa.table({KEY_DIGEST: changes[KEY_DIGEST], "position": np.arange(len(changes))})
+        latest = changes.take(digests.group_by(KEY_DIGEST).aggregate([("position", "max")])["position_max"])
+        return latest.filter(~find_tombstones(latest))
+
+    def _join_changes(self) -> pa.Table:
+        return pa.concat_tables([describe_entries(self._layout).empty_table(), *self._changes])
 
     def _read_newer(self, add: AddEntries) -> None:
         history = self._history

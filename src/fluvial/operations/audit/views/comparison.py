@@ -18,6 +18,7 @@ from fluvial.operations.audit.options import AuditSelection
 from fluvial.operations.audit.views.reference import Row, RowDifference, ViewReference, compare_rows, list_rows
 from fluvial.operations.audit.views.results import ViewDifference
 from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.rounded_columns import find_rounded_columns, has_doubles
 
 # A time to live has whole seconds, and counts from the clock of a Cassandra node.
 EXPIRY_TOLERANCE_MS = 60_000
@@ -50,6 +51,12 @@ class ViewComparison:
         # A row of a top N can get another time without a deletion.
         times = [name for name in view.layout.identifying_columns if name == view.time]
         self._group = self._label([*view.key, *times])
+        # `compare_rows` has a tolerance for all doubles. This value keeps rows apart that differ in any but the sums.
+        rounded_names = find_rounded_columns(view)
+        exact_values = [
+            self._values[one.name] for one in view.columns if has_doubles(one.type) and one.name not in rounded_names
+        ]
+        self._exact_hash = f"hash({', '.join(['0', *exact_values])})"
         self._now_ms = now_ms
         self._started_ms = self._compared_ms = self._now_ms()
         self._run(f"CREATE OR REPLACE TEMP TABLE __actual AS {self._select(view.name)} LIMIT 0")
@@ -122,10 +129,15 @@ class ViewComparison:
 
     def _select(self, relation: str) -> str:
         """Return the query for the selected rows. Values without doubles become texts: Python cannot hold all of them."""
-        columns = [f"{self._label(self._view.key)} AS key", f"{self._group} AS row_group"]
+        columns = [
+            f"{self._label(self._view.key)} AS key",
+            f"{self._group} AS row_group",
+            f"{self._exact_hash} AS exact",
+        ]
         for number, column in enumerate(self._view.columns):
-            has_doubles = "DOUBLE" in column.type or "FLOAT" in column.type
-            columns.append(f"{self._values[column.name]}{'' if has_doubles else '::VARCHAR'} AS value{number}")
+            columns.append(
+                f"{self._values[column.name]}{'' if has_doubles(column.type) else '::VARCHAR'} AS value{number}"
+            )
         conditions = ["true"]
         if (frozen := self.frozen_rows) is not None:
             conditions.append(f"(epoch_ms(source.{self._values[frozen.column]}) < {frozen.before_ms}) IS NOT true")
@@ -155,7 +167,7 @@ class ViewComparison:
     def _pair_rows(self, difference: RowDifference) -> Iterator[ViewDifference]:
         sides: dict[str, tuple[list[Row], list[Row]]] = defaultdict(lambda: ([], []))
         for side, rows in enumerate((difference.missing, difference.unexpected)):
-            for group, *values in rows:
+            for group, _, *values in rows:
                 sides[group][side].append(values)
         for group in sorted(sides):
             for pair in zip_longest(*sides[group]):

@@ -35,6 +35,12 @@ def test_each_kind_of_difference_is_found_but_rounding_is_none():
     assert outcome_of(comparison) == (1, [("key=b", "different"), ("key=c", "not expected"), ("key=null", "missing")])
 
 
+def test_doubles_that_follow_from_no_sum_must_be_exact():
+    select = "SELECT key, sum(amount) AS total, 1.8e9 + max(amount) AS seconds FROM orders WHERE key = 'a' GROUP BY ALL"
+    for seconds, outcome in ((1.8e9 + 1, (1, [])), (1.8e9 + 2, (0, [("key=a", "different")]))):
+        assert outcome_of(comparison_of(select, {"key": ["a"], "total": [2 + 1e-12], "seconds": [seconds]})) == outcome
+
+
 def test_equal_rows_are_counted():
     comparison = comparison_of("SELECT amount FROM orders", {"amount": [1.0, 3.0, 4.0]})
     assert outcome_of(comparison) == (3, [("", "missing")])
