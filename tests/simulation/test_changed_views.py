@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.view_checks import decode_rows
 from support.expiring import START_MS
 from support.simulated.expiring_shop import CUSTOMERS, STEP_SECONDS, TABLES, ExpiringShop, declare_views
-from support.simulated.sql_deployments import STORAGE_URL, ViolationError
+from support.simulated.sql_deployments import STORAGE_URL
 from support.simulated.view_operations import declare
 from support.sql import query
 from support.steps import apply_plan
@@ -146,9 +146,9 @@ class EditedShop(ExpiringShop):
         def apply():
             plan = plan_changes(self.settings, self.catalog, PlanOptions(rebuild=rebuilt_names))
             self.trace.note("\n".join(map(str, plan.changes)))
-            if refused := [change for change in plan.changes if change.needs]:
-                raise ViolationError(f"the plan needs --incomplete: {refused}")
             self.plans.append({change.name: change for change in plan.changes})
+            if any(change.needs for change in plan.changes):
+                plan = plan_changes(self.settings, self.catalog, PlanOptions(rebuild=rebuilt_names, incomplete=True))
             apply_plan(self.settings, self.catalog, plan)
 
         await self.run_with_lease("apply", apply)
@@ -172,6 +172,7 @@ def run_shop(monkeypatch):
         shop.run()
         print(*shop.trace.lines, *shop._list_failures(), sep="\n")
         assert shop._list_failures() == []
+        assert not any(change.needs for plan in shop.plans[1:] for change in plan.values())
         return shop.plans[0]
 
     return run
@@ -181,7 +182,9 @@ def test_added_aggregates_leave_the_history_of_other_columns_alone(run_shop):
     changes = run_shop(AGGREGATES, (), None, None)
 
     assert not any("without" in effect for name in ("means", "derived") for effect in changes[name].effects)
-    assert any(effect.startswith("compute mean, top without the expired") for effect in changes["shops"].effects)
+    refused_names = {name for name, change in changes.items() if change.needs}
+    assert refused_names == {"shops", "regions", "hours", "visits", "medians", "margins", "visitors", "balances"}
+    assert any("in columns mean, top" in loss for loss in changes["shops"].losses)
 
 
 @pytest.mark.trial
@@ -189,7 +192,18 @@ def test_new_views_see_the_frozen_rows_of_the_views_that_they_read(run_shop):
     changes = run_shop(READERS, ("of_hours", "of_medians", "of_large"), None, None)
 
     assert not any(effect.startswith(("lack", "miss")) for change in changes.values() for effect in change.effects)
+    assert not any(change.needs for change in changes.values())
     assert "begin with the rows of view medians, and share its work" in changes["of_medians"].effects
+
+
+def test_new_view_needs_consent_if_only_some_columns_have_the_expired_events(run_shop):
+    first, edited, expected = added("shop", "count(*) AS n", {"cents": "sum(cents)"})
+    changes = run_shop(
+        {"hours": READERS["hours"], "counts": (first,), "paired": (None, edited, expected)}, (), None, None
+    )
+
+    assert changes["paired"].needs
+    assert any("in column cents" in loss for loss in changes["paired"].losses)
 
 
 def test_seeds_refuse_to_freeze_open_rows_that_the_plan_has_not_shown():

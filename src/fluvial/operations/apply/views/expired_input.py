@@ -29,6 +29,10 @@ EXPIRED_EVENTS = (
     "events that have expired. To keep its results, leave it as it is, and declare the new query as another view. "
     "`fluvial apply --incomplete` computes it without them"
 )
+_EVENTS_OF_NEW_COLUMNS = (
+    "events that have expired, which its other columns still count. Declare the new columns in a view of their own. "
+    "`fluvial apply --incomplete` computes them without these events"
+)
 
 
 class _LostShare(str):
@@ -235,7 +239,7 @@ class ExpiredInput:
             without += f"; compute {', '.join(derived)} from their other columns" if derived else ""
             count = _count(counts, RowRange(None, self.frozen_rows))
             effects.append(f"keep {_describe_rows(self.frozen_rows)}{count} as they are{without}")
-        if added := [name for name in self.lacks if name in table.added]:
+        if added := [name for name in self.lacks if name in table.added and name not in self._incomplete_new_columns]:
             events = self._describe_events(added)
             effects.append(f"compute {', '.join(added)} without the expired events of {events}, {self._locate(counts)}")
         return effects
@@ -245,7 +249,7 @@ class ExpiredInput:
             yield f"lack {_describe_rows(self.frozen_rows)}, whose events have expired"
         if self.lacks_events:
             yield f"lack the expired events of {self._events}"
-        elif self.lacks:
+        elif self.lacks and not self._incomplete_new_columns:
             yield f"lack the expired events of {self._describe_events(self.lacks)} in {_name_columns(self.lacks)}"
         yield from (f"miss {changes}" for changes in self._list_missed_changes())
 
@@ -278,6 +282,24 @@ class ExpiredInput:
                 losses[f"{changes}, by late events or joined rows"] = ""
         return losses
 
+    def list_losses_of_new_columns(self, counts: ViewLosses | None) -> dict[str, str]:
+        """Like `list_losses`, for added columns and those of a new view, if they would count fewer events than the others.
+
+        Readers cannot see that, and ``sum(x) / count(*)`` would give a mean that was never true.
+        """
+        if not (names := self._incomplete_new_columns):
+            return {}
+        loss = _LostShare.of(self._describe_events(names), _name_columns(names), self._locate(counts))
+        return {loss: _EVENTS_OF_NEW_COLUMNS}
+
+    @property
+    def _incomplete_new_columns(self) -> list[str]:
+        """The new columns that lack events in computed rows. In frozen rows, they are visibly null."""
+        table, reached, frozen = self._history.table, self._reached_rows, self.frozen_rows
+        if reached and frozen and reached.column == frozen.column and reached.before_ms <= frozen.before_ms:
+            return []
+        return [name for name, lack in self.lacks.items() if lack.is_new and (table is None or name in table.added)]
+
     def _describe_events(self, columns: Collection[str]) -> str:
         before_ms = max(self.lacks[name].before_ms for name in columns)
         return f"{' and '.join(self._horizons)} before {iso_from_ms(before_ms)}"
@@ -293,7 +315,8 @@ class ExpiredInput:
     def require_planned(self, change: Change) -> None:
         """Raise a `ChangeError` if a rebuilt view would lack events or miss changes, which its plan has not shown."""
         is_lack_shown = any(isinstance(loss, _LostShare) for loss in change.losses)
-        has_new_lack = (self.lacks_events or self._list_harmed_columns(self.lacks)) and not is_lack_shown
+        lacking_names = [*self._list_harmed_columns(self.lacks), *self._incomplete_new_columns]
+        has_new_lack = (self.lacks_events or lacking_names) and not is_lack_shown
         misses_changes = self._outdated_rows or self._has_changing_frozen_rows
         if change.action != "add" and (has_new_lack or (misses_changes and not change.losses)):
             raise ChangeError(

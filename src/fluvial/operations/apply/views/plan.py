@@ -344,6 +344,7 @@ class ViewPlanner:
         if self.view not in self._sources.catalog.newest.views and not self.view.variant:
             effects.append(self._explain_earlier_plan(tables))
         row_losses = {} if self._is_new else self._list_row_losses(expired, counts)
+        row_losses |= expired.list_losses_of_new_columns(counts)
         if self._lost_table is not None and not self._has_restored_rows:
             row_losses |= self._lost_table.list_losses(expired.frozen_rows)
             frozen_losses += self._lost_table.list_lasting_losses(expired.frozen_rows)
