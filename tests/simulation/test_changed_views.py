@@ -197,13 +197,16 @@ def test_new_views_see_the_frozen_rows_of_the_views_that_they_read(run_shop):
 
 
 def test_new_view_needs_consent_if_only_some_columns_have_the_expired_events(run_shop):
-    first, edited, expected = added("shop", "count(*) AS n", {"cents": "sum(cents)"})
+    prices = "count(DISTINCT cents) AS prices"
+    first = totals("shop", f"count(*) AS n, {prices}")
+    edited = totals("shop", f"count(DISTINCT customer) AS people, count(*) AS n, {prices}")
+    expected = totals("shop", f"count(DISTINCT customer) {NEW}, count(*) {NEW}, {prices}")
     changes = run_shop(
         {"hours": READERS["hours"], "counts": (first,), "paired": (None, edited, expected)}, (), None, None
     )
 
     assert changes["paired"].needs
-    assert any("in column cents" in loss for loss in changes["paired"].losses)
+    assert any("in some of its columns" in loss for loss in changes["paired"].losses)
 
 
 def test_seeds_refuse_to_freeze_open_rows_that_the_plan_has_not_shown():

@@ -30,8 +30,8 @@ EXPIRED_EVENTS = (
     "`fluvial apply --incomplete` computes it without them"
 )
 _EVENTS_OF_NEW_COLUMNS = (
-    "events that have expired, which its other columns still count. Declare the new columns in a view of their own. "
-    "`fluvial apply --incomplete` computes them without these events"
+    "events that have expired, which other columns of the view would count. Declare the columns that lack them in a view "
+    "of their own. `fluvial apply --incomplete` computes them without these events"
 )
 
 
@@ -287,10 +287,19 @@ class ExpiredInput:
 
         Readers cannot see that, and ``sum(x) / count(*)`` would give a mean that was never true.
         """
+        if self._history.table is None and self.lacks_events and self._has_whole_totals():
+            return {_LostShare.of(self._events, "some of its columns", self._locate(counts)): _EVENTS_OF_NEW_COLUMNS}
         if not (names := self._incomplete_new_columns):
             return {}
         loss = _LostShare.of(self._describe_events(names), _name_columns(names), self._locate(counts))
         return {loss: _EVENTS_OF_NEW_COLUMNS}
+
+    def _has_whole_totals(self) -> bool:
+        """Return whether one of its own nodes begins with all expired events, which another view has kept."""
+        frozen = {
+            digest: time for table in self._tables for digest, time in table.find_frozen_times(self._view).items()
+        }
+        return any(frozen.get(stateful.digest, 0) is None for stateful in list_first_stateful_nodes(self._view))
 
     @property
     def _incomplete_new_columns(self) -> list[str]:
