@@ -72,10 +72,13 @@ class ExpiryPacer:
     def _must_wait(self, stage: PartitionStage, horizon_ms: int) -> bool:
         """A view that misses a mark can only get the expired events from the log, which Kafka may delete."""
         from fluvial.stream_apps.views.runtime.table_operator import TableOperator
+        from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 
         if names := _list_stopped_views(stage):
             remedy = f"these views run again, or `fluvial apply` removes them: {', '.join(names)}"
         elif any(operator.rescued_states for operator in stage.operators_of(TableOperator)):
+            if stage.operators_of(ViewOperator):  # they run again, and soon share the table, which ends the wait
+                return True
             remedy = "`fluvial apply` has rebuilt the table or its views, whose checkpoints are lost"
         else:
             return False
