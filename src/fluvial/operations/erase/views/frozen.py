@@ -79,13 +79,16 @@ def list_frozen_remains(
     last = view.nodes[-1]
     mixed_outputs = possible_id_columns[last] - trace_id_columns(view, field, view.tables)[last]
     unmixed_key = {name for name in view.key if view.output_by_name[name] not in mixed_outputs}
-    if not completeness.is_whole and unmixed_key.isdisjoint(id_columns_of_view(view, field)):
+    frontiers = Frontiers(view, horizons, now_ms)
+    # If no node has dropped any rows, the removal of the id's own totals corrects all that follows from them too.
+    totals = {} if frontiers.cutoffs else dict.fromkeys(stateful.digest for stateful in stateful_nodes)
+    is_corrected = Completeness(view, horizons, kept | totals, now_ms).is_whole
+    if not is_corrected and unmixed_key.isdisjoint(id_columns_of_view(view, field)):
         yield Remaining(
             f"the share of its expired events ({events}) in the frozen rows and totals of {view.name}",
             "you drop the view. Without these events, it cannot be taken out",
         )
     erased = {stateful.node for stateful in stateful_nodes}
-    frontiers = Frontiers(view, horizons, now_ms)
     id_columns = trace_id_columns(view, field, expiring_tables)
     for node, bounds in completeness.bounds.items():
         if node not in first_nodes and plan_orphan_removal(node, id_columns, frontiers) is not None:

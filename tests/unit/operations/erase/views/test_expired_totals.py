@@ -142,6 +142,32 @@ def test_mark_that_misses_a_task_is_given_up():
     assert not shops.has_pending_erasures()
 
 
+@pytest.mark.parametrize("field", ["shop", "buyer"])
+def test_only_views_that_keep_a_share_of_the_id_are_listed(field):
+    clean_selects = {
+        "spent": "SELECT WHO, sum(cents) AS cents FROM sales GROUP BY 1",
+        "best": "SELECT WHO, cents FROM spent ORDER BY cents DESC, WHO LIMIT 2",
+        "of_cities": "SELECT city, sum(cents) AS a FROM sales JOIN cities ON name = WHO GROUP BY 1",
+        "people": "SELECT count(*) AS a, max(cents) AS b FROM spent",
+    }
+    shared_selects = {
+        "total": "SELECT sum(cents) AS a FROM sales",
+        "all_days": f"SELECT day, sum(cents) AS a FROM ({DAYS}) GROUP BY 1",
+    }
+    horizons = {"sales": int(1000 * START.timestamp())}
+    listed_names = {
+        view.name
+        for view in plan_views(clean_selects | shared_selects, field).views
+        if "the share of" in str(list(list_frozen_remains(view, field, horizons, ["sales"], DEFAULT_CLIENTS.now_ms())))
+    }
+    assert listed_names == shared_selects.keys()
+
+    shops = Shops(clean_selects, field)
+    for name in ("erased", "returning"):
+        shops.erase("sales", field, name)
+    shops.check()
+
+
 def test_rebuild_is_only_advised_where_the_id_is_mixed_with_others():
     shared = "SELECT WHO, day, sum(cents) OVER (ORDER BY day) AS a FROM days"
     mixed = "SELECT id, count(*) AS a FROM (SELECT shop AS id FROM sales UNION ALL SELECT buyer FROM sales) GROUP BY 1"
