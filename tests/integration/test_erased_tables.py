@@ -5,6 +5,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from itertools import product
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -132,7 +133,7 @@ def test_a_column_that_is_no_longer_declared_without_views_and_workers(cluster_s
         views.catch_up()
         assert find_places(views, ERASED) == {"kafka"}
         declare(views, ORDERS.replace("email VARCHAR, ", ""))
-        run("apply", "--yes")
+        run("apply", "--accept-data-loss")
         assert "no table has the column mail" in run("erase", "--key", "mail=x", code=1).err
 
         output = erase(views)
@@ -142,3 +143,50 @@ def test_a_column_that_is_no_longer_declared_without_views_and_workers(cluster_s
         assert "table calls, which is not declared" in output
         assert find_places(views, ERASED) == set()
         assert find_places(views, "babbage") == {"kafka"}
+
+
+DEVICES = """
+CREATE TABLE devices{0} (device VARCHAR PRIMARY KEY, owner VARCHAR NOT NULL, changed INTEGER NOT NULL) WITH (version = 'changed');
+CREATE TABLE visits{0} (owner VARCHAR NOT NULL, seen TIMESTAMPTZ NOT NULL) WITH (key = 'owner', time = 'seen');
+"""
+
+
+@pytest.mark.parametrize("parallelism", [3, pytest.param(None, marks=pytest.mark.trial)])
+def test_neither_a_rebuild_nor_an_archive_brings_erased_or_deleted_rows_back(cluster_settings, tmp_path, parallelism):
+    def read_rows(table):
+        return sorted(run("sql", f"SELECT {table}::VARCHAR FROM {table}", "--format", "csv").out.splitlines()[1:])
+
+    with deployed_views(cluster_settings, tmp_path, DEVICES.format(""), parallelism=parallelism) as views:
+        run = views.commands.run
+        # Ada has bought the first devices, and sold the others. Half of the changes arrive out of order.
+        for change in ("number % 2", "1 - number % 2"):
+            owner = f"if((number < 10) = ({change} = 1), 'ada', 'bob')"
+            run("sql", f"INSERT INTO devices SELECT 'd' || number, {owner}, {change} FROM range(20) t(number)")
+        run("sql", "INSERT INTO visits SELECT unnest(['ada', 'bob', 'cy', 'dee']), '2026-03-01'")
+        views.catch_up()
+        run("sql", "DELETE FROM visits WHERE owner = 'cy'")
+        for archive in ("rewritten", "forgotten"):
+            run("archive", "devices", "visits", "--to", archive)
+        views.catch_up()
+        expire(views, "visits")
+        (tmp_path / "ids.ndjson").write_text('{"owner": "ada"}\n{"owner": "nobody"}\n')
+
+        output = run("erase", "--key", "owner", "--ids", "ids.ndjson", "--archive", "rewritten", "--yes").out
+
+        assert "1 of 2 ids matched nothing: see line 2." in output
+        rows = {table: read_rows(table) for table in ("devices", "visits")}
+        assert (len(rows["devices"]), len(rows["visits"])) == (10, 2)
+        run("apply", "--yes", "--rebuild", "devices")
+        assert read_rows("devices") == rows["devices"]
+        views.catch_up()
+        expire(views, "devices")
+        declare(
+            views,
+            "".join(map(DEVICES.format, ("", "_rewritten", "_forgotten"))) + "CREATE TABLE times (seen TIMESTAMPTZ);",
+        )
+        run("apply", "--yes")
+        for archive, table in product(("rewritten", "forgotten"), rows):
+            run("import", f"{table}_{archive}", f"{archive}/topic={views.settings.kafka.topic(table)}")
+            assert read_rows(f"{table}_{archive}") == rows[table]
+        refusal = run("import", "times", f"forgotten/topic={views.settings.kafka.topic('visits')}", code=1)
+        assert "ids were erased by owner" in refusal.err

@@ -51,6 +51,7 @@ CASES = {
     "restore": Interruption(TOTAL_LOSS, "pause services", "`fluvial storage restore /"),
     "undo of an edit": Interruption("edit_table:check undo", "record alterations", "--snapshot"),
     "handed-over restore": Interruption(TOTAL_LOSS, "record declarations", "its next step is to wait for workers"),
+    "handed-over undo": Interruption("delete_events undo", "record declarations", "is not finished"),
     "resize": Interruption("resize_up", "move the state", "its next step is to switch tasks"),
     "former edit": Interruption("edit_view:join", "record alterations", "its rebuild has begun", no_records),
     "former sealed resize": Interruption("resize_up", "resize.after-seals", "with the former tasks", no_records),
@@ -60,7 +61,7 @@ CASES = {
         TOTAL_LOSS, "record alterations", "`fluvial storage restore` is not", no_records, is_repeated=True
     ),
 }
-CI_CASES = ("undo", "former committed resize", "former pending restore")
+CI_CASES = ("undo", "handed-over undo", "former committed resize", "former pending restore")
 
 
 class InterruptedSite(simulated_site.SimulatedSite):
@@ -81,6 +82,10 @@ class InterruptedSite(simulated_site.SimulatedSite):
             )
             assert erasure.exit_code == 1
             assert "is not finished, and it could bring the id back" in erasure.output
+        elif self.interruption.after == "record declarations":
+            erasure = super().run_fluvial(["erase", "--key", "customer=nobody", "--yes"], None, send_traffic)
+            assert erasure.exit_code == 3, erasure.output
+            assert "repeat this command after `fluvial apply`" in erasure.output
         last = super().run_fluvial(
             arguments if self.interruption.is_repeated else ["apply", "--yes"], None, send_traffic
         )

@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluvial.cli.console import columns, confirm, progress
+from fluvial.cli.change import EXIT_UNFINISHED, show_progress
+from fluvial.cli.console import columns, confirm, print_error, progress
 from fluvial.cli.options import YesOption, existing_archive, existing_file
 from fluvial.cli.settings import settings_and_catalog
 
 if TYPE_CHECKING:
     from fluvial.operations.erase.id_files import IdFile
+    from fluvial.operations.erase.remaining import Remaining
     from fluvial.operations.erase.snapshots import SnapshotErasure
     from fluvial.settings import Settings
     from fluvial.stream_apps.plan.graph import Catalog
@@ -52,7 +54,7 @@ def erase(
         typer.Option(
             parser=existing_file,
             metavar="FILE",
-            help="Many ids, one on each line or in a CSV column. Name their field: --key FIELD.",
+            help="Many ids: one on each line, or a column of any file that `import` reads. Name their field: --key FIELD.",
         ),
     ] = None,
     archive: Annotated[
@@ -77,6 +79,7 @@ def erase(
     With --keep-snapshots, earlier changes can still be undone. Each restore then erases the id again before it writes any row.
 
     Workers and sinks erase the id from tables and views, and this command waits. If none are running, it does their work.
+    Exit code 3 means that they could not finish that, and that the command must be repeated.
 
     Example: fluvial erase --author ada --archive /srv/archive --dry-run
 
@@ -120,10 +123,11 @@ def _find_and_erase(
         typer.echo(columns(("PLACE", "STORED", "COUNT"), [(f.place, f.what, f"{f.count:,}") for f in found]))
     else:
         typer.echo(f"Nothing is stored under {request.describe()} that can be erased.", err=True)
+    if request.file:
+        typer.echo(f"\n{request.file.describe_matches(erasure.has_matched)}")
     typer.echo("\nThe id may remain in these places, from which single records cannot be deleted:")
-    typer.echo(
-        columns(("PLACE", "UNTIL"), [(r.place, r.until) for r in (*erasure.remaining(), *snapshots.remaining())])
-    )
+    remains = [*erasure.remaining(), *snapshots.remaining()]
+    typer.echo(columns(("PLACE", "UNTIL"), [(one.place, one.until) for one in remains]))
     typer.echo("\nIt also remains in archives that neither --archive nor the settings name.")
     if names := ", ".join(step.name for step in erasure.awaited_steps):
         typer.echo(
@@ -134,15 +138,19 @@ def _find_and_erase(
     has_work = found or erasure.may_be_unfinished or erasure.awaited_steps
     for line in snapshots.describe() if has_work else ():
         typer.echo(line)
-    if dry_run or not has_work:
+    if dry_run:
         return
+    # Even if nothing is stored now, an unfinished restore may have the id.
     erasure.require_possible()
+    if not has_work:
+        _require_finished(remains)
+        return
     # If Kafka has only erased records of the id, this completes an erasure that was confirmed earlier.
     is_confirmed = yes or (erasure.may_be_unfinished and not found and not snapshots.removes_kept_snapshots)
     if not is_confirmed:
         question = "Delete all of this?" if found else "Former rows and files may have the id. Delete that history?"
         confirm(f"{question} It cannot be restored.")
-    with progress() as report:
+    with show_progress() as report:
         snapshots.outdate()
         erasure.erase(report)
         if erasure.awaited_steps:
@@ -153,6 +161,7 @@ def _find_and_erase(
         delayed += snapshots.finish()
     for remaining in delayed:
         typer.echo(f"\nThe id may also remain in {remaining.place}, until {remaining.until}.")
+    _require_finished([*remains, *delayed])
     if not found:
         return
     typer.echo("\nErased, except in the places that are listed above.")
@@ -164,6 +173,18 @@ def _find_and_erase(
         )
     if date := erasure.repeat_after():
         typer.echo(f"Repeat this command after {date}: windows that are still open can lead to alerts or rollups.")
+
+
+def _require_finished(remains: "Sequence[Remaining]") -> None:
+    """End the command if an unfinished change keeps it from a table or view."""
+    from fluvial.operations.erase.remaining import UNTIL_APPLIED
+
+    if places := [one.place for one in remains if one.until == UNTIL_APPLIED]:
+        print_error(
+            f"a change is not finished, so the id may still be in: {'; '.join(places)}",
+            "repeat this command after `fluvial apply` has finished it",
+        )
+        raise typer.Exit(EXIT_UNFINISHED)
 
 
 def _read_request(author: str | None, sensor: str | None, key: str | None, path: Path | None) -> _Request:

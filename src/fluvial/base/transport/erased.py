@@ -97,6 +97,11 @@ class DeletionPlace:
     seen_offsets: Sequence[int]
     done_offsets: Sequence[int]
 
+    def select_end_offsets(self, identity: Sequence[str]) -> Sequence[int]:
+        """Return the offsets before which its lasting marks apply, in a table with these columns as its identity."""
+        # With an identity, the table has dropped all repetitions until the marks. Without one, equal events were new ones.
+        return self.done_offsets if identity else self.seen_offsets
+
 
 @dataclass(frozen=True, slots=True)
 class AnnouncedDeletion:

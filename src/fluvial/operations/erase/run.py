@@ -134,14 +134,21 @@ class Erasure:
     def _list_stored_ids(self, name: str, values: Collection[str]) -> frozenset[str]:
         if has_pseudonyms(self._settings.gateway, name):
             require_pseudonym_keys(self._settings)
-        ids = set(stored_ids(self._settings.gateway, name, *values))
-        ids.update(text for value in values for text in as_sql_values(self.column_types, value))
+        ids = self._list_forms(name, values)
         if len(ids) > MAX_STORED_IDS:
             raise ErasureError(
                 f"one command erases at most {MAX_STORED_IDS:,} ids, but with pseudonyms and spellings these are {len(ids):,}",
                 hint=f"split the file into parts of {len(values) * MAX_STORED_IDS // len(ids):,} ids or fewer",
             )
         return frozenset(ids)
+
+    def _list_forms(self, name: str, values: Collection[str]) -> set[str]:
+        ids = set(stored_ids(self._settings.gateway, name, *values))
+        return ids | {text for value in values for text in as_sql_values(self.column_types, value)}
+
+    def has_matched(self, value: str) -> bool:
+        """Return whether `find` has met one of the values, in any of its spellings or pseudonyms."""
+        return not self._subject.matched_ids.isdisjoint(self._list_forms(self._subject.field, [value]))
 
     def find(self, report: ReportProgress = no_report) -> list[Found]:
         """Return what is stored and not erased yet, place by place.
@@ -342,8 +349,11 @@ class Erasure:
     def _matchers(self) -> Iterator[dict[str, RecordMatcher]]:
         with open_registry(self._settings.registry) as registry:
             pipelines = self._catalog.select_results()
+            observers = {topic: versions.add_events for topic, versions in self._views.earlier_versions.items()}
             yield {
-                topic.name: RecordMatcher(topic, self._subject, pipelines, registry, self._event_offsets)
+                topic.name: RecordMatcher(
+                    topic, self._subject, pipelines, registry, self._event_offsets, observers.get(topic.name)
+                )
                 for topic in self._topics
             }
 

@@ -154,7 +154,7 @@ class SubjectTables:
         rows = ErasedTableRows(table)
         position = _key_names(table).index(self._subject.field)
         partitions = select_partitions(self._session, table, times)
-        rows.keys = {key for key in partitions if str(key[position]) in self._subject.ids}
+        rows.keys = {key for key in partitions if self._subject.has(str(key[position]))}
         selection = CqlSelect(table, table.clustering_columns, [_write_time(table)])
         for _, page in read_ahead(partial(times.read_pages, self._session, selection), rows.keys, CONCURRENCY):
             for moment, *_, written in page.decode_rows():
@@ -179,7 +179,7 @@ class SubjectTables:
     def _owns(self, table: QueryTable, row: Mapping[str, Any]) -> bool:
         if table.name == ALERTS:
             return self._subject.owns_alert(self._pipelines, row["pipeline"], row["key"])
-        return str(row[self._subject.field]) in self._subject.ids
+        return self._subject.has(str(row[self._subject.field]))
 
     def _find_series(self, table: QueryTable) -> Iterator[str]:
         position = _key_names(table).index(self._subject.field)

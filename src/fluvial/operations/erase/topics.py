@@ -1,7 +1,8 @@
 """Which topics of the graph can contain an id, and which of their records do."""
 
+import dataclasses
 import json
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -35,6 +36,7 @@ from fluvial.base.transport.dead_letters import RECEIVE_STAGE
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
 from fluvial.operations.erase.engine import EraseFacet
 from fluvial.producers.convert.privacy import DELETIONS
+from fluvial.producers.external.erased_ids import list_ids
 from fluvial.stream_apps.declare.alerts import CORRECTION_HEADER, ROW_HEADER
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, RIGHT_PREFIX, SOURCE_SUFFIX
 from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
@@ -71,11 +73,39 @@ class Subject:
     """Whose data is erased: the ``ids`` in a ``field``, such as the names and pseudonyms of some authors.
 
     ``computed_alerts`` has the view and key of its alerts whose key is computed from an id.
+    ``matched_ids`` collects the ids that its searches have met.
     """
 
     field: str
     ids: frozenset[str]
     computed_alerts: frozenset[tuple[str, str]] = frozenset()
+    matched_ids: set[str] = dataclasses.field(default_factory=set, compare=False)
+
+    def has(self, text: str) -> bool:
+        """Return whether a text is one of the ids."""
+        self.matched_ids.update(self.ids & {text})
+        return text in self.ids
+
+    def find_in(self, column: Column) -> Mask:
+        """Return where a column is one of the ids; see `has_id`."""
+        matches = has_id(column, self._encoded_ids)
+        _, texts = list_ids(take(column, np.flatnonzero(matches)))
+        self._note_matches(texts)
+        return matches
+
+    def find_in_arrow(self, column: pa.Array) -> Mask:
+        """Return the same for an Arrow array."""
+        matches = arrow_has_id(column, self._encoded_ids)
+        values = column.filter(matches)
+        self._note_matches(_as_binary(values.flatten() if _is_list(values) else values).unique().to_pylist())
+        return matches
+
+    def _note_matches(self, texts: Iterable[bytes | None]) -> None:
+        self.matched_ids.update(self.ids.intersection(text.decode(errors="replace") for text in set(texts) if text))
+
+    @cached_property
+    def _encoded_ids(self) -> list[bytes]:
+        return [text.encode() for text in self.ids]
 
     def is_named_in(self, text: str) -> bool:
         """Return whether a computed text has one of the ids as a whole word, in any case."""
@@ -229,7 +259,7 @@ class RecordMatcher:
     """Finds the records of a subject in one topic, in Kafka or in an archive.
 
     ``event_offsets`` has the subject's records that were found so far. Reports about these may lack the id.
-    For a task topic, it has the numbers of the events.
+    For a task topic, it has the numbers of the events. ``observe`` gets all decoded records, and which of them have an id.
     """
 
     def __init__(
@@ -239,7 +269,9 @@ class RecordMatcher:
         pipelines: Collection[ResultTable],
         schemas: SchemaSource,
         event_offsets: ErasedOffsets = NOTHING_ERASED,
+        observe: Callable[[EventColumns, Mask], None] | None = None,
     ) -> None:
+        self._observe = observe
         self._event_offsets = event_offsets
         self.topic = topic
         self._subject = subject
@@ -278,7 +310,9 @@ class RecordMatcher:
         if self.topic.name.endswith(DEAD_LETTER_SUFFIX):
             matches = matches | self._in_messages(events)
         matches = matches & events.ok | self._in_alert_requests(records)
-        return matches | has_id(records.key, self._ids) if self.topic.is_keyed_by_id else matches
+        if self._observe is not None:
+            self._observe(events, matches)
+        return matches | self._subject.find_in(records.key) if self.topic.is_keyed_by_id else matches
 
     def ids_in(self, events: EventColumns) -> set[bytes]:
         """Return the subject's ids that occur in decoded events or rows."""
@@ -296,18 +330,18 @@ class RecordMatcher:
         names = [*map(column_name, self._columns), *(["record_key"] if self.topic.is_keyed_by_id else [])]
         matches = np.zeros(rows.num_rows, np.bool_)
         for name in set(names) & set(rows.column_names):  # older files may lack a field
-            matches |= arrow_has_id(rows[name].combine_chunks(), self._ids)
+            matches |= self._subject.find_in_arrow(rows[name].combine_chunks())
         return matches
 
     def _in_column(self, events: EventColumns, name: str) -> Mask:
         sql_type = self._sql_types.get(name, "")
         if sql_type not in _ENCODED_TYPES or SQL_TABLE not in self.topic.schema:
-            return has_id(events.columns[name], self._ids)
+            return self._subject.find_in(events.columns[name])
         rows = np.flatnonzero(events.ok)
         matches = np.zeros(len(events), np.bool_)
         if len(rows):
-            matches[rows] = arrow_has_id(
-                sql_array(take(events.columns[name], rows), parse_sql_type(sql_type)), self._ids
+            matches[rows] = self._subject.find_in_arrow(
+                sql_array(take(events.columns[name], rows), parse_sql_type(sql_type))
             )
         return matches
 
@@ -379,12 +413,19 @@ def rows_with_key(keys: Spans, values: Collection[bytes]) -> I64:
 
 def arrow_has_id(column: pa.Array, ids: Collection[bytes]) -> Mask:
     """Return the same as `has_id`, for an Arrow array."""
-    if pa.types.is_list(column.type) or pa.types.is_large_list(column.type):
+    if _is_list(column):
         matches = np.zeros(len(column), np.bool_)
         matches[np.asarray(pc.list_parent_indices(column))[arrow_has_id(column.flatten(), ids)]] = True
         return matches
-    texts = column if pa.types.is_binary(column.type) else column.cast(pa.string()).cast(pa.binary())
-    return np.asarray(pc.is_in(texts, pa.array(list(ids), pa.binary())))
+    return np.asarray(pc.is_in(_as_binary(column), pa.array(list(ids), pa.binary())))
+
+
+def _is_list(column: pa.Array) -> bool:
+    return bool(pa.types.is_list(column.type) or pa.types.is_large_list(column.type))
+
+
+def _as_binary(column: pa.Array) -> pa.Array:
+    return column if pa.types.is_binary(column.type) else column.cast(pa.string()).cast(pa.binary())
 
 
 def _id_columns(schema: Mapping[str, Any], name: str) -> list[str]:

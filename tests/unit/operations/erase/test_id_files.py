@@ -1,13 +1,17 @@
 """A file of ids is read as people save it, and many ids take one pass."""
 
+import gzip
+import io
 import json
 import re
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fluvial.errors import FluvialError
 from fluvial.operations.erase import Erasure, ErasureError
 from fluvial.operations.erase.id_files import read_id_file
 from fluvial.operations.erase.run import MAX_STORED_IDS
@@ -18,6 +22,12 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages import marks
 from fluvial.stream_apps.views.messages.marks import ErasureMark
+
+
+def as_parquet(columns):
+    stream = io.BytesIO()
+    pq.write_table(pa.table(columns), stream)
+    return stream.getvalue()
 
 
 def read(tmp_path, content):
@@ -37,10 +47,22 @@ def read(tmp_path, content):
         "user_id\n007\n\ufeffuser_id\nzoë\n",
         'closed;user_id;reason\n1,5;007;"moved;\nabroad"\n2,5;"zoë"\n;;\n',
         "id\tuser_id\n1\t007\n2\tzoë\n",
+        '{"user_id": "007", "closed": true}\n{"user_id": "zoë"}\n',
+        '[{"userId": "007"}, {"userId": "zoë"}]',
+        '[\n  "007",\n  "zoë"\n]',
+        gzip.compress("007\nzoë\n".encode()),
+        gzip.compress('{"id": "007"}\n{"id": "zoë"}\n'.encode()),
+        as_parquet({"day": [1, 2], "user_id": ["007", "zoë"]}),
     ],
 )
 def test_ids_are_read_however_the_file_was_saved(tmp_path, content):
     assert list(read(tmp_path, content).lines) == ["007", "zoë"]
+
+
+def test_long_numbers_in_json_keep_their_digits(tmp_path):
+    numbers = [7, 2**53 + 1, 2**64 - 1]
+    content = "".join(f'{{"user_id": {number}}}\n' for number in numbers)
+    assert list(read(tmp_path, content).lines) == list(map(str, numbers))
 
 
 def test_quoted_id_may_have_delimiters(tmp_path):
@@ -59,12 +81,22 @@ def test_quoted_id_may_have_delimiters(tmp_path):
         ('"secret\nother"\n', "line 1: a quote is not closed"),
         ("secret\n1.23457E+17\n", "line 2: a spreadsheet has rounded"),
         ("secreté\n".encode("cp1252"), "neither UTF-8"),
-        (b"PK\3\4secret", "not a text file"),
+        (b"PK\3\4secret", "ids.csv"),
+        ('{"name": "secret", "day": 1}\n', "has no column user_id"),
+        ('{"user_id": "ok"}\n{"name": "secret"}\n', "line 2: it has no id"),
+        ('{"user_id": "ok"}\n{"user_id": "secret\n{"user_id": "ok"}\n', "line 2: it is damaged"),
+        ('{"user_id": ["secret"]}\n', "line 1: it is damaged, or its user_id is no text"),
+        (as_parquet({"user_id": [1e18]}), "no text or exact integer"),
+        (gzip.compress(b"ok\nsecret\n")[:-4], "damaged"),
+        ("['secret']\n", "line 1: it looks like markup"),
+        ("<ids>\n<id>secret</id>\n</ids>\n", "line 1: it looks like markup"),
+        ("- secret\n", "line 1: it looks like markup"),
+        ("user_id=secret\n", "line 1: it looks like markup"),
         ("user_id\n\n", "has no ids"),
     ],
 )
 def test_ambiguous_file_is_refused_without_showing_an_id(tmp_path, content, problem):
-    with pytest.raises(ErasureError, match=re.escape(problem)) as raised:
+    with pytest.raises(FluvialError, match=re.escape(problem)) as raised:
         read(tmp_path, content)
     assert "secret" not in f"{raised.value.message} {raised.value.hint}"
 

@@ -48,9 +48,7 @@ async def read_deletion(inputs: TableInputs, deletion: AnnouncedDeletion) -> Cor
         marks += (mark for mark in found if mark.statement == deletion.statement)
     if not marks:
         return None
-    # With an identity, the table has dropped all repetitions until the marks. Without one, equal events were new ones.
-    offsets = place.done_offsets if marks[0].identity else place.seen_offsets
-    return Correction(marks, offsets, place.done_offsets, deletion.statement)
+    return Correction(marks, place.select_end_offsets(marks[0].identity), place.done_offsets, deletion.statement)
 
 
 async def read_erasures(settings: Settings, topic: str, log: Log, first_offsets: Sequence[int]) -> list[Correction]:

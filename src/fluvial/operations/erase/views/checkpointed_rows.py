@@ -5,6 +5,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+import pyarrow as pa
+
 from fluvial.base.formats.division import remove_division_number
 from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.base.transport.offsets import PartitionId
@@ -99,13 +101,14 @@ class CheckpointedRows:
         """Return the `TableHistory.event_base` of a routed table."""
         return max((history.event_base for history in self._list_histories(table)), default=0)
 
-    def count(self, table: SqlTable, subject: Subject) -> int:
-        """Return how many rows of a table have the id. This reads all of its files."""
+    def read_rows(self, table: SqlTable, subject: Subject) -> Iterator[pa.Table]:
+        """Yield a table's rows that have the id, with at least that column and the primary key. It reads all of its files."""
         if not self._list_histories(table):
-            return 0
+            return
         mark = ErasureMark.of(subject.field, subject.ids)
         with lease_files(self._settings), StoredTableReader(self._settings, self._catalog, table.name) as reader:
-            return sum(_count_matches(partition.table, mark) for partition in reader.read_checkpoints().values())
+            for partition in reader.read_checkpoints().values():
+                yield from _select_matches(partition.table, subject, mark)
 
     def list_forks(self, view: PlannedView, table: SqlTable) -> list[Mapping[str, Any]]:
         """Return the components in which a view has its own rows of a table."""
@@ -176,13 +179,16 @@ def _is_of_other_division(topic: str, table: SqlTable) -> bool:
     return topic != table.task_topic and remove_division_number(topic) == table.topic
 
 
-def _count_matches(table: "StoredTable", mark: ErasureMark) -> int:
-    if mark.column not in table.history.types:
-        return 0
+def _select_matches(table: "StoredTable", subject: Subject, mark: ErasureMark) -> Iterator[pa.Table]:
+    if subject.field not in table.history.types:
+        return
     # The files of events have no replaced rows, so one column suffices.
     pages = (page for run in table.store.runs for page in run.pages)
-    parts = table.scan() if table.declared.primary_key else (page.open([mark.column]) for page in pages)
-    return sum(int(mark.matches(rows[mark.column].combine_chunks()).sum()) for rows in parts)
+    for rows in table.scan() if table.declared.primary_key else (page.open([subject.field]) for page in pages):
+        matches = rows.filter(mark.matches(rows[subject.field].combine_chunks()))
+        if len(matches):
+            subject.find_in_arrow(matches[subject.field].combine_chunks())  # for its `matched_ids`
+            yield matches
 
 
 def remove_former_files(

@@ -23,15 +23,17 @@ from fluvial.base.query import parse_key
 from fluvial.base.query.tables import CATALOGUE, stored_layouts
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.base.transport.erased import MarkedViews
+from fluvial.base.transport.erased import MarkedViews, read_erased, store_erased
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.journal import Journal
 from fluvial.deployment.snapshots.kept_erasures import ErasureScope
+from fluvial.deployment.snapshots.listed_erasures import ListedErasure, store_listed_erasure
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table, read_sink_progress
 from fluvial.operations.erase.archives import has_gap, read_content
+from fluvial.operations.erase.earlier_versions import EarlierVersions
 from fluvial.operations.erase.id_fields import ErasureError
 from fluvial.operations.erase.remaining import (
     UNTIL_APPLIED,
@@ -84,6 +86,7 @@ class ViewErasure:
         awaited: the views that must have published the erasure before `finish`.
         awaited_tables: the tables whose checkpoints must have passed the marks by then.
         event_numbers: those of the id's records in each task of a routed table, after `mark`.
+        earlier_versions: for each table in which a row can have had another id, by its topic. They must see the id's records.
         scope: the mark, and the tables that `find` has searched.
     """
 
@@ -114,6 +117,12 @@ class ViewErasure:
         self.awaited_tables: list[TableStep] = []
         self.event_numbers: dict[PartitionId, I64] = {}
         self.scope = ErasureScope(ErasureMark.of(subject.field, subject.ids), {})
+        self._begun_ms = settings.clients.now_ms()
+        self.earlier_versions = {
+            table.topic: EarlierVersions(settings, table)
+            for table in catalog.tables.values()
+            if table.primary_key and subject.field not in table.primary_key
+        }
 
     @property
     def marked_tables(self) -> list[str]:
@@ -181,7 +190,11 @@ class ViewErasure:
                 yield Found(name, "series", len(table.find_series()))
 
     def _find_stored(self, table: SqlTable, topics_with_id: Collection[str]) -> Iterator[Found]:
-        count = self._stored.count(table, self._subject)
+        count = 0
+        for rows in self._stored.read_rows(table, self._subject):
+            count += len(rows)
+            if versions := self.earlier_versions.get(table.topic):
+                versions.add_rows(rows)
         yield Found(f"table {table.name}", "stored rows", count)
         has_lost_records = any(first for first, _ in self._bounds[table.topic].values())
         # Without the records, nothing shows whether a row has had the id, or an erasure was interrupted after the table.
@@ -273,6 +286,8 @@ class ViewErasure:
         if not self._marked:
             return []
         mark = self.scope.mark
+        names = {name for table in self._marked for name in self._stored.describe_column(table.name).names}
+        store_listed_erasure(self._settings.kafka, ListedErasure(mark, sorted(names), self._begun_ms))
         arrivals = []
         for topic, table in sorted({table.topic: table for table in self._marked}.items()):
             if self._stored.find_obstacle(table) != UNTIL_APPLIED:
@@ -313,6 +328,7 @@ class ViewErasure:
         """Clean histories, the catalogue of series and tables without a view. Return the rows that still have the id."""
         views = {view.name: view for view in self._catalog.views}
         left = []
+        self._erase_earlier_versions()
         self._stored.read_checkpoints()  # for the horizons as of the marks
         with self._connect() as session:
             for name, table in self._open_tables(session).items():
@@ -335,6 +351,14 @@ class ViewErasure:
         if self._settings.storage.url:
             self._unreached_saved_rows = list(self._erase_saved_rows())
         return left
+
+    def _erase_earlier_versions(self) -> None:
+        kafka = self._settings.kafka
+        for topic in self.earlier_versions.keys() & {step.table.topic for step in self.awaited_tables}:
+            if offsets := self.earlier_versions[topic].erase(self._catalog, self._bounds[topic], self._archives):
+                listed = read_erased(kafka, [topic])
+                new_offsets = {place: np.setdiff1d(own, listed.get(place, own[:0])) for place, own in offsets.items()}
+                store_erased(kafka, new_offsets, self._settings.worker.generation, views=self.read_generations())
 
     def _erase_saved_rows(self) -> Iterator[Remaining]:
         from fluvial.operations.erase.views.saved_rows import SavedRowErasure  # loads DuckDB

@@ -83,5 +83,5 @@ class SavedRowErasure:
     def _delete_id(self, history: RowHistory, entries: pa.Table, columns: Sequence[str]) -> pa.Table:
         layout = history.saved.layout
         own_columns = [name for name in columns if name in dict(layout.columns)]
-        has_id = find_rows_with_id(entries, own_columns, self._subject.ids)
+        has_id = find_rows_with_id(entries, own_columns, self._subject)
         return delete_entries(layout, entries, has_id, self._settings.clients.now_ms())

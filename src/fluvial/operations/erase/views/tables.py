@@ -20,16 +20,15 @@ from fluvial.base.query.tables import all_series, catalogues_of
 from fluvial.base.query.views.versions import VERSION, scan_versions
 from fluvial.base.results.layout import ViewLayout
 from fluvial.operations.erase.tables import CONCURRENCY, DAY_MS
-from fluvial.operations.erase.topics import Subject, arrow_has_id
+from fluvial.operations.erase.topics import Subject
 from fluvial.sinks.series_catalogue import delete_series
 
 
-def find_rows_with_id(cells: pa.Table, columns: Iterable[str], ids: Iterable[str]) -> Mask:
+def find_rows_with_id(cells: pa.Table, columns: Iterable[str], subject: Subject) -> Mask:
     """Return which rows have one of the ids in one of the columns."""
-    encoded_ids = [text.encode() for text in ids]
     has_id = np.zeros(len(cells), np.bool_)
     for name in columns:
-        has_id |= arrow_has_id(cells[name].combine_chunks(), encoded_ids)
+        has_id |= subject.find_in_arrow(cells[name].combine_chunks())
     return has_id
 
 
@@ -41,7 +40,6 @@ class SubjectView:
         self._layout = layout
         self._columns = [name for name in columns if name in dict(layout.columns)]
         self._subject = subject
-        self._ids = subject.ids
 
     @property
     def can_have_id(self) -> bool:
@@ -61,7 +59,7 @@ class SubjectView:
 
     def select_rows(self, cells: pa.Table) -> pa.Table:
         """Return the rows that have the id."""
-        return cells.filter(find_rows_with_id(cells, self._columns, self._ids))
+        return cells.filter(find_rows_with_id(cells, self._columns, self._subject))
 
     def delete_rows(self, rows: Iterable[Mapping[str, Any]]) -> None:
         """Delete the stored versions of such rows. A view that is declared again continues with higher ones."""
@@ -75,7 +73,7 @@ class SubjectView:
 
     def find_series(self) -> dict[str, int]:
         """Return the id's entries in the catalogue of series, each with its last hour in epoch ms."""
-        return self._select_series(self._columns, self._ids.__contains__)
+        return self._select_series(self._columns, self._subject.has)
 
     def find_computed_series(self, columns: Sequence[str]) -> dict[str, int]:
         """Return the entries that name the id in a computed key column. Those that still have rows are of similar ids."""

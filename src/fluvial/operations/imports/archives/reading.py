@@ -1,36 +1,27 @@
 """Reads an archived topic as the records to publish to a table. It needs the registry, but not Kafka."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import SchemaSource
+from fluvial.base.formats.avro.sql_types import TOMBSTONE
 from fluvial.base.formats.avro.tables import TableRules
-from fluvial.base.formats.columnar.columns import values_of
-from fluvial.base.formats.columnar.records import RecordColumns, take_columns
-from fluvial.base.transport.deployment import RecordedEdit
-from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, select_records
+from fluvial.base.formats.columnar.columns import longs, take_or_null, values_of
+from fluvial.base.formats.columnar.records import Column, Mask, RecordColumns, take_columns
+from fluvial.base.transport.erased import select_records
 from fluvial.base.transport.row_headers import read_row_headers
 from fluvial.operations.imports.archives.conversion import ConvertedRecords, RecordConverter
 from fluvial.operations.imports.archives.finding import ArchivedTopic
 from fluvial.operations.imports.archives.ordering import TimedRecords, merge_partitions
-from fluvial.operations.imports.archives.removals import Removals
+from fluvial.operations.imports.archives.removals import Removals, TopicHistory
 from fluvial.operations.imports.archives.schemas import ArchivedSchemas
 from fluvial.producers.files.events import MAX_EVENT_BYTES, WorkerCheck
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
-
-
-@dataclass(frozen=True, slots=True)
-class TopicHistory:
-    """What the deployment knows about an archived topic beyond its records. Of another cluster's topic, it knows nothing."""
-
-    erased: ErasedOffsets = field(default_factory=lambda: NOTHING_ERASED)
-    edits: Sequence[RecordedEdit] = ()
-    undone_statements: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +67,7 @@ class ArchiveReader:
         self._rules = rules
         self._encoder = Encoder(schema, destination.schema_id)
         self.schemas = ArchivedSchemas(registry, archive.topic, table)
-        self.removals = Removals(table, history.erased, history.undone_statements)
+        self.removals = Removals(table, history)
         self._converter = RecordConverter(table, self.schemas, history.edits)
         self.removed = 0
         self.read_offsets = 0
@@ -114,7 +105,8 @@ class ArchiveReader:
         self, partition: int, reject: Callable[[Sequence[RejectedLine]], None]
     ) -> Iterator[TimedRecords]:
         for records in self._read_records(partition):
-            is_removed = self.removals.find_by_offset(records)
+            is_removed = self.removals.find_superseded(records)
+            erased_offsets = set(records.offset[self.removals.find_erased_offsets(records)].tolist())
             self.removed += int(is_removed.sum())
             for converted in self._converter.convert(select_records(records, np.flatnonzero(~is_removed))):
                 remaining = self._without_removed(converted)
@@ -122,14 +114,39 @@ class ArchiveReader:
                 refusals = self._find_refused(remaining, encoded)
                 offsets = remaining.records.offset
                 rejections = {**remaining.rejections, **{int(offsets[row]): why for row, why in refusals.items()}}
-                reject(self._describe(partition, rejections))
+                reject(
+                    self._describe(partition, {at: why for at, why in rejections.items() if at not in erased_offsets})
+                )
                 yield encoded.take(np.delete(np.arange(len(encoded)), list(refusals)))
 
     def _without_removed(self, converted: ConvertedRecords) -> ConvertedRecords:
-        rows = np.flatnonzero(~self.removals.find_by_marks(converted.records, converted.columns))
-        self.removed += len(converted.records) - len(rows)
-        records = select_records(converted.records, rows)
-        return ConvertedRecords(records, take_columns(converted.columns, rows), converted.rejections)
+        records, columns = converted.records, converted.columns
+        table = self._destination.table
+        identifying_names = {*table.primary_key, *table.version}
+        is_removed = self.removals.find_erased_offsets(records) | self.removals.find_deleted(records, columns)
+        has_erased_key = np.zeros(len(records), np.bool_)
+        has_erased_value = np.zeros(len(records), np.bool_)
+        for name, has_id in self.removals.find_erased(records, columns):
+            is_removed |= has_id
+            if table.primary_key and name not in identifying_names:
+                has_erased_value |= has_id
+            else:
+                has_erased_key |= has_id
+        self.removed += int(is_removed.sum())
+        # Leaving a version out would bring back the one before it, which may have another id.
+        is_deletion = has_erased_value & ~has_erased_key
+        if is_deletion.any():
+            columns = self._turn_into_deletions(columns, is_deletion, identifying_names)
+        rows = np.flatnonzero(is_deletion | ~is_removed)
+        return ConvertedRecords(select_records(records, rows), take_columns(columns, rows), converted.rejections)
+
+    def _turn_into_deletions(
+        self, columns: Mapping[str, Column], is_deletion: Mask, identifying_names: Collection[str]
+    ) -> dict[str, Column]:
+        rows = np.where(is_deletion, -1, np.arange(len(is_deletion)))
+        names = {column.name for column in self._destination.table.columns}.difference(identifying_names)
+        emptied = {name: take_or_null(columns[name], rows) for name in names}
+        return {**columns, **emptied, TOMBSTONE: longs(values_of(columns, TOMBSTONE) | is_deletion)}
 
     def _encode(self, converted: ConvertedRecords) -> TimedRecords:
         keys = self._rules.record_keys(converted.columns)

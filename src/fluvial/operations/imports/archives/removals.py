@@ -5,8 +5,9 @@ Marks and redriven records follow the records that they concern, so `Removals.le
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import replace
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
 
 import numpy as np
 import pyarrow as pa
@@ -15,12 +16,19 @@ from fluvial.base.formats.avro.sql_arrow import join_time
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.formats.columnar.records import I64, Column, EventColumns, Mask, RecordColumns, is_null
 from fluvial.base.formats.record_batches import header_values
-from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets
+from fluvial.base.transport.deployment import RecordedEdit
+from fluvial.base.transport.erased import NOTHING_ERASED, AnnouncedDeletion, ErasedOffsets
 from fluvial.deployment.dead_letters.letters import FROM_HEADER
+from fluvial.deployment.snapshots.listed_erasures import ListedErasure
 from fluvial.operations.imports.archives.conversion import open_import_workspace
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
-from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, describe_types, read_deletion_marks
+from fluvial.stream_apps.views.messages.deletion_marks import (
+    LASTING_HEADER,
+    DeletionMark,
+    describe_types,
+    read_deletion_marks,
+)
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.messages.write_headers import find_undone_records
 from fluvial.stream_apps.views.storage.changes import is_among_sorted
@@ -30,22 +38,32 @@ from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 _ORIGIN = re.compile(rb"(?P<topic>.+)\[(?P<partition>\d+)\]@(?P<offset>\d{1,18})")
 
 
+@dataclass(frozen=True, slots=True)
+class TopicHistory:
+    """What the deployment knows about an archived topic beyond its records. Only ``erasures`` concern other topics too."""
+
+    erased: ErasedOffsets = field(default_factory=lambda: NOTHING_ERASED)
+    edits: Sequence[RecordedEdit] = ()
+    undone_statements: Sequence[str] = ()
+    deletions: Sequence[AnnouncedDeletion] = ()
+    erasures: Sequence[ListedErasure] = ()
+
+
 class Removals:
     """The erasures and deletions of one archived topic, for an import into ``table``.
 
     Attributes:
-        statements: the ids of the ``DELETE`` statements whose marks it has seen.
-        unusable_statements: those of them whose events it cannot find.
         unusable_erasures: the columns by which ids were erased, and that the table lacks.
     """
 
-    def __init__(
-        self, table: SqlTable, erased: ErasedOffsets = NOTHING_ERASED, undone_statements: Collection[str] = ()
-    ) -> None:
+    def __init__(self, table: SqlTable, history: TopicHistory) -> None:
         self._table = table
         self._types = describe_types(table)
-        self._erased = erased
-        self._undone_statements = undone_statements
+        self._erased = history.erased
+        self._undone_statements = history.undone_statements
+        self._places = {deletion.statement: deletion.place for deletion in history.deletions}
+        # Each with its timestamp. They name events by their values, and concern all partitions.
+        self._lasting_deletions: list[tuple[DeletionMark, int]] = []
         # The next two are by partition, and then by the offset of the mark.
         self._deletions: dict[int, dict[int, DeletionMark]] = defaultdict(dict)
         self._erasures: dict[int, dict[int, ErasureMark]] = defaultdict(dict)
@@ -54,52 +72,109 @@ class Removals:
         self._failed_offsets: dict[int, set[int]] = defaultdict(set)
         # For each partition and identity of a deleted event, the offset of its mark.
         self._deleted_until: dict[tuple[int, bytes | None], int] = {}
-        self.statements: set[str] = set()
-        self.unusable_statements: set[str] = set()
+        self._usable_statements: set[str] = set()
+        self._unusable_statements: set[str] = set()
+        self._unusable_lasting_statements: set[str] = set()
         self.unusable_erasures: set[str] = set()
+        self._listed_erasures = [
+            (mark, erasure.time_ms)
+            for erasure in history.erasures
+            if (mark := self._adapt_erasure(erasure.mark, erasure.column_names))
+        ]
+
+    @property
+    def applied_statements(self) -> set[str]:
+        """The ids of the ``DELETE`` statements whose events it finds."""
+        lasting_statements = {mark.statement for mark, _ in self._lasting_deletions}
+        return self._statements_by_offset | (lasting_statements - self._unusable_lasting_statements)
+
+    @property
+    def unusable_statements(self) -> set[str]:
+        """The ids of the others whose marks it has seen."""
+        return (self._unusable_statements | self._unusable_lasting_statements) - self.applied_statements
+
+    @property
+    def _statements_by_offset(self) -> set[str]:
+        return self._usable_statements - self._unusable_statements
 
     def learn(self, records: RecordColumns) -> None:
         """Note the marks and the redriven records among some records."""
         for offset, deletion in read_deletion_marks(records).items():
             self._learn_deletion(deletion, records.partition, offset)
+        for offset, deletion in read_deletion_marks(records, LASTING_HEADER).items():
+            self._learn_lasting_deletion(deletion, int(records.timestamp[records.offset.searchsorted(offset)]))
         for offset, erasure in read_erasure_marks(records, np.flatnonzero(records.value.length < 0)).items():
-            column = self._rename(erasure.column)
-            if column in self._types:
-                self._erasures[records.partition][offset] = replace(erasure, column=column)
-            else:
-                self.unusable_erasures.add(column)
+            if mark := self._adapt_erasure(erasure, [erasure.column]):
+                self._erasures[records.partition][offset] = mark
         self._learn_redrives(records)
 
-    def find_by_offset(self, records: RecordColumns) -> Mask:
-        """Return which records are erased or undone, or were sent again. It does not matter whether they are valid."""
-        is_erased = np.isin(records.offset, self._erased.get((records.topic, records.partition), ()))
+    def find_superseded(self, records: RecordColumns) -> Mask:
+        """Return which records are undone, or were sent again. It does not matter whether they are valid."""
         is_undone = find_undone_records(records, self._undone_statements)
-        return is_erased | is_undone | np.isin(records.offset, list(self._failed_offsets[records.partition]))
+        return is_undone | np.isin(records.offset, list(self._failed_offsets[records.partition]))
 
-    def find_by_marks(self, records: RecordColumns, columns: Mapping[str, Column]) -> Mask:
-        """Return which rows a later mark removes. The rows of a partition must come in their order."""
-        is_removed = np.zeros(len(records), np.bool_)
+    def find_erased_offsets(self, records: RecordColumns) -> Mask:
+        """Return which records an erasure has found in Kafka."""
+        return np.isin(records.offset, self._erased.get((records.topic, records.partition), ()))
+
+    def find_erased(self, records: RecordColumns, columns: Mapping[str, Column]) -> Iterator[tuple[str, Mask]]:
+        """Yield the column of each later erasure, and which rows have one of its ids there."""
+        later_erasures = [(mark, records.offset < at) for at, mark in self._erasures[records.partition].items()]
+        later_erasures += [(mark, records.timestamp <= time_ms) for mark, time_ms in self._listed_erasures]
+        read_column = cache(lambda name: self._to_arrow(columns, [name]))
+        for mark, is_earlier in later_erasures:
+            if is_earlier.any():
+                yield mark.column, mark.find_rows(read_column(mark.column), [mark.column]) & is_earlier
+
+    def find_deleted(self, records: RecordColumns, columns: Mapping[str, Column]) -> Mask:
+        """Return which events a later ``DELETE`` removes. The rows of a partition must come in their order."""
         if not len(records):
-            return is_removed
-        for mark_offset, erasure in self._erasures[records.partition].items():
-            if mark_offset > records.offset[0]:
-                has_id = erasure.find_rows(self._to_arrow(columns, [erasure.column]), [erasure.column])
-                is_removed |= has_id & (records.offset < mark_offset)
-        return is_removed | self._find_deleted(records, columns)
+            return np.zeros(0, np.bool_)
+        is_deleted = self._find_deleted_by_offset(records, columns)
+        # A table with a router has the other marks in its task topic.
+        for mark, time_ms in self._lasting_deletions:
+            if mark.statement not in self._statements_by_offset:
+                is_named = is_among_sorted(self._number_events(mark, records, columns), mark.events)
+                is_deleted |= is_named & self._precede(records, mark, time_ms)
+        return is_deleted
+
+    def _precede(self, records: RecordColumns, mark: DeletionMark, time_ms: int) -> Mask:
+        if (place := self._places.get(mark.statement)) is None:
+            return records.timestamp <= time_ms
+        return records.offset < dict(enumerate(place.select_end_offsets(mark.identity))).get(records.partition, 0)
+
+    def _adapt_erasure(self, mark: ErasureMark, column_names: Sequence[str]) -> ErasureMark | None:
+        """Return a mark for the table's column; None if it has none."""
+        names = [self._rename(name) for name in (mark.column, *column_names)]
+        if column := next((name for name in names if name in self._types), None):
+            return replace(mark, column=column)
+        self.unusable_erasures.update(names)
+        return None
+
+    def _adapt_deletion(self, mark: DeletionMark) -> DeletionMark | None:
+        """Return a mark for the table's columns; None if it lacks any."""
+        hashed_columns = {self._rename(name): sql_type for name, sql_type in mark.hashed_columns.items()}
+        identity = tuple(map(self._rename, mark.identity))
+        has_columns = hashed_columns.items() <= self._types.items() and set(identity) <= self._types.keys()
+        return replace(mark, hashed_columns=hashed_columns, identity=identity) if has_columns else None
 
     def _learn_deletion(self, mark: DeletionMark, partition: int, offset: int) -> None:
         if mark.statement in self._undone_statements:
             return
-        self.statements.add(mark.statement)
-        hashed_columns = {self._rename(name): sql_type for name, sql_type in mark.hashed_columns.items()}
-        identity = tuple(map(self._rename, mark.identity))
-        has_columns = hashed_columns.items() <= self._types.items() and set(identity) <= self._types.keys()
         # A table that has continued on a new log adds a number to its offsets, which only its checkpoints have.
-        has_plain_offsets = mark.end_offset <= offset
-        if has_columns and has_plain_offsets:
-            self._deletions[partition][offset] = replace(mark, hashed_columns=hashed_columns, identity=identity)
+        if mark.end_offset <= offset and (adapted := self._adapt_deletion(mark)):
+            self._deletions[partition][offset] = adapted
+            self._usable_statements.add(mark.statement)
         else:
-            self.unusable_statements.add(mark.statement)
+            self._unusable_statements.add(mark.statement)
+
+    def _learn_lasting_deletion(self, mark: DeletionMark, time_ms: int) -> None:
+        if mark.statement in self._undone_statements:
+            return
+        if adapted := self._adapt_deletion(mark):
+            self._lasting_deletions.append((adapted, time_ms))
+        else:
+            self._unusable_lasting_statements.add(mark.statement)
 
     def _learn_redrives(self, records: RecordColumns) -> None:
         """A record that has failed may be valid by now. It would then count besides its redrive."""
@@ -115,7 +190,7 @@ class Removals:
             self._failed_offsets[failed_partition].add(failed_offset)
             self._last_redrives[origin[0]] = (records.partition, int(records.offset[row]))
 
-    def _find_deleted(self, records: RecordColumns, columns: Mapping[str, Column]) -> Mask:
+    def _find_deleted_by_offset(self, records: RecordColumns, columns: Mapping[str, Column]) -> Mask:
         marks = {at: mark for at, mark in self._deletions[records.partition].items() if at > records.offset[0]}
         mark_offsets = np.full(len(records), -1)
         for mark_offset, mark in marks.items():

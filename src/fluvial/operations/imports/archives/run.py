@@ -13,13 +13,15 @@ from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.base.transport.erased import AnnouncedDeletion, read_deletions, read_erased
+from fluvial.base.transport.erased import read_deletions, read_erased
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.base.transport.row_headers import drop_unused_headers
+from fluvial.deployment.snapshots.listed_erasures import read_listed_erasures
 from fluvial.operations.imports.archives.finding import ArchivedTopic
 from fluvial.operations.imports.archives.ordering import TimedRecords
-from fluvial.operations.imports.archives.reading import ArchiveReader, ArchiveSurvey, ImportTarget, TopicHistory
+from fluvial.operations.imports.archives.reading import ArchiveReader, ArchiveSurvey, ImportTarget
+from fluvial.operations.imports.archives.removals import TopicHistory
 from fluvial.operations.imports.conflicts import ConflictCheck
 from fluvial.operations.imports.horizon_check import HorizonCheck
 from fluvial.operations.imports.importing import build_horizon_check, build_worker_check
@@ -106,6 +108,7 @@ class ArchiveImport:
             reader = ArchiveReader(self._archive, history, destination, registry)
             survey = reader.survey(lambda: self._show_progress(reader))
             self._require_readable(survey)
+            self._require_erased_columns(reader)
             events = publish(self._with_progress(reader, reader.read(count_and_reject)))
         notes = list(self._list_gap_notes(survey))
         notes += self._list_removal_notes(reader, history)
@@ -151,11 +154,13 @@ class ArchiveImport:
         return self._archive.topic.removeprefix(self._settings.kafka.topic_prefix)
 
     def _read_history(self) -> TopicHistory:
+        erasures = read_listed_erasures(self._settings.kafka)
         if not self._is_deployed:
-            return TopicHistory()
+            return TopicHistory(erasures=erasures)
         erased = read_erased(self._settings.kafka, [self._archive.topic])
         rebuild = read_deployment(self._settings).table_rebuild(self._archived_table_name)
-        return TopicHistory(erased, rebuild.edits, rebuild.undone_deletions)
+        deletions = [one for one in read_deletions(self._settings.kafka) if one.table == self._archived_table_name]
+        return TopicHistory(erased, rebuild.edits, rebuild.undone_deletions, deletions, erasures)
 
     # --- refusals
 
@@ -196,6 +201,13 @@ class ArchiveImport:
             f"The registry must also have the archived schemas under their former ids: {_GUIDE}",
         )
 
+    def _require_erased_columns(self, reader: ArchiveReader) -> None:
+        if names := reader.removals.unusable_erasures & reader.schemas.dropped_columns:
+            raise ArchiveError(
+                f"ids were erased by {min(names)}, which {self._table.name} lacks, so their rows in {self._archive} would return",
+                hint="import the archive into a table with that column, and INSERT its rows into this one",
+            )
+
     # --- notes
 
     def _list_gap_notes(self, survey: ArchiveSurvey) -> Iterator[str]:
@@ -213,8 +225,8 @@ class ArchiveImport:
 
     def _list_removal_notes(self, reader: ArchiveReader, history: TopicHistory) -> Iterator[str]:
         removals = reader.removals
-        settled = {*history.undone_statements, *(removals.statements - removals.unusable_statements)}
-        unapplied = [deletion for deletion in self._read_deletions() if deletion.statement not in settled]
+        settled = {*history.undone_statements, *removals.applied_statements}
+        unapplied = [deletion for deletion in history.deletions if deletion.statement not in settled]
         for deletion in unapplied:
             yield (
                 f"the DELETE of {count_of(deletion.events, 'event')} at {iso_from_ms(deletion.time_ms)} does not "
@@ -222,12 +234,6 @@ class ArchiveImport:
             )
         if others := removals.unusable_statements - {deletion.statement for deletion in unapplied}:
             yield f"the events of {count_of(len(others), 'DELETE statement')} could not be identified; delete them again"
-        for column in sorted(removals.unusable_erasures):
-            yield f"ids were erased by {column}, which {self._table.name} lacks; their rows return if the archive has them"
-
-    def _read_deletions(self) -> list[AnnouncedDeletion]:
-        deletions = read_deletions(self._settings.kafka) if self._is_deployed else []
-        return [deletion for deletion in deletions if deletion.table == self._archived_table_name]
 
     def _list_schema_notes(self, reader: ArchiveReader) -> Iterator[str]:
         if dropped := sorted(reader.schemas.dropped_columns):
@@ -235,7 +241,7 @@ class ArchiveImport:
         if not self._is_deployed:
             yield (
                 f"the archived topic {self._archive.topic} is not in this cluster. Its schemas were taken from this "
-                "registry by their ids, and erasures after the archive's end are unknown"
+                "registry by their ids, and erasures in its own cluster after the archive's end are unknown"
             )
 
 

@@ -17,13 +17,16 @@ from fluvial.base.formats.avro.sql_types import MICROS, TOMBSTONE, TableCheck
 from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.record_batches import parse, walk
 from fluvial.base.transport.deployment import RecordedEdit
+from fluvial.base.transport.erased import AnnouncedDeletion, DeletionPlace
 from fluvial.deployment.dead_letters.letters import FROM_HEADER
+from fluvial.deployment.snapshots.listed_erasures import ListedErasure
 from fluvial.operations.imports.archives.finding import find_archive
 from fluvial.operations.imports.archives.ordering import TimedRecords, merge_partitions
-from fluvial.operations.imports.archives.reading import ArchiveReader, ImportTarget, TopicHistory
+from fluvial.operations.imports.archives.reading import ArchiveReader, ImportTarget
+from fluvial.operations.imports.archives.removals import TopicHistory
 from fluvial.stream_apps.declare.sql.definitions import ColumnDefault, SqlColumn
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
-from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, describe_types
+from fluvial.stream_apps.views.messages.deletion_marks import LASTING_HEADER, DeletionMark, describe_types
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.storage.hashing import fingerprint_rows
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
@@ -165,6 +168,40 @@ def test_deletion_by_values_applies_and_undone_or_renumbered_ones_do_not(tmp_pat
     imported = Import(tmp_path, EVENTS, undone_statements=["undone"])
     assert imported.values("id") == ["b", "c"]
     assert imported.reader.removals.unusable_statements == {"renumbered"}
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+def test_lasting_mark_deletes_the_earlier_events_of_all_partitions(tmp_path, is_deployed):
+    entries = [encode(EVENTS, {"id": key, "n": number}) for number, key in enumerate("aba")]
+    schema = workspace().schema_of(["id"], describe_types(EVENTS))
+    hashes = fingerprint_rows(events_to_arrow(EVENTS, decode(EVENTS, [entries[0][1]]), np.arange(1), schema), ["id"])
+    mark = DeletionMark("s", hashes, {"id": "VARCHAR"}, 1 << 62, ("id",), {}, 0, 0).as_record(
+        FakePlan, 0, LASTING_HEADER
+    )
+    write_archive(tmp_path, [(mark.key, mark.value, mark.headers)])
+    write_archive(tmp_path, entries[:2], partition=1)
+    write_archive(tmp_path, entries[2:], partition=1, first=2, time_ms=NOW_MS + (not is_deployed))
+    deletion = AnnouncedDeletion("s", "t", 1, NOW_MS, DeletionPlace("", (0, 1), (0, 2), (1, 2)))
+
+    imported = Import(tmp_path, EVENTS, deletions=[deletion] * is_deployed)
+
+    assert imported.values("n") == [1, 2]
+    assert imported.reader.removals.applied_statements == {"s"}
+
+
+def test_erasure_after_the_end_of_the_archive_applies_to_earlier_records(tmp_path):
+    write_archive(tmp_path, [encode(EVENTS, {"id": key, "n": 1}) for key in "ab"])
+    write_archive(tmp_path, [encode(EVENTS, {"id": "a", "n": 2})], first=2, time_ms=NOW_MS + 1)
+    erasure = ListedErasure(ErasureMark.of("renamed", ["a"]), ["renamed", "id"], NOW_MS)
+    assert Import(tmp_path, EVENTS, erasures=[erasure]).rows == [{"id": "b", "n": 1}, {"id": "a", "n": 2}]
+
+
+def test_erased_version_does_not_bring_back_the_one_before(tmp_path):
+    table = table_of(ID, replace(NOTE, is_nullable=False), NUMBER, primary_key=("id",))
+    versions = [encode(table, {"id": "a", "note": owner, "n": 1}) for owner in ("bob", "ada")]
+    write_archive(tmp_path, [*versions, as_entry(ErasureMark.of("note", ["ada"]))])
+    imported = Import(tmp_path, table)
+    assert (imported.values("note"), imported.values("n"), imported.deletions) == (["bob", None], [1, None], [0, 1])
 
 
 def test_erased_records_and_dead_letters_stay_out(tmp_path):
