@@ -58,8 +58,12 @@ def test_results_outlive_their_events(cluster_settings, tmp_path, monkeypatch):
         declare(RETAINED.replace("max(power) AS peak", "min(power) AS peak"))
         assert "events that have expired" in run("apply", "--yes", code=None).err
 
-        expiring = RETAINED.replace("medians AS", "medians WITH (retention = '60 days') AS")
-        expiring = expiring.replace("AS peak FROM", "AS peak, min(power) AS least FROM")
+        expiring = RETAINED.replace("AS peak FROM", "AS peak, min(power) AS least FROM")
+        declare(expiring)
+        assert "in column least" in run("apply", "--yes", code=1).out
+        run("apply", "--yes", "--incomplete")
+
+        expiring = expiring.replace("medians AS", "medians WITH (retention = '60 days') AS")
         expiring += "CREATE MATERIALIZED VIEW devices AS SELECT device, median(power) AS power FROM days GROUP BY ALL;"
         declare(expiring.replace("AS middle", "AS middle, count(*) AS readings"))
         assert "as they are, without readings" in run("apply", "--yes", "--rebuild", "days,total,peak,steps").out
