@@ -164,10 +164,10 @@ def test_imported_archive_equals_its_tables_after_edits_deletions_and_an_erasure
 
         declare(final_columns, rename, suffixes=("", "_again"))
         run("apply", "--yes")
-        for table, count in (("visits", 3), ("people", 1)):
+        for table, count, code in (("visits", 3, 0), ("people", 1, 3)):  # one version breaks the later check
             folder = f"archive/topic={prefix}{table}"
-            assert "Nothing was published" in run("import", f"{table}_again", folder, "--dry-run").out
-            assert "Note" not in run("import", f"{table}_again", folder).out
+            assert "Nothing was published" in run("import", f"{table}_again", folder, "--dry-run", code=code).out
+            assert "Note" not in run("import", f"{table}_again", folder, code=code).out
             assert read_rows(f"{table}_again") == read_rows(table)
             assert len(read_rows(table)) == count
 

@@ -131,13 +131,20 @@ def test_erasure_reaches_a_dropped_table_in_snapshots_and_backups(views, tmp_pat
     first_id, _ = list_ids(views, "backup")
     assert list(tmp_path.glob("backup/tables/orders/*/*.parquet"))
 
+    file = next(tmp_path.glob("storage/**/tables/orders/*/*.parquet"))
+    file.write_bytes(file.read_bytes()[::-1])
+    verification = run("storage", "verify")
+    assert "is incomplete" in verification.err
+    assert "All files" not in verification.out
+    file.write_bytes(file.read_bytes()[::-1])
+
     assert "dropped table orders" in run("erase", "--key", "customer=a", "--yes").out
     [new_id] = list_ids(views)
     assert new_id > undo[-1]
     (tmp_path / "views.sql").write_text(ORDERS + NOTES)
     assert "has no snapshot" in run(*undo, "--yes", code=1).err
     assert "older than an erasure" in run("storage", "restore", "backup", "--snapshot", first_id, code=1).err
-    assert "no erasure has followed" in run("storage", "restore", "backup", "--yes").out
+    assert "no erasure has followed" in run("storage", "restore", "backup", "--yes", code=3).out
     assert "before an erasure were removed: 2" in run("storage", "backup", "backup").out
     assert not [path for path in tmp_path.glob("**/tables/orders/**/*") if path.is_file()]
 

@@ -57,11 +57,13 @@ def verify(source: SourceArgument = None) -> None:
 
     settings = settings_for({})
     checker = FileChecker()
+    warnings = []
     if source:
         _verify_backup(settings, source, checker)
     else:
-        _verify_storage(settings, checker)
-    typer.echo(f"All files are intact: {sum(not problem for problem in checker.problems.values()):,}")
+        warnings = _verify_storage(settings, checker)
+    subject = "The files of the present tables and views" if warnings else "All files"
+    typer.echo(f"{subject} are intact: {sum(not problem for problem in checker.problems.values()):,}")
 
 
 def _verify_backup(settings: "Settings", location: str, checker: "FileChecker") -> None:
@@ -79,12 +81,14 @@ def _verify_backup(settings: "Settings", location: str, checker: "FileChecker") 
         raise LostFileError("files of the backup are missing or damaged", hint=hint)
 
 
-def _verify_storage(settings: "Settings", checker: "FileChecker") -> None:
+def _verify_storage(settings: "Settings", checker: "FileChecker") -> list[str]:
+    """Return the warnings about snapshots that it has printed."""
     from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
     from fluvial.stream_apps.checkpoints.storage import LOST_HINT
 
     store = open_checkpoints(settings)
     store.check_storage()
+    warnings = []
     with lease_files(settings):
         problems = [f"{lost.owner}: {lost.problem}" for lost in checker.find_lost_files(settings, store)]
         if store.storage is not None:
@@ -92,10 +96,12 @@ def _verify_storage(settings: "Settings", checker: "FileChecker") -> None:
             problems += [f"{lost.owner}: {lost.problem}" for lost in checker.find_lost_rows(store.storage)]
             # A restore repairs the present state, so it would not end a failure for these.
             for lost in checker.find_damaged_snapshots(store.storage):
-                typer.echo(f"Warning: {lost.owner} is incomplete: {lost.problem}", err=True)
+                warnings.append(f"Warning: {lost.owner} is incomplete: {lost.problem}")
+                typer.echo(warnings[-1], err=True)
     if problems:
         typer.echo("\n".join(problems))
         raise LostFileError("files are missing or damaged", hint=LOST_HINT)
+    return warnings
 
 
 def backup(
