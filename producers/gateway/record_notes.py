@@ -92,6 +92,8 @@ class NoteWriter:
         self._time_field = time_field
         nullable_names = {field.name for field in fields if field.nullable and field.name != time_field}
         self._may_lack_identity = identity is None or not nullable_names.isdisjoint(self._identity_names)
+        if table is not None and table.version:  # it tells a retry from the later records
+            self._may_lack_identity = False
         self._describe: Callable[[tuple[str, ...] | None, tuple[str, ...]], _Shape]
         self._describe = lru_cache(_CACHED_SHAPES)(self._describe_shape)
 
@@ -103,7 +105,7 @@ class NoteWriter:
         ``objects`` are the events as they were parsed, if any. Those that ``lacks_time`` have got the time of receipt.
         """
         has_details = lacks_time is not None or DeviceEvent in set(map(type, objects))
-        if not has_details and (self._is_changing or not self._may_lack_identity):
+        if not has_details and not self._may_lack_identity:
             return NO_NOTES
         count = len(invalid.good)
         needs_id = self._find_unidentified(columns, count)
@@ -116,7 +118,7 @@ class NoteWriter:
                     invalid.mark_row(row, shape.problem)
             needs_id |= [not shape.has_own_identity for shape in shapes]
             headers[UNSTATED_HEADER] = [shape.unstated for shape in shapes]
-            if needs_id.any():
+            if needs_id.any() and not self._is_changing:  # there, a point with the same series and time is an update
                 pairs = zip(events, needs_id.tolist(), strict=True)
                 retry_ids = headers[RETRY_ID_HEADER] = [
                     _find_own_id(event) if needs else None for event, needs in pairs
@@ -126,8 +128,7 @@ class NoteWriter:
         return RecordNotes({name: values for name, values in headers.items() if any(values)}, numbers)
 
     def _find_unidentified(self, columns: Mapping[str, Column], count: int) -> Mask:
-        """A changing table needs no ids: a repeated record only sets its columns again."""
-        if self._is_changing or not self._may_lack_identity:
+        if not self._may_lack_identity:
             return np.zeros(count, np.bool_)
         if self._identity is None:
             return np.ones(count, np.bool_)

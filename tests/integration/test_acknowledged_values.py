@@ -23,6 +23,7 @@ WITH (key = 'meter', time = 'time', missing_time = 'received', retention = '30 d
 CREATE TABLE readings (meter VARCHAR NOT NULL, time TIMESTAMPTZ NOT NULL, litres BIGINT)
 WITH (key = 'meter', time = 'time', identity = 'meter, time');
 CREATE TABLE plugs (plug VARCHAR PRIMARY KEY, time TIMESTAMPTZ NOT NULL, watts INTEGER, is_on BOOLEAN) WITH (version = 'time');
+CREATE TABLE prices (item VARCHAR PRIMARY KEY, cents INTEGER);
 CREATE MATERIALIZED VIEW paid AS SELECT count(*) AS n, sum(cents)::BIGINT AS cents FROM coins;
 CREATE MATERIALIZED VIEW load AS SELECT sum(watts)::BIGINT AS watts FROM plugs WHERE is_on;
 """
@@ -67,6 +68,13 @@ def send_coins(url, folder, batch_events):
         assert not client.rejected()
 
 
+def set_price(url, cents, key=None):
+    headers = {"Idempotency-Key": key} if key else {}
+    httpx.post(
+        f"{url}/v1/topics/prices/events", json={"item": "tea", "cents": cents}, headers=headers, timeout=60
+    ).raise_for_status()
+
+
 def test_each_value_counts_once_or_is_a_dead_letter(cluster_settings, tmp_path):
     with (
         deployed_views(cluster_settings, tmp_path, SQL + OBSOLETE_TABLE, partitions=DEFAULT_PARTITIONS) as views,
@@ -77,6 +85,8 @@ def test_each_value_counts_once_or_is_a_dead_letter(cluster_settings, tmp_path):
         send_coins(first, tmp_path, batch_events=10)
         send_coins(second, tmp_path, batch_events=3)
         write_points(first, "plugs", [f"plugs,plug={meter} watts=5i {NOW}" for meter in METERS]).raise_for_status()
+        for cents, key in ((1, None), (2, "two"), (3, "three")):
+            set_price(first, cents, key)
         views.catch_up()
         assert views.read("paid").to_pylist() == [{"n": 30, "cents": 30}]
 
@@ -104,6 +114,8 @@ def test_each_value_counts_once_or_is_a_dead_letter(cluster_settings, tmp_path):
             lambda: httpx.post(f"{second}/v1/topics/obsolete/events", json={"n": 1}, timeout=60).status_code == 404, 60
         )
         send_coins(second, tmp_path, batch_events=7)
+        set_price(second, 2, "two")
+        assert select(views, "FROM prices") == [("tea", 3)]
         late_parts = [f"plugs,plug={meter} is_on=true,watts=9i {NOW - 1}" for meter in METERS]
         write_points(second, "plugs", late_parts).raise_for_status()
         run("sql", "--wait", "FROM paid, load")

@@ -7,7 +7,7 @@ from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns, Span
 from fluvial.base.formats.record_batches import header_values
 from fluvial.base.transport.row_headers import RESET_HEADER, RETRY_ID_HEADER, UNSTATED_HEADER, decode_retry_ids
 from fluvial.stream_apps.views.storage.changes import with_columns
-from fluvial.stream_apps.views.tables.sender_columns import RESETS_VERSION, RETRY_ID, UNSTATED
+from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, RESETS_VERSION, RETRY_ID, UNSTATED
 
 
 def build_reset_headers(is_reset: Mask) -> dict[str, Spans] | None:
@@ -18,15 +18,15 @@ def build_reset_headers(is_reset: Mask) -> dict[str, Spans] | None:
 
 
 def with_sender_columns(rows: pa.Table, records: RecordColumns, offsets: I64) -> pa.Table:
-    """Return the rows of the records at some offsets, with a column for each header that any of them has."""
+    """Return the rows of the records at some offsets, with a column for each header that any of the records has."""
     columns = {}
     for name, header, convert in _HEADERS:
         if (values := header_values(records, header)) is None:
             return rows  # no record has any header
-        if (values.length >= 0).any() and (
-            (values := values.take(records.offset.searchsorted(offsets))).length >= 0
-        ).any():
-            columns[name] = convert(values)
+        if (values.length >= 0).any():
+            columns[name] = convert(values.take(records.offset.searchsorted(offsets)))
+    if RETRY_ID in columns:
+        columns[APPEND_TIME] = records.timestamp[records.offset.searchsorted(offsets)]
     return with_columns(rows, columns)
 
 

@@ -34,7 +34,8 @@ from fluvial.stream_apps.views.tables.change_data import STATE_TYPES, ChangeAppl
 from fluvial.stream_apps.views.tables.doubts import count_doubts, may_have_doubts, with_doubts
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.partial_rows import COLUMN_VERSIONS, RecordFlags, complete_rows
-from fluvial.stream_apps.views.tables.sender_columns import RESETS_VERSION, UNSTATED, find_unstated
+from fluvial.stream_apps.views.tables.recent_writes import RECENT_WRITES, drop_retries
+from fluvial.stream_apps.views.tables.sender_columns import RESETS_VERSION, RETRY_ID, UNSTATED, find_unstated
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, ROWS, Received, StoredTable, list_updates, match_names
 from fluvial.stream_apps.views.tables.unchanged_values import find_unknown_values, inherit_values
 from fluvial.stream_apps.worker.operators.protocol import Arrays
@@ -68,6 +69,8 @@ class ChangingTable(StoredTable):
     def receive(self, records: pa.Table, offsets: I64) -> Received:
         if UNSTATED in records.schema.names and self.declared.version:
             self._add_hidden_column(COLUMN_VERSIONS, "VARCHAR")
+        if RETRY_ID in records.schema.names and not self.declared.version:
+            self._add_hidden_column(RECENT_WRITES, "BLOB")
         return Received(self.apply(records, offsets))
 
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
@@ -122,17 +125,26 @@ class ChangingTable(StoredTable):
         scopes = hash_rows(records, table.primary_key)
         ids = hash_rows(records, table.primary_key, seed=1 if table.division.is_routed else 1 + self.partition)
         records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})
-        has_resets = RESETS_VERSION in records.schema.names
-        is_reset = records[RESETS_VERSION].to_numpy() if has_resets else np.zeros(len(records), np.bool_)
-        sent_records, records = records, match_names(records, self.store.schema)
         regions = Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids))
         if table.has_change_data:
+            records = match_names(records, self.store.schema)
             if table.division.is_routed:
                 records = self._keep_stored_ids(records, self.store.read(regions))
             return pa.concat_tables(ChangeApplier(self.store, self.write_versions).apply(records, offsets))
         stored = self.store.read(regions)
         if table.division.is_routed:
             records = self._keep_stored_ids(records, stored)
+        # A copied row has its hidden columns already.
+        if RECENT_WRITES in stored.schema.names and RECENT_WRITES not in records.schema.names and not table.version:
+            is_new, recent_writes = drop_retries(table, stored, records)
+            records = with_columns(records, {RECENT_WRITES: pa.array(recent_writes, stored[RECENT_WRITES].type)})
+            records, offsets = take_rows(records, is_new), offsets[is_new]
+        is_reset = (
+            flags_of(records, RESETS_VERSION)
+            if RESETS_VERSION in records.schema.names
+            else np.zeros(len(records), np.bool_)
+        )
+        sent_records, records = records, match_names(records, self.store.schema)
         if _needs_completion(sent_records, stored):
             records = complete_rows(table, stored, records, RecordFlags(find_unstated(sent_records, table), is_reset))
         versions = pa.concat_tables([stored, records]).combine_chunks()

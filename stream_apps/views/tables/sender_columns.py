@@ -12,6 +12,8 @@ from fluvial.stream_apps.views.storage.hashing import as_array
 
 # A BIGINT that all copies of an event share. The gateway sets it if no identity would recognise a retry.
 RETRY_ID = "__retry_id"
+# Comes with that column: the broker's time in epoch ms, which differs between the copies.
+APPEND_TIME = "__append_time"
 # The names of the columns for which the sender has given no value, separated by commas. In these columns, the record has
 # null, a default or the time of receipt.
 UNSTATED = "__unstated"

@@ -57,16 +57,24 @@ class Fleet:
         return {STATION: station, TIME: time, **{name: next(self.values) for name in names}}
 
     async def send(self, way, events, attempts=1):
-        """Each further attempt reaches a gateway that knows nothing of the others."""
-        key = f"request-{next(self._requests)}" if way not in PARTIAL_WAYS else None
-        for attempt in range(attempts):
-            if attempt:
-                self.gateway = Destination(*self._definition)
-            self.gateway.idempotency_key = key
-            self.gateway.headers = []
-            records = await WAYS[way].send(self.gateway, events)
-            assert records, way
-            self.append(records, self.gateway.headers or [()] * len(records))
+        """Return the request, for a later `retry`."""
+        request = way, events, f"request-{next(self._requests)}" if way not in PARTIAL_WAYS else None
+        await self._attempt(*request)
+        for _ in range(attempts - 1):
+            await self.retry(request)
+        return request
+
+    async def retry(self, request):
+        """Send a request to a gateway that knows nothing of the others."""
+        self.gateway = Destination(*self._definition)
+        await self._attempt(*request)
+
+    async def _attempt(self, way, events, key):
+        self.gateway.idempotency_key = key
+        self.gateway.headers = []
+        records = await WAYS[way].send(self.gateway, events)
+        assert records, way
+        self.append(records, self.gateway.headers or [()] * len(records))
 
     def append(self, records, headers):
         partitions = partition_for(spans_from_strings([key for key, _ in records]), self.workers._partitions)
@@ -225,14 +233,19 @@ async def test_changing_rows(tmp_path, options, seed):
     rng = fleet.rng
     # The time of each record, and what it does to the measures.
     updates = {f"g/s{number}": [] for number in range(12)}
+    requests = []
     for second in rng.sample(range(120), 120):
         station = rng.choice(list(updates))
-        way = rng.choice(PARTIAL_WAYS if rng.random() < 0.7 else OWN_WAYS)
+        way = rng.choice(rng.choice([PARTIAL_WAYS, PARTIAL_WAYS, KEYED_WAYS, OWN_WAYS]))
         event = fleet.event(second, rng.sample(MEASURES, rng.randint(1, 2)), station)
         stated = {name: event.get(name) for name in MEASURES if name in event or way not in PARTIAL_WAYS}
         if rng.random() < 0.1:
             way, event, stated = "http-json", {STATION: station, TIME: event[TIME], "__deleted": True}, None
-        await fleet.send(way, [event], attempts=rng.randint(1, 2))
+        request = await fleet.send(way, [event], attempts=rng.randint(1, 2))
+        if options or way in KEYED_WAYS:
+            requests.append(request)
+        if requests and rng.random() < 0.5:
+            await fleet.retry(rng.choice(requests))
         updates[station].append((second if options else 0, stated))
 
     expected = {}

@@ -1,11 +1,11 @@
 """What the retry ids and the unstated columns of a log mean, in SQL. It shares no code with the stored tables."""
 
-from fluvial.base.formats.avro.sql_types import TOMBSTONE
+from fluvial.base.formats.avro.sql_types import TIMESTAMPS, TOMBSTONE
 from fluvial.base.formats.quoting import quote_name, quote_text
 from fluvial.base.transport.row_headers import ALL_NULLS
 from fluvial.operations.audit.views.external_rows import ARRIVAL
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.views.tables.sender_columns import RESETS_VERSION, RETRY_ID, UNSTATED
+from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, RESETS_VERSION, RETRY_ID, UNSTATED
 
 
 def select_first_attempts(table: SqlTable, log: str) -> str:
@@ -40,8 +40,17 @@ def _is_retry(table: SqlTable, new: str, old: str) -> str:
 
 
 def select_whole_rows(table: SqlTable, log: str) -> str:
-    """Return the query for the records of a changing table, with the newest stated values in the newest of each key."""
+    """Return the query for the records of a changing table, with the newest stated values in the newest of each key.
+
+    Without a version, it leaves out the retries.
+    """
     key = ", ".join(map(quote_name, table.primary_key))
+    if not table.version:
+        values = ", ".join(quote_name(column.name) for column in table.columns if column.type not in TIMESTAMPS)
+        first_time = (
+            f"first({APPEND_TIME}) OVER (PARTITION BY {key}, {RETRY_ID}, row({values or 'NULL'}) ORDER BY {ARRIVAL})"
+        )
+        log = f"(FROM {log} QUALIFY {RETRY_ID} IS NULL OR {APPEND_TIME} = {first_time})"
     is_deletion = " OR ".join(f"{quote_name(name)} IS true" for name in (TOMBSTONE, table.deleted) if name)
     is_burial = " AND ".join([TOMBSTONE, *(f"{quote_name(name)} IS NULL" for name in table.version_beyond_key)])
     # Of the records before a reset or a tombstone without a version, no value remains.

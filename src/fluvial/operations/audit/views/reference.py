@@ -26,7 +26,7 @@ from fluvial.stream_apps.plan.views.memory_meter import MAX_RESULT_BYTES, Statem
 from fluvial.stream_apps.plan.views.metering import meter_query
 from fluvial.stream_apps.plan.views.planner import find_upstream
 from fluvial.stream_apps.plan.views.table_schemas import hidden_columns
-from fluvial.stream_apps.views.tables.sender_columns import RESETS_VERSION, RETRY_ID, UNSTATED
+from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, RESETS_VERSION, RETRY_ID, UNSTATED
 
 Row = Sequence[Any]
 
@@ -39,6 +39,7 @@ _LOG_TYPES = {
     OFFSET: "BIGINT",
     RESETS_VERSION: "BOOLEAN",
     RETRY_ID: "BIGINT",
+    APPEND_TIME: "BIGINT",
     UNSTATED: "VARCHAR",
 }
 

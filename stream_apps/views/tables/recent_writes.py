@@ -1,0 +1,57 @@
+"""Recognises retries in a changing table without a version, where one would undo the later records of its key. Pure.
+
+Each row remembers its last records that had a retry id. Unlike an index of all, that does not grow with the updates.
+"""
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.base.formats.avro.sql_types import TIMESTAMPS
+from fluvial.base.formats.columnar.records import Mask
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.views.nodes import ID, SCOPE
+from fluvial.stream_apps.views.storage.changes import numbers_of
+from fluvial.stream_apps.views.storage.hashing import hash_contents
+from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, RETRY_ID
+
+# A BLOB with an entry for each of these records, the newest last. Null if there are none.
+RECENT_WRITES = "__recent_writes"
+MAX_WRITES = 16
+# An entry has a hash of the retry id and the values, and the broker's time.
+_HASH_BYTES = 8
+_ENTRY_BYTES = 16
+
+
+def drop_retries(table: SqlTable, stored: pa.Table, records: pa.Table) -> tuple[Mask, list[bytes | None]]:
+    """Return which records are no retries, and the `RECENT_WRITES` of its row after each record.
+
+    A rebuild reads records that its rows have had. These have the time of their entry, and count again like their neighbours.
+    """
+    writes_by_key = dict(zip(_list_keys(stored), stored[RECENT_WRITES].to_pylist(), strict=True))
+    is_new = np.ones(len(records), np.bool_)
+    column = []
+    for number, (key, entry) in enumerate(zip(_list_keys(records), _list_entries(table, records), strict=True)):
+        writes = writes_by_key.get(key)
+        if entry is not None:
+            if (start := (writes or b"").find(entry[:_HASH_BYTES])) < 0:
+                writes = writes_by_key[key] = ((writes or b"") + entry)[-MAX_WRITES * _ENTRY_BYTES :]
+            else:
+                is_new[number] = writes.startswith(entry, start)
+        column.append(writes)
+    return is_new, column
+
+
+def _list_keys(rows: pa.Table) -> list[tuple[int, int]]:
+    return list(zip(numbers_of(rows, SCOPE).tolist(), numbers_of(rows, ID).tolist(), strict=True))
+
+
+def _list_entries(table: SqlTable, records: pa.Table) -> list[bytes | None]:
+    if RETRY_ID not in records.schema.names:
+        return [None] * len(records)
+    # Two devices with copies of one buffer have equal ids. But a time may be that of the receipt.
+    hashes = hash_contents(
+        records, [RETRY_ID, *(column.name for column in table.columns if column.type not in TIMESTAMPS)]
+    )
+    entries = np.column_stack([hashes, numbers_of(records, APPEND_TIME)]).astype(">i8").view(f"V{_ENTRY_BYTES}")
+    has_id = records[RETRY_ID].is_valid().to_pylist()
+    return [entry if is_used else None for entry, is_used in zip(entries.ravel().tolist(), has_id, strict=True)]
