@@ -31,13 +31,13 @@ def drop_retries(table: SqlTable, stored: pa.Table, records: pa.Table) -> tuple[
     is_new = np.ones(len(records), np.bool_)
     column = []
     for number, (key, entry) in enumerate(zip(_list_keys(records), _list_entries(table, records), strict=True)):
-        writes = writes_by_key.get(key)
+        writes = writes_by_key.get(key) or b""
         if entry is not None:
-            if (start := (writes or b"").find(entry[:_HASH_BYTES])) < 0:
-                writes = writes_by_key[key] = ((writes or b"") + entry)[-MAX_WRITES * _ENTRY_BYTES :]
+            if (start := writes.find(entry[:_HASH_BYTES])) < 0:
+                writes = writes_by_key[key] = (writes + entry)[-MAX_WRITES * _ENTRY_BYTES :]
             else:
                 is_new[number] = writes.startswith(entry, start)
-        column.append(writes)
+        column.append(writes or None)
     return is_new, column
 
 
