@@ -44,9 +44,9 @@ def test_feed_resumes_after_the_last_acknowledged_line(cluster_settings: Setting
                 }
                 file.write(json.dumps({**post, "event_time": time.time_ns() // 1_000_000}) + "\n")
 
-    def feed() -> str:
+    def feed(code: int = 0) -> str:
         commands = Commands(environment(s), tmp_path)
-        return commands.run("feed", "ndjson", "--file", str(path), "--name", name).out
+        return commands.run("feed", "ndjson", "--file", str(path), "--name", name, code=code).out
 
     before = sum(ends(s.kafka, "social.posts", s.kafka.partitions))
     add(0, 700)
@@ -55,6 +55,9 @@ def test_feed_resumes_after_the_last_acknowledged_line(cluster_settings: Setting
     add(700, 5)
     assert feed().startswith("5 posts")
     assert sum(ends(s.kafka, "social.posts", s.kafka.partitions)) - before >= 705
+    with path.open("a") as file:
+        file.write('{"post_id": "without an author"}\n')
+    assert "; 1 rejected" in feed(code=3)
 
 
 @contextmanager

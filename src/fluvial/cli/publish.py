@@ -225,7 +225,7 @@ def feed(
 
     The position in the feed is stored in Kafka after all earlier events are acknowledged. After a restart, on any
     machine, the feed continues there. Authors are replaced by pseudonyms (gateway.pseudonyms). Ctrl-C or SIGTERM stops
-    the feed.
+    the feed. The exit code is 3 if lines of ndjson were rejected or unreadable.
 
     Example: fluvial feed bluesky
     """
@@ -241,6 +241,8 @@ def feed(
     )  # fmt: skip
     feeder = asyncio.run(run_feed(settings, load_catalog(settings), source, _progress(), table))
     _summary(feeder.counts, feeder.reasons)
+    if not source.endless and (feeder.counts["rejected"] or feeder.counts["unreadable"]):
+        raise typer.Exit(3)
 
 
 def _progress() -> "Callable[[Counter[str]], None]":
