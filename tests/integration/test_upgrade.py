@@ -29,7 +29,7 @@ from support.deployment import separate_deployment
 from support.horizons import set_horizon
 from support.old_releases import RELEASE_0_4, RELEASE_0_5, RELEASE_0_6, install_release, started_release
 from support.settings import configured
-from support.upgrade_steps import follow_upgrade_steps
+from support.upgrade_steps import follow_upgrade_steps, list_edits
 from support.view_deployments import ViewDeployment
 from support.waiting import until
 
@@ -210,7 +210,7 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
     views.expire([views.catalog.results["daily"].result_topic])  # now only Cassandra has its frozen rows
 
     first_check, *_, last_check = follow_upgrade_steps(views.commands, replace_services=views.catch_up)
-    assert "No changes" in first_check
+    assert not list_edits(first_check)
     for finding in ("the checkpoints of fuses do not cover", "the frozen rows of daily are not saved"):
         assert finding in first_check
         assert finding not in last_check
@@ -275,7 +275,7 @@ def test_deployment_continues_in_its_tasks_with_its_pipeline_its_snapshot_and_it
     open_worker_records(views.settings).write({"way-back": {"is_open": True}})
 
     first_check, *_ = follow_upgrade_steps(views.commands, replace_services=views.catch_up)
-    assert "No changes" in first_check
+    assert not list_edits(first_check)
     assert read_deployment(views.settings).rebuilds == old_rebuilds
     # The first meter was idle at the start of each batch of readings, and lookups skip the days between these.
     index = BucketIndex(views.session, views.settings.cassandra.keyspace, "idle")
@@ -386,7 +386,7 @@ def test_deployment_is_upgraded_under_traffic(release, cluster_settings, tmp_pat
             switch(partial(release.start, views.commands))
         with traffic.flowing():
             first_check, *_ = follow_upgrade_steps(views.commands, partial(switch, views.commands.started))
-            assert "No changes" in first_check
+            assert not list_edits(first_check)
             set_horizon(views, "readings", timedelta(days=60))
         with traffic.flowing():
             # Each of these rows is removed again, so the reference needs neither.

@@ -113,7 +113,7 @@ def test_readers_find_each_key_once_during_an_edit(shop):
         output = shop.run("apply")
 
     assert "old rows deleted" not in output
-    assert "side by side" not in output
+    assert "refuse queries" not in output
     assert {(len(keys["items"]), len(set(keys["items"]))) for keys in readings} == {(3_003, 3_003)}
     assert shop.rows("items", "usual").count((1,)) == 3_000
 
@@ -131,7 +131,7 @@ def test_deployed_view_gets_ids_by_key_with_its_next_rebuild(cluster_settings, t
         rows = shop.rows("items")
         assert shop.plan() == {}
 
-        assert "this once, readers may see old and new rows" in shop.run("apply", "--rebuild", "items")
+        assert "give its rows ids that later edits keep" in shop.run("apply", "--rebuild", "items")
 
         assert shop.rows("items") == rows
         assert "this once" not in shop.run("plan", "--rebuild", "items")

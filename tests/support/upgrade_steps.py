@@ -21,6 +21,12 @@ def follow_upgrade_steps(commands: Commands, replace_services: Callable[[], obje
     return outputs
 
 
+def list_edits(plan: str) -> list[str]:
+    """Return the lines of a plan that would change tables, views or pipelines. An upgrade may only configure topics."""
+    assert re.search(r"^(No changes|Unchanged):", plan, re.M), plan
+    return re.findall(r"^(?:resize|restore|copy|alter|add|rebuild|finish|remove|resolve|skip) .*", plan, re.M)
+
+
 def _read_steps(heading: str) -> list[list[list[str]]]:
     """Return the arguments of each command in each step of a section."""
     [section] = re.findall(rf"^## {re.escape(heading)}\n(.*?)^#", _GUIDE.read_text(encoding="utf-8"), re.M | re.S)

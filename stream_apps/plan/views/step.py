@@ -18,6 +18,8 @@ TABLE_PREFIX = "table:"
 CLOCK_MS = "clock_ms"
 # In that of a view with an `id_key`: true.
 HAS_IDS_BY_KEY = "has_ids_by_key"
+# Beside it: the names of these columns.
+ID_KEY = "id_key"
 _GRAPH = "fluvial.stream_apps.views.runtime.graph:ViewGraph"
 # Spaces outside of quotes are only formatting.
 _SPACES = re.compile(r"""('[^']*'|"(?:[^"\\]|\\.)*")| """)

@@ -18,7 +18,7 @@ from fluvial.stream_apps.plan.views.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.plan.views.graph import list_parts
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.plan.views.step import CLOCK_MS, HAS_IDS_BY_KEY, ViewStep
+from fluvial.stream_apps.plan.views.step import CLOCK_MS, HAS_IDS_BY_KEY, ID_KEY, ViewStep
 from fluvial.stream_apps.views.messages.bundles import route_bundles
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
@@ -390,7 +390,7 @@ class ViewOperator(Operator):
         if self.progress.has_barriers or self.view.sorts_backlogs:
             summary[FORMAT_FIELD] = VIEW_CHECKPOINT_FORMAT
         if self.view.id_key is not None:
-            summary[HAS_IDS_BY_KEY] = True
+            summary |= {HAS_IDS_BY_KEY: True, ID_KEY: list(self.view.id_key)}
         return summary | ({CLOCK_MS: time_of(self.progress.finished_epoch)} if self.view.has_clock else {})
 
     def check_libraries(self, stored_digest: str) -> None:

@@ -117,7 +117,7 @@ class CqlCassandra(SimulatedCassandra):
             r"(?: ORDER BY \w+ (?P<order>ASC|DESC))?(?: LIMIT (?P<limit>\S+))?": self._select,
             rf"INSERT INTO {TABLE} \((?P<columns>.+)\) VALUES \(.+\)(?P<if_new> IF NOT EXISTS)?": self._insert,
             rf"UPDATE {TABLE} SET (?P<assignments>.+) IF EXISTS": self._update,
-            rf"DELETE FROM {TABLE} USING TIMESTAMP \? WHERE (?P<where>.+)": self._delete,
+            rf"DELETE FROM {TABLE}(?P<has_timestamp> USING TIMESTAMP \?)? WHERE (?P<where>.+)": self._delete,
             rf"CREATE TABLE IF NOT EXISTS {TABLE} \( ?(?P<columns>.+), PRIMARY KEY \((?P<key>.+?)\) ?\)"
             r"(?P<options> WITH .+)": self._create_table,
             rf"ALTER TABLE {TABLE} ADD (?:IF NOT EXISTS )?(?P<column>\w+) (?P<cql_type>.+)": self._add_column,
@@ -193,9 +193,9 @@ class CqlCassandra(SimulatedCassandra):
         if self._exists(spec, row):
             self._write(spec, row)
 
-    def _delete(self, parameters, *, table, where) -> None:
+    def _delete(self, parameters, *, table, has_timestamp, where) -> None:
         self._draw_quorum()
-        timestamp = next(parameters)
+        timestamp = next(parameters) if has_timestamp else self._last_timestamp
         self._tombstones[table].append((self._parse_conditions(self._find_table(table), where, parameters), timestamp))
         self._acknowledge()
 

@@ -30,7 +30,7 @@ from support.trials import rides, tolls, visits
 from support.trials.convergence import RULES, ConvergenceTrial, Size
 from support.trials.plain_producer import PlainProducer
 from support.trials.trial import START_SECONDS
-from support.upgrade_steps import follow_upgrade_steps
+from support.upgrade_steps import follow_upgrade_steps, list_edits
 
 SHIPPED_TOPICS = ("iot.readings", "social.posts")
 OLD_EVENTS = 2_000
@@ -127,7 +127,9 @@ class UpgradeTrial(ConvergenceTrial):
         first_check, *_, last_check = follow_upgrade_steps(self.commands, self._replace_all_services)
         # Later services announce the same format of marks as this version.
         old_services = ("workers of an earlier release", "sinks of an earlier release") if self._is_version_0_4 else ()
-        for finding in ("No changes", *old_services):
+        if edits := list_edits(first_check):
+            self.add_violation(f"the plan before the upgrade has edits: {edits}")
+        for finding in old_services:
             if finding not in first_check:
                 self.add_violation(f"the check before the upgrade does not say {finding!r}: {first_check}")
         if "of an earlier release" in last_check:
@@ -215,7 +217,7 @@ class UpgradeTrial(ConvergenceTrial):
 
         def list_changes() -> list[str]:
             plan = json.loads(self.commands.run("plan", "--format", "json").out)
-            return [change["name"] for change in plan["changes"]]
+            return [change["name"] for change in plan["changes"] if change["action"] != "configure"]
 
         if not self.wait_until(lambda: not list_changes(), self.size.converge_seconds):
             self.add_violation(f"`fluvial plan` still has changes: {list_changes()}")

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -32,6 +33,7 @@ from fluvial.base.query.plan import (
 from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader, list_partitions, read_ahead
 from fluvial.base.query.tables import all_series, catalogues_of, find_seen_hours, no_answer
 from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.query.views.read_blocks import read_unless_blocked, require_readable
 
 # How far back `read_latest` searches: first where the newest rows of a live series are, then further. Beyond that, it relies
 # on the catalogue of series.
@@ -73,7 +75,8 @@ def read_pages(
         if isinstance(query.table, ViewQueryTable):
             from fluvial.base.query.views.queries import read_view  # loads DuckDB
 
-            yield from read_view(session, query, level, ahead, batch_rows)
+            pages = read_view(session, query, level, ahead, batch_rows)
+            yield from read_unless_blocked(pages, partial(require_readable, session, query.table))
             return
         for parts in _gathered(_parts(session, query, level, ahead), min(batch_rows, left or batch_rows)):
             page = _page(query, parts, left)

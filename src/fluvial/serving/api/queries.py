@@ -36,6 +36,7 @@ from fluvial.base.query.fill import (
     seen_in_catalogue,
 )
 from fluvial.base.query.plan import DroppedColumnError, NoAnswerError, QueryTooLargeError
+from fluvial.base.query.views.read_blocks import RemovedViewError
 from fluvial.errors import FluvialError
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.capacity import ThreadShare
@@ -245,6 +246,8 @@ def unavailable(e: QueryError, table: str, consistency: str | None = None) -> Ap
     """Return the error for the client when Cassandra does not respond; the cause is only logged."""
     if isinstance(e, DroppedColumnError):
         return OutdatedPlanError("unavailable", e.message, retry_after_seconds=2, hint=e.hint)
+    if isinstance(e, RemovedViewError):
+        return ApiError("unknown-table", e.message, where="table", hint=e.hint)
     if not isinstance(e, NoAnswerError):
         return ApiError("unavailable", e.message, retry_after_seconds=2, hint=e.hint)
     level = f" at consistency {consistency}" if consistency else ""

@@ -15,6 +15,7 @@ from fluvial.base.archive.storage import ArchiveError
 from fluvial.base.query.key_lookups.rows import LookupRows
 from fluvial.base.query.plan import NoAnswerError, QueryTooLargeError
 from fluvial.base.query.scan_turns import SCAN_TURNS
+from fluvial.base.query.views.read_blocks import RemovedViewError
 from fluvial.errors import FluvialError
 from fluvial.serving.api.fair_queue import FairQueue
 from fluvial.serving.api.problems import ApiError
@@ -144,7 +145,7 @@ def _problem(error: FluvialError, max_read_ceiling: int | None) -> ApiError:
             return ApiError("too-much", error.message, where="max_read", hint=error.hint, estimate=estimate)
         case QueryTooLargeError():
             kind = "too-much"
-        case UnknownTableError() | NotArchivedError():
+        case UnknownTableError() | NotArchivedError() | RemovedViewError():
             kind = "unknown-table"
         case ForbiddenTableError():
             kind = "forbidden"

@@ -40,6 +40,7 @@ from fluvial.base.query.tables import (
 from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.query.views.bucket_index import BucketIndex
 from fluvial.base.query.views.listed_keys import find_keys
+from fluvial.base.query.views.read_blocks import require_readable
 from fluvial.base.results.layout import BUCKET_DTYPES
 
 SERIES_SCHEMA = pa.schema([("key", pa.string()), ("first_seen", UTC_MS), ("last_seen", UTC_MS)])
@@ -113,6 +114,9 @@ class Store(Protocol):
     def open_bucket_index(self, table: QueryTable) -> FindBuckets:
         """Return what reads a view's index of buckets, for one statement."""
 
+    def require_readable(self, table: QueryTable) -> None:
+        """Raise a `QueryError` if a view has a read block."""
+
 
 class CassandraStore:
     """Implements `Store`."""
@@ -149,6 +153,10 @@ class CassandraStore:
     def open_bucket_index(self, table: QueryTable) -> FindBuckets:
         """Return what reads a view's index of buckets, for one statement."""
         return _answered(CATALOGUE)(BucketIndex(self._session, self._keyspace, table.name).find_buckets)
+
+    def require_readable(self, table: QueryTable) -> None:
+        """Raise a `QueryError` if a view has a read block."""
+        require_readable(self._session, table)
 
     def series(self, table: QueryTable, selection: SeriesFilter) -> Iterator[pa.Table]:
         """Yield series from the catalogue, shard by shard; from the table itself if the catalogue has none of it."""

@@ -109,7 +109,7 @@ class Dashboard:
                 if view == LISTING_VIEW:
                     self._note_orders({order_id for row in rows for order_id in _list_ids(row)}, watch)
 
-    def _try_reading(self, client: str, read: Callable[[str], list[Row]], view: str) -> list[Row] | None:
+    def _try_reading(self, client: str, read: Callable[[str], list[Row] | None], view: str) -> list[Row] | None:
         began = time.monotonic()
         try:
             rows = read(view)
@@ -122,9 +122,12 @@ class Dashboard:
         self.counts[f"reads with {client}"] += 1
         return rows
 
-    def _read_api(self, view: str) -> list[Row]:
+    def _read_api(self, view: str) -> list[Row] | None:
+        """Return None while `fluvial apply` blocks the view, as its plan has announced."""
         keys = self._customers if "customer" in KEY_COLUMNS[view] else []
         response = self._api.get("/v1/query", params={"table": view, "format": "ndjson", "key": keys})
+        if response.status_code == 503 and "being replaced" in response.text:
+            return None
         if not response.is_success:
             raise httpx.HTTPError(response.text)
         return list(map(json.loads, response.text.splitlines()))

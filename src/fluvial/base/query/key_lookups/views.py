@@ -17,6 +17,7 @@ from fluvial.base.query.plan import Query, key_text
 from fluvial.base.query.tables import CATALOGUE, catalogues_of, describe_stored, find_catalogue_shard, no_answer
 from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.query.views import bucket_index
+from fluvial.base.query.views.read_blocks import is_known_readable, require_readable
 from fluvial.base.results.plain_keys import find_plain_cells
 
 # Of one view. Clients can name any columns in any order.
@@ -56,18 +57,21 @@ class ViewLookup:
         """Return the rows of a query with accepted keys; None if it is no lookup.
 
         Raises:
-            QueryError: Cassandra does not answer.
+            QueryError: Cassandra does not answer, or the view is blocked.
         """
         shape = (query.columns, query.order, query.prefers_view_order)
         if query.after is not None:
             return None
         try:
             prepared = self._prepared.get(shape) or self._prepare(shape, query)
-            return await prepared.read(query, ConsistencyLevel.name_to_value[consistency] if consistency else None)
+            rows = await prepared.read(query, ConsistencyLevel.name_to_value[consistency] if consistency else None)
         except UnusualValueError, ReadFailure, ReadTimeout, InvalidRequest:  # other queries can pass tombstones
             return None
         except DRIVER_ERRORS as error:
             raise no_answer(self.table.name, error) from None
+        if not is_known_readable(self._session.driver, self.table):
+            await self._session.call(require_readable, self._session.driver, self.table)
+        return rows
 
     def _prepare(self, shape: tuple[Any, ...], query: Query) -> PreparedLookup:
         if len(self._prepared) >= MAX_SHAPES:

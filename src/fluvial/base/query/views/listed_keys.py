@@ -14,6 +14,7 @@ from fluvial.base.query.plan import ALL_TIME, Query, QueryTable
 from fluvial.base.query.table_reader import CqlSelect
 from fluvial.base.query.tables import no_answer
 from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.query.views.read_blocks import require_readable
 from fluvial.base.results.key_names import may_be_ambiguous, name_key
 from fluvial.base.results.layout import EXACT
 
@@ -25,9 +26,12 @@ def name_series(session: Any, table: QueryTable, listed: pa.Table) -> pa.Table:
     """Return a result of `tables.series` with a row for each key, in place of one for each combination of cells. Blocking.
 
     Raises:
-        QueryError: Cassandra does not answer.
+        QueryError: Cassandra does not answer, or the view is blocked.
     """
-    if not isinstance(table, ViewQueryTable) or not table.key or not len(listed):
+    if not isinstance(table, ViewQueryTable):
+        return listed
+    require_readable(session, table)
+    if not table.key or not len(listed):
         return listed
     rows, keys = [], []
     for row, texts in enumerate(listed["key"].to_pylist()):

@@ -173,6 +173,7 @@ class Alterations:
         released_topics: those of the dropped tables and views that stay, and whose records Kafka may then expire.
         copies: what happens to the changed external topics.
         tables_to_validate: those that get a NOT NULL without a rebuild; see `edits.required_columns`.
+        blocked_views: the views that cannot be read while their rows are switched.
     """
 
     lost_topics: tuple[str, ...] = ()
@@ -181,6 +182,7 @@ class Alterations:
     released_topics: tuple[str, ...] = ()
     copies: tuple[CopyChange, ...] = ()
     tables_to_validate: tuple[str, ...] = ()
+    blocked_views: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

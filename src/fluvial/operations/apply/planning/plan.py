@@ -33,6 +33,7 @@ from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts
 from fluvial.operations.apply.resize.planning import ResizePlanner
 from fluvial.operations.apply.steps.sequence import list_steps
 from fluvial.operations.apply.views.plan import (
+    BLOCKED_READERS,
     Damage,
     ViewPlanner,
     find_altered_tables,
@@ -196,14 +197,18 @@ class _ChangePlanner:
                 add_losses(changes, table.step.table.name, table.list_edit_losses())
         running = self._plan_sharing(tables)
         continued_topics = running.topics if running else set()
+        blocked_views = []
         for name, planner in self._views.items():
             if name in reasons or name in findings.added_views:
                 own_tables = [tables[one] for one in planner.view.tables]
                 shared_names = running.continued[name] if running else ()
                 rebuild, change = planner.plan(reasons.get(name, []), damage, own_tables, self._histories, shared_names)
                 rebuilds[name] = replace(rebuild, status=status)
+                if planner.blocks_readers():
+                    blocked_views.append(name)
                 effects = (
                     *change.effects,
+                    *([BLOCKED_READERS] if name in blocked_views else ()),
                     *(running.effects[name] if running else ()),
                     *self._describer.describe_left_readers(name),
                 )
@@ -250,6 +255,7 @@ class _ChangePlanner:
             dropped_topics=(*view_topics, *self._list_task_topics(discarded)),
             released_topics=self._list_released_topics(discarded, view_topics),
             copies=tuple(findings.copies),
+            blocked_views=tuple(blocked_views),
             tables_to_validate=tuple(name for name, table in tables.items() if table.needs_validation),
         )
         return ChangePlan(

@@ -7,7 +7,7 @@ from fluvial.deployment.journal import Journal
 from fluvial.deployment.snapshots.records import read_declaration_files
 from fluvial.operations.apply.executor import Step
 from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
-from fluvial.operations.apply.steps import altering, finishing, starting
+from fluvial.operations.apply.steps import altering, finishing, read_blocks, starting
 from fluvial.operations.apply.steps.context import Rebuilt, Run, adopt_plans, select_rebuilt
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -43,6 +43,10 @@ class _Sequence:
         paused = self._select("paused")
         waiting = self._select("paused", "archive")
         yield from self._store_rows()
+        if self._alterations.blocked_views:
+            yield read_blocks.NoteSwitches(self._alterations.blocked_views)
+            if unheld_names := [view.name for view in paused.views if not self._deployment.is_held(view.name)]:
+                yield read_blocks.BlockReaders(unheld_names)
         removes_anything = self._alterations.dropped_tables or self._alterations.lost_topics or self._removes_tables
         if pauses := bool(paused.names or removes_anything or self._alterations.tables_to_validate):
             yield from self._alter(paused)
@@ -64,6 +68,9 @@ class _Sequence:
             yield starting.NoteLastErasure()
         if self._options.survey is not None:
             yield starting.ContinueBackups(self._options.survey)
+        removed = filter(self._deployment.is_removed, self._deployment.rebuilds)
+        if removed_names := [name for name in removed if not name.startswith(TABLE_PREFIX)]:
+            yield read_blocks.BlockRemovedViews(removed_names)
         views = self._catalog.select_views(self._settings.worker.pipelines)
         if bucketed_names := [view.name for view in views if view.layout.bucket and view.name in plan.unchanged]:
             yield starting.IndexBuckets(bucketed_names)
@@ -76,12 +83,14 @@ class _Sequence:
         rebuilt = self._select("paused", "archive", "log")
         if rebuilt.names:
             yield from self._replace_rows(rebuilt)
+        views = self._catalog.select_views(self._settings.worker.pipelines)
+        if views:  # also the others, whose blocks a backup of Cassandra may have brought back
+            yield read_blocks.AdmitReaders([view.name for view in views])
         if saved_views := [view for view in self._catalog.views if view.name in plan.rows.saved_views]:
             replaced_names = [name for name in rebuilt.names if not self._deployment.keeps_generation(name)]
             yield finishing.SaveRows(saved_views, replaced_names)
         if rebuilt.names:
             yield finishing.RecordCompletion(rebuilt)
-        views = self._catalog.select_views(self._settings.worker.pipelines)
         if other_views := [view for view in views if view.name not in plan.rows.saved_views]:
             yield finishing.CheckSavedRows(other_views)
         if plan.changes or plan.notes:
@@ -150,6 +159,8 @@ class _Sequence:
         # Pipelines read their own rows, so they need their sink at the same time. After a loss, all tables need marks.
         needs_all_tables = self._catalog.engine.pipelines or rebuilt.tables or self._plan.rows.refills
         yield finishing.WaitForWorkers(rebuilt, [] if needs_all_tables else [view.name for view in rebuilt.views])
+        if view_names := [view.name for view in rebuilt.views]:
+            yield read_blocks.BlockReaders(view_names)
         if compared_views := [view for view in rebuilt.views if self._deployment.view_rebuild(view.name).holds_rows]:
             yield finishing.PublishDifferences(compared_views)
         if held_views := self._list_held(rebuilt.views):

@@ -44,6 +44,7 @@ from fluvial.operations.apply.views.edits.view_losses import ViewLosses, describ
 from fluvial.operations.apply.views.expired_input import ExpiredInput
 from fluvial.operations.apply.views.kept_generation import plan_kept_generation
 from fluvial.operations.apply.views.plan_choice import choose_plan
+from fluvial.operations.apply.views.row_identity import overwrites_rows
 from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -62,7 +63,8 @@ ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --i
 _KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the rows of each key together"
 _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
 _FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
-_NEW_IDS = "give its rows ids that later edits keep; this once, readers may see old and new rows side by side"
+_NEW_IDS = "give its rows ids that later edits keep"
+BLOCKED_READERS = "refuse queries while its rows are switched; CQL can find old and new rows then, or only some"
 _DIFFERENCES = "write only the rows that differ from the former ones"
 _MIXED_ROWS = HarmlessLoss("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
 _MISSING_ROWS = HarmlessLoss(
@@ -409,6 +411,14 @@ class ViewPlanner:
         is_repair |= bool(find_state_failures(self.view, self._deployed))
         is_repair |= any(one.removeprefix(TABLE_PREFIX) in (name, *self.view.tables) for one in options.rebuild)
         return not is_repair and self._has_state and self._last.status == "done" and not self._has_stopped()
+
+    def blocks_readers(self) -> bool:
+        """Return whether its rebuild leaves its table with only some rows, or with two versions of them, for a while."""
+        if self._is_new or self._table.is_missing:
+            return False
+        if self._table.replaced_because:
+            return True
+        return not overwrites_rows(self.view, self.former_names, self._deployed, self._sources.rows)
 
     def _gains_ids_by_key(self) -> bool:
         components = list_components(self.view.name, self._deployed)

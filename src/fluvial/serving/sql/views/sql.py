@@ -1,8 +1,8 @@
 """The tables of views in SQL. Conditions on their values become conditions on cells, and cells become values again."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -17,6 +17,7 @@ from fluvial.base.query.plan import ALL_TIME, MAX_READS
 from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.query.views.hints import SortKey
 from fluvial.base.query.views.ordering import choose_sort
+from fluvial.base.query.views.read_blocks import read_unless_blocked
 from fluvial.base.query.views.sorting import readable_type
 from fluvial.base.results.cell_values import convert_cells
 from fluvial.base.results.key_cells import KEPT_CHARACTERS
@@ -74,6 +75,8 @@ class ViewTable(ResultSource):
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Find the partitions to read, or else plan to read the whole table."""
+        check = partial(self.store.require_readable, self.table)
+        check()
         condition = self.translate_condition(demand.condition, permissions.prefix)
         keys = listed_keys(condition, self.key)
         order = self._choose_order(demand, keys)
@@ -94,7 +97,7 @@ class ViewTable(ResultSource):
                 cells = WholeViewScan(cells, self._reader, self.layout, [*names, EXACT])
             elif keys is None or not self.key:
                 cells = SelectedRowsScan(cells, self._reader, self.layout, [*names, EXACT])
-        scan = _ValueScan(self.layout, cells, names, permissions.prefix)
+        scan = _ValueScan(self.layout, cells, names, permissions.prefix, check)
         if order:
             # DuckDB orders equal rows differently for each LIMIT, so pages would overlap.
             ties = map(quote_name, names if demand.stops_early else ())
@@ -170,7 +173,7 @@ class ArchivedView(Source):
         in_files |= dict(zip((GENERATION, OFFSET), VERSION_FIELDS, strict=True))
         condition = _condition_on_cells(layout, demand.condition, "")
         cells = NewestGenerationScan(self._archive, self, schema, condition, "", in_files)
-        return _ValueScan(layout, cells, [*names, ROW], permissions.prefix)
+        return _ValueScan(layout, cells, [*names, ROW], permissions.prefix, check=lambda: None)
 
 
 def _condition_on_cells(layout: ViewLayout, condition: Condition, prefix: str) -> Condition:
@@ -244,7 +247,10 @@ class _OrderedScan(TableScan):
 class _ValueScan(TableScan):
     """Restores the values of the cells that another scan reads. Versions of archived rows pass through."""
 
-    def __init__(self, layout: ViewLayout, cells: TableScan, names: list[str], prefix: str) -> None:
+    def __init__(
+        self, layout: ViewLayout, cells: TableScan, names: list[str], prefix: str, check: Callable[[], None]
+    ) -> None:
+        self._check = check
         self._layout = layout
         self._cells = cells
         self._names = names
@@ -256,7 +262,7 @@ class _ValueScan(TableScan):
         return self._cells.estimate_rows()
 
     def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
-        for cells in self._cells.batches(advance):
+        for cells in read_unless_blocked(self._cells.batches(advance), self._check):
             rows = convert_cells(self._layout, pa.table(cells), self._names)
             for name in {GENERATION, OFFSET, DELETED}.intersection(cells.schema.names):
                 rows = rows.append_column(name, cells[name])
