@@ -26,7 +26,7 @@ If an option has two names, both work.
 | 0 | done; also a service that was stopped with Ctrl-C or SIGTERM |
 | 1 | failed; `init`, `status`, `doctor` and `audit`: something is wrong; `compare`: rows differ |
 | 2 | invalid arguments; `audit`: nothing could be verified |
-| 3 | `apply`, `up`, `storage restore`, `erase`: not finished. `replay`, `promote`: no sink has written the published rows |
+| 3 | `apply`, `up`, `storage restore`, `erase`, `archive`: not finished. `replay`, `promote`: no sink has written the rows |
 | 3 | `import`, `feed ndjson`: a part of the input is left out, and the rest is published |
 | 130 | interrupted with Ctrl-C |
 """

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluvial.cli.console import columns, progress
+from fluvial.cli.change import EXIT_UNFINISHED
+from fluvial.cli.console import columns, print_error, progress
 from fluvial.cli.options import PartitionsOption, archive_place, partition_range, warn_without_effect
 from fluvial.cli.settings import settings_for
 
@@ -83,6 +84,7 @@ def archive(
 
     Each run continues exactly where the completed files of each partition end. Files are in folders
     topic=T/partition=N/log_date=DATE. Columns: offset, timestamp, timestamp_type, key, value, headers.
+    Without --follow, exit code 3 means that a signal has stopped it before the end of the topics.
 
     Object stores need the package obstore and credentials in the environment, such as AWS_ACCESS_KEY_ID.
 
@@ -117,7 +119,7 @@ def archive(
         return
     started = time.monotonic()
 
-    async def run() -> Archiver:
+    async def run() -> tuple[Archiver, bool]:
         with ExitStack() as held, progress() as report, stop_on_signal() as stop:
             rows = _row_formats(settings, held, topics if decoded else [], results or [])
             all_topics = [*topics, *(t for t in rows if t not in topics)]
@@ -137,15 +139,19 @@ def archive(
                 report=report,
             )
             await archiver.run(stop, follow=follow)
-            return archiver
+            return archiver, stop.is_set()
 
-    done = asyncio.run(run()).archived.values()
+    archiver, is_stopped = asyncio.run(run())
+    done = archiver.archived.values()
     seconds = max(time.monotonic() - started, 1e-9)
     rows = [
         (d.topic, f"{d.records:,}", f"{d.files:,}", f"{d.bytes:,}", f"{d.records / seconds:,.0f}", f"{d.skipped:,}")
         for d in done
     ]
     typer.echo(columns(("TOPIC", "RECORDS", "FILES", "BYTES", "RECORDS/S", "LOST"), rows))
+    if is_stopped and not follow:
+        print_error("the command was stopped, so the archive may lack records", "run it again to continue")
+        raise typer.Exit(EXIT_UNFINISHED)
 
 
 def _row_formats(
