@@ -4,10 +4,10 @@ Line protocol, SenML, Sparkplug B and payload mappings have no fixed columns. A 
 takes one reading for each of their fields. Any other table takes one row, whose columns are matched with the fields by name.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any
+from typing import Any, Self
 
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.producers.convert.values import is_quoted_number
@@ -22,6 +22,8 @@ MAX_NAME_LENGTH, MAX_DEPTH = 1024, 16
 TOO_DEEP = "nested too deep, or a name that is too long"
 _TIME_NAMES = (EVENT_TIME, "time", "timestamp")
 _CACHED_NAMES = 4_096
+# A union that is written in a call of `isinstance` is built anew for each value.
+_NUMBERS, _CONTAINERS = (int, float, Decimal), (dict, list)
 
 # Is told the names of fields that are not stored.
 ReportDropped = Callable[[Iterable[str]], None]
@@ -37,20 +39,19 @@ class DeviceEvent(dict[str, Any]):
         has_receipt_time: whether the time in its ``origin`` is counted from the receipt.
     """
 
-    __slots__ = ("has_receipt_time", "is_part", "origin", "supplied")
+    # Without an `__init__`, creating one costs hardly more than a plain dict.
+    is_part = False
+    origin: tuple[Any, ...] = ()
+    supplied: tuple[str, ...] = ()
+    has_receipt_time = False
 
-    def __init__(self, fields: Mapping[str, Any], origin: tuple[Any, ...] = (), *, is_part: bool = False) -> None:
-        super().__init__(fields)
-        self.is_part = is_part
-        self.origin = origin
-        self.supplied: tuple[str, ...] = ()
-        self.has_receipt_time = False
-
-
-def _as_part(row: Mapping[str, Any], series: Any, time: Any) -> DeviceEvent:
-    part = DeviceEvent(row, () if time is None else (series, time), is_part=True)
-    part.has_receipt_time = isinstance(time, ReceiptMs)
-    return part
+    def mark_as_part(self, series: Any, time: Any) -> Self:
+        """Note that this is a part of the row of a series at a time, which may be None."""
+        self.is_part = True
+        if time is not None:
+            self.origin = series, time
+            self.has_receipt_time = isinstance(time, ReceiptMs)
+        return self
 
 
 def takes_readings(columns: Collection[str]) -> bool:
@@ -64,7 +65,7 @@ def read_measure(value: Any) -> Any:
         return parse_float(value.strip()) if is_quoted_number(value) else None
     if isinstance(value, bool):
         return int(value)
-    return value if isinstance(value, int | float | Decimal) else None
+    return value if isinstance(value, _NUMBERS) else None
 
 
 class RowBuilder:
@@ -119,20 +120,20 @@ class RowBuilder:
         ``context`` has names of `CONTEXT`. ``labels`` and ``values`` without a column stay in the row, for the table's option
         ``unknown_fields`` to decide. By default, the context and the labels describe the ``series``.
         """
-        row: dict[str, Any] = {}
         try:
-            own_values = list(self._flatten(values))
+            own_values = self._flatten(values)
         except ValueError as error:
             return UnparsedEvent(str(error))
         if self._ignores_unknown_fields and not any(self.find_column(name) for name, _ in own_values):
             drop(name for name, _ in own_values)
             return None
+        row, find_column = DeviceEvent(), self.find_column
         for name, value in (*labels.items(), *own_values):
-            column = self.find_column(name) or name
+            column = find_column(name) or name
             if row.setdefault(column, value) is not value and row[column] != value:
                 return UnparsedEvent(f"{column if column in self._fields else 'a name'}: two fields have this name")
         self._add_context(row, context, drop)
-        return _as_part(row, series or (*context.items(), *labels.items()), context.get(EVENT_TIME))
+        return row.mark_as_part(series or (*context.items(), *labels.items()), context.get(EVENT_TIME))
 
     def has_columns(self, event: Mapping[str, Any]) -> bool:
         """Return whether the table takes all fields of an event, or ignores the others."""
@@ -165,16 +166,15 @@ class RowBuilder:
     def _fit_reading(self, reading: Any, drop: ReportDropped) -> Any:
         if not isinstance(reading, dict):
             return reading
-        event = reading
-        if not reading.keys() <= self._fields.keys():
-            event = {name: value for name, value in reading.items() if name not in CONTEXT}
-            self._add_context(event, {name: reading[name] for name in reading.keys() & CONTEXT}, drop)
         time = reading.get(EVENT_TIME)
-        if not self._is_table and not isinstance(
-            time, ReceiptMs
-        ):  # the identity of `iot.readings` recognises its retries
-            return event
-        return _as_part(event, tuple([item for item in reading.items() if item[0] != VALUE]), time)
+        if not self._is_table and not isinstance(time, ReceiptMs) and reading.keys() <= self._fields.keys():
+            return reading  # the identity of `iot.readings` recognises its retries
+        event = DeviceEvent(reading)
+        if not reading.keys() <= self._fields.keys():
+            self._add_context(event, {name: event.pop(name) for name in CONTEXT.intersection(reading)}, drop)
+        if not isinstance(time, ReceiptMs) and self.read_identity(event):  # which recognises its retries
+            return event.mark_as_part((), None)
+        return event.mark_as_part(tuple([item for item in reading.items() if item[0] != VALUE]), time)
 
     def _add_context(self, row: dict[str, Any], context: Mapping[str, Any], drop: ReportDropped) -> None:
         for name, value in context.items():
@@ -183,17 +183,19 @@ class RowBuilder:
             elif value is not None and name != SEQUENCE and not self._ignores_unknown_fields:
                 drop([name])
 
-    def _flatten(self, values: Mapping[Any, Any], prefix: str = "", depth: int = 0) -> Iterator[tuple[str, Any]]:
-        """Yield values by their paths. An object or list stays whole if it has a column."""
+    def _flatten(self, values: Mapping[Any, Any], prefix: str = "", depth: int = 0) -> list[tuple[str, Any]]:
+        """Return values by their paths. An object or list stays whole if it has a column."""
         if depth > MAX_DEPTH or len(prefix) > MAX_NAME_LENGTH:
             raise ValueError(TOO_DEEP)
+        flat_values = []
         for key, value in values.items():
             name = f"{prefix}{key}"
-            if isinstance(value, dict | list) and self.find_column(name) is None:
+            if isinstance(value, _CONTAINERS) and self.find_column(name) is None:
                 members = value if isinstance(value, dict) else dict(enumerate(value))
-                yield from self._flatten(members, f"{name}.", depth + 1)
+                flat_values += self._flatten(members, f"{name}.", depth + 1)
             else:
-                yield name, value
+                flat_values.append((name, value))
+        return flat_values
 
     def _find_column(self, name: str) -> str | None:
         """As in a file, ``Power (kW)`` goes to power_kw, and ``a.b`` to a_b."""

@@ -246,7 +246,10 @@ def _event_data(event: Any) -> Any:
 
 def _with_origin(data: Any, source: Any, event_id: Any) -> Any:
     """Services that deliver such events repeat them without an idempotency key, but with the same id."""
-    return DeviceEvent(data, (source, event_id)) if isinstance(data, dict) and event_id else data
+    if isinstance(data, dict) and event_id:
+        data = DeviceEvent(data)
+        data.origin = source, event_id
+    return data
 
 
 def parse_event_grid(body: bytes) -> ParsedBody:

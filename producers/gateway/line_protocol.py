@@ -56,9 +56,9 @@ _ESCAPED_IN_TEXT = re.compile(r'\\(["\\])')
 _MAX_INTEGER_LENGTH = 400
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which would make it three times as slow to create
 class Point:
-    """A point: its series (measurement and tags) and fields as they were sent, and its time in the unit of the request."""
+    """A point: its series (measurement and tags) as it was sent, its fields, and its time in the unit of the request."""
 
     line: int
     series: str
@@ -111,9 +111,11 @@ def parse_points(body: bytes) -> list[ParsedLine]:
             found.append((line, UnparsedEvent(f"unable to parse '{shorten(text[at:end])}'")))
             at = end
             continue
-        time = point["time"]
-        fields = _FIELD.findall(point["fields"])
-        found.append(Point(line, point["series"], fields, int(time) if time and len(time) < 20 else _no_time(time)))
+        series, written_fields, time = point.groups()
+        fields = _FIELD.findall(written_fields)
+        if "\\" in written_fields:
+            fields = [(_unescaped(name), value) for name, value in fields]
+        found.append(Point(line, series, fields, int(time) if time and len(time) < 20 else _no_time(time)))
         at = point.end()
 
 
@@ -149,10 +151,9 @@ def to_readings(points: Sequence[ParsedLine], unit_ns: int, now_ms: int, drop: R
         else:
             ms, rest_ns = divmod(point.time * unit_ns, 1_000_000)
             shared = {**sensor, EVENT_TIME: EpochMs(ms), SEQUENCE: rest_ns}
-        for key, text in point.fields:
-            name = _unescaped(key)
+        for name, text in point.fields:
             metric = measurement if name == VALUE else f"{measurement}.{name}"
-            value = _read_field(key, text)
+            value = _read_field(name, text)
             if isinstance(value, UnparsedEvent):
                 readings.append((point.line, value))
             elif (number := read_measure(value)) is None:
@@ -202,16 +203,19 @@ def _describe_series(point: Point, rows: RowBuilder) -> _Series:
 
 def _repeats_field(point: Point, earlier_points: Sequence[Point], rows: RowBuilder) -> bool:
     def list_columns(*points: Point) -> set[str | None]:
-        return {rows.find_column(_unescaped(key)) for one in points for key, _ in one.fields}
+        return {rows.find_column(name) for one in points for name, _ in one.fields}
 
     return bool(list_columns(point) & list_columns(*earlier_points) - {None})
 
 
 def _build_row(point: Point, series: _Series, unit_ns: int, now_ms: int, rows: RowBuilder, drop: ReportDropped) -> Any:
-    values = {_unescaped(key): _read_field(key, text) for key, text in point.fields}
-    unparsed_fields = (value for value in values.values() if isinstance(value, UnparsedEvent))
-    if (problem := _find_problem(point, unit_ns) or next(unparsed_fields, None)) is not None:
+    if (problem := _find_problem(point, unit_ns)) is not None:
         return problem
+    values = {}
+    for name, text in point.fields:
+        value = values[name] = _read_field(name, text)
+        if isinstance(value, UnparsedEvent):
+            return value
     if point.time is None:
         context = {EVENT_TIME: ReceiptMs(now_ms), **series.context}
     else:

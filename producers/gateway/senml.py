@@ -12,6 +12,9 @@ LABELS = {
     -1: "bver", -2: "bn", -3: "bt", -4: "bu", -5: "bv", -6: "bs",
     0: "n", 1: "u", 2: "v", 3: "vs", 4: "vb", 5: "s", 6: "t", 7: "ut", 8: "vd",
 }  # fmt: skip
+_KNOWN_LABELS = frozenset(LABELS.values())
+BASE_LABELS = frozenset({"bver", "bn", "bt", "bu", "bv", "bs"})
+VALUE_LABELS = frozenset({"v", "vb", "vs", "vd", "s"})
 # Times below this are relative to now (RFC 8428, section 4.5.3).
 RELATIVE_BELOW = 2**28
 MAX_TEXT_LENGTH = 1024
@@ -51,11 +54,12 @@ def parse_senml_records(pack: Any, now_ms: int, sensor: str | None = None) -> li
         if not isinstance(record, dict):
             out.append((place, UnparsedEvent("a SenML record must be an object")))
             continue
-        fields: dict[Any, Any] = {LABELS.get(k, k) if isinstance(k, int) else k: v for k, v in record.items()}
-        base |= {k: v for k, v in fields.items() if k in ("bver", "bn", "bt", "bu", "bv", "bs")}
-        if fields.keys() & {"v", "vb", "vs", "vd", "s"}:
+        fields: dict[Any, Any] = {LABELS.get(label, label): value for label, value in record.items()}
+        if has_base := not BASE_LABELS.isdisjoint(fields):
+            base |= {label: fields[label] for label in BASE_LABELS.intersection(fields)}
+        if not VALUE_LABELS.isdisjoint(fields):
             out.append((place, _reading(fields, base, now_ms, sensor)))
-        elif not fields.keys() & {"bn", "bt", "bu", "bv", "bs", "bver"}:
+        elif not has_base:
             out.append((place, UnparsedEvent("a SenML record without a value")))
     return out
 
@@ -64,14 +68,15 @@ def _reading(fields: dict[str, Any], base: dict[str, Any], now_ms: int, sensor: 
     try:
         name = _text(base.get("bn")) + _text(fields.get("n"))
         unit = _text(fields["u"]) if "u" in fields else _text(base["bu"]) if "bu" in base else None
-        unknown = [k for k in fields if isinstance(k, str) and k.endswith("_")]
-        if unknown:
+        if not _KNOWN_LABELS.issuperset(fields) and any(str(label).endswith("_") for label in fields):
             raise SenmlError("unsupported mandatory field (its name ends in _)")
         if _number(base.get("bver", VERSION)) > VERSION:  # RFC 8428, section 4.4: later versions may be incompatible
             raise SenmlError(f"unsupported version {base['bver']}; the latest supported version is {VERSION}")
         if not name:
             raise SenmlError("no name")
         if "vb" in fields:
+            if fields["vb"] not in (True, False):
+                raise SenmlError("vb is neither true nor false")
             value: Any = bool(fields["vb"])
         elif "v" in fields:
             value = _number(fields["v"]) + _number(base["bv"]) if "bv" in base else _as_value(fields["v"])
@@ -120,10 +125,10 @@ def _as_value(value: Any) -> Any:
 
 
 def _number(value: Any) -> int | float:
+    if isinstance(value, (float, int)) and not isinstance(value, bool):
+        return value
     if isinstance(value, Decimal):  # CBOR's decimal fractions
         return float(value)
     if isinstance(value, str) and is_quoted_number(value):
         return parse_float(value.strip())
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError
-    return value
+    raise TypeError

@@ -145,6 +145,8 @@ def test_senml_is_resolved_by_rfc_8428() -> None:
             "unit": "A",
         },
     ]
+    (text_as_boolean,) = parse_senml([{"n": "door", "vb": "false"}], NOW_MS)
+    assert isinstance(text_as_boolean, UnparsedEvent)
     relative = parse_senml([{"n": "door", "vb": True, "t": -10}, {"n": "x/y", "bv": 20, "v": 1}], NOW_MS)
     assert relative == [
         {"sensor_id": "door", "metric": "value", "event_time": NOW_MS - 10_000, "value": 1.0, "unit": None},
