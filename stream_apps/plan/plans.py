@@ -67,12 +67,6 @@ class TopicPlan:
         """Whether it is an event topic whose time must advance without events."""
         return self.upstream is None and any(step.needs_ticks for step in self.steps)
 
-    @property
-    def keyed_views(self) -> list[PlannedView]:
-        """The views that rely on its producers to keep the records of a key in one partition."""
-        steps = [step for step in self.steps if isinstance(step, ViewStep) and step.place in step.view.tables]
-        return [step.view for step in steps if not self.is_routed and step.view.needs_keys_together(step.place)]
-
     @cached_property
     def is_joined(self) -> bool:
         """Whether it has the copies of both sides of a join."""

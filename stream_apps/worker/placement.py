@@ -67,12 +67,8 @@ class Partitioning:
 
 
 def key_fields(catalog: Catalog, plans: Mapping[str, TopicPlan]) -> dict[str, str]:
-    """Return the key field of each topic whose readers, present or later, need the events of a key in one partition."""
-    topics = [
-        topic
-        for name, topic in catalog.event_topics.items()
-        if name in plans and (plans[name].pipelines or plans[name].tables)
-    ]
+    """Return the key field of each topic whose pipelines need the events of a key in one partition."""
+    topics = [topic for name, topic in catalog.event_topics.items() if name in plans and plans[name].pipelines]
     return {topic.name: topic.key for topic in topics if topic.key is not None}
 
 

@@ -17,6 +17,7 @@ from fluvial.operations.backups import table_progress
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.log.bounds import read_logs
+from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
 from support.commands import Commands
 from support.settings import configured
 from support.view_deployments import deployed_views
@@ -51,6 +52,8 @@ class Shop:
     def commit_without_storing(self):
         """Do what a worker does while its storage is full."""
         settings = self.views.settings
+        for name in self.views.catalog.tables:
+            route_acknowledged_records(settings, self.views.catalog, name)
         logs = read_logs(settings, self.views.catalog.plans())
         ends = [TopicPartition(topic, *end) for topic, log in logs.items() for end in enumerate(log.end_offsets)]
         with closing(Consumer(librdkafka_config(settings.kafka) | {"group.id": settings.worker.group})) as consumer:

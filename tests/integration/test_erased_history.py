@@ -99,7 +99,7 @@ def test_views_keep_only_their_current_rows(cluster_settings, tmp_path):
         views.catch_up()
         run("archive", *results, "--to", "named")
         run("archive", *results, "--to", "unnamed")
-        run("archive", "fluvial.regions", "fluvial.alerts", "fluvial.all-views.shuffle", "--to", "raw")
+        run("archive", "fluvial.regions", "fluvial.alerts", views.catalog.shuffle_topic, "--to", "raw")
         expire(views, "fluvial.best")
         views.publish(
             "customers", [{"customer": "lovelace", "region": "Ockham"}, {"customer": "bob", "region": "Fife"}]

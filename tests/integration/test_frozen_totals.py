@@ -51,7 +51,7 @@ def publish(views, ages, per_device=1):
 
 
 def move_horizons(views, *days_by_partition):
-    plan = views.catalog.plans()[views.catalog.tables["readings"].topic]
+    plan = views.catalog.plans()[views.catalog.tables["readings"].task_topic]
     marks = [
         mark_record(plan, partition, RETENTION_HEADER, b"%d" % (days * DAY_MS))
         for partition, days in enumerate(days_by_partition)

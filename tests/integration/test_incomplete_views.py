@@ -22,6 +22,7 @@ from fluvial.errors import StaleViewError
 from fluvial.serving.freshness import wait_for_views
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from support.commands import stop
 from support.other_systems import source_topic
 from support.view_deployments import ViewDeployment, deployed_views
@@ -58,13 +59,14 @@ def declare(views: ViewDeployment, sql: str) -> None:
 
 
 def list_incomplete(views: ViewDeployment) -> set[str]:
-    return {one.view for one in find_incomplete_views(views.settings, load_catalog(views.settings).views)}
+    catalog = read_deployed_catalog(views.settings, load_catalog(views.settings))
+    return {one.view for one in find_incomplete_views(views.settings, catalog.views)}
 
 
 @pytest.mark.extended
 def test_a_view_over_deleted_records_is_audited_and_added(views):
     run = views.commands.run
-    expire(views, views.settings.kafka.topic("sales"))
+    views.expire([views.settings.kafka.topic("sales")])
     views.publish("sales", SALES)
     views.catch_up()
     # The remaining records alone would give other counts.
@@ -107,7 +109,7 @@ def test_a_new_view_is_reported_from_the_consent_until_a_complete_rebuild(views)
     run = views.commands.run
     views.publish("sales", SALES)
     run("archive", "sales", "--to", "archive")
-    expire(views, views.settings.kafka.topic("sales"))
+    views.expire([views.settings.kafka.topic("sales")])
     declare(views, SQL + TOTAL)
 
     async def provision() -> None:
@@ -139,7 +141,7 @@ def test_a_new_view_is_reported_from_the_consent_until_a_complete_rebuild(views)
 def test_a_gap_of_a_worker_is_reported_for_each_view_until_its_rebuild(views):
     views.publish("sales", SALES)
     views.commands.run("archive", "sales", "--to", "archive")
-    expire(views, views.settings.kafka.topic("sales"))
+    views.expire([views.settings.kafka.topic("sales")])
     views.catch_up("--from-available", "all")
     assert list_incomplete(views) == {"counts", "buyers"}
     views.commands.run("apply", "--rebuild", "counts", "--archive", "archive")
@@ -151,7 +153,7 @@ def test_a_gap_of_a_worker_is_reported_for_each_view_until_its_rebuild(views):
 def test_a_gap_is_declared_repaired_by_a_confirmed_rebuild_of_its_table(views):
     run = views.commands.run
     views.publish("sales", SALES)
-    expire(views, views.settings.kafka.topic("sales"))
+    views.expire([views.settings.kafka.topic("sales")])
     assert "NEEDS" in run("apply", "--rebuild", "sales", "--yes", code=1).out  # nobody has accepted the gap
     views.catch_up("--from-available", "all")
     assert "--rebuild table:NAME" in run("audit", code=2).out
@@ -245,7 +247,7 @@ def test_a_gap_of_a_copier_is_reported_and_stops_new_views(cluster_settings, tmp
 def test_a_wait_ends_when_a_worker_has_skipped_to_the_end_of_the_log(views):
     rows_before_gap = len(views.read("counts"))
     views.publish("sales", SALES)
-    expire(views, views.settings.kafka.topic("sales"))
+    views.expire([views.settings.kafka.topic("sales")])
     with views.commands.started("run", "--from-available", "all"):
         printed = views.commands.run(
             "sql", "SELECT count(*) FROM counts", "--wait", "--timeout", "180", "--format", "csv"

@@ -6,9 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from confluent_kafka import OFFSET_END, TopicPartition
 
-from fluvial.base.transport.admin import admin_client
 from fluvial.base.transport.messages import write_records
 from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -50,11 +48,8 @@ class Shops:
 
     def expire(self) -> None:
         """Delete all records that workers read."""
-        admin = admin_client(self.views.settings.kafka)
-        topics = self.views.catalog.plans()
-        ends = [TopicPartition(topic, partition, OFFSET_END) for topic in topics for partition in PARTITIONS]
-        for deletion in admin.delete_records(ends).values():
-            deletion.result(60)
+        catalog = self.views.catalog
+        self.views.expire(sorted({*catalog.table_topics, *catalog.plans()}))
 
     def plan(self, *options: str) -> dict[str, dict]:
         changes = json.loads(self.views.commands.run("plan", "--format", "json", *options).out)["changes"]
@@ -141,7 +136,9 @@ def test_damaged_checkpoints_hold_back_only_their_views(shops):
 
 
 def test_a_table_without_its_state_does_not_start_again_unasked(cluster_settings, tmp_path):
-    with deployed_views(configured(cluster_settings, storage={"url": ""}), tmp_path, OLDER_SQL) as views:
+    with deployed_views(
+        configured(cluster_settings, storage={"url": ""}), tmp_path, OLDER_SQL, is_upgraded=True
+    ) as views:
         shops = Shops(views)
         shops.sell(20)
         views.catch_up()

@@ -134,7 +134,7 @@ def test_the_only_view_is_dropped_and_added_beside_a_pipeline(cluster_settings, 
     ):
         sell_until(4)
         until(
-            lambda: count_starts(views) == 2 and len(read_deployed(views.settings, ()).manifests) == 4, PATIENCE_SECONDS
+            lambda: count_starts(views) == 2 and len(read_deployed(views.settings, ()).manifests) == 6, PATIENCE_SECONDS
         )
         for sql in (EVENTS, with_view):
             (tmp_path / "views.sql").write_text(sql)

@@ -70,7 +70,7 @@ def views(cluster_settings, source, tmp_path_factory):
 
     sql = DECLARATIONS.format(source=source.name)
     with (
-        deployed_views(cluster_settings, tmp_path_factory.mktemp("views"), sql) as views,
+        deployed_views(cluster_settings, tmp_path_factory.mktemp("views"), sql, is_upgraded=True) as views,
         pytest.MonkeyPatch.context() as patch,
         ThreadPoolExecutor(1) as pool,
     ):

@@ -10,6 +10,7 @@ from fluvial.base.transport.groups import GroupProgress, Patience
 from fluvial.base.transport.messages import write_records
 from fluvial.errors import StaleViewError
 from fluvial.serving.freshness import wait_for_views
+from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
 from support.horizons import set_horizon
 from support.view_deployments import deployed_views
 
@@ -42,6 +43,7 @@ def import_readings(views, times, *options, code=0):
 def test_expired_events_are_rejected(views):
     assert "5 events, 0 lines rejected" in import_readings(views, [OLD])
     set_horizon(views, "readings")
+    route_acknowledged_records(views.settings, views.catalog, "readings")
     assert "5 × seen: expired" in import_readings(views, [OLD], "--wait", code=1)
     assert "5 events, 5 lines rejected" in import_readings(views, [OLD, NOW], "--wait", code=3)
     assert views.read("counts")["n"].to_pylist() == [2] * 5

@@ -96,7 +96,7 @@ def test_running_workers_follow_resizes_and_interruptions(cluster_settings: Sett
 @pytest.mark.trial
 def test_added_partitions_move_the_state(cluster_settings: Settings, tmp_path: Path) -> None:
     rng = random.Random(2)
-    with deployed_views(cluster_settings, tmp_path, SQL) as views:
+    with deployed_views(cluster_settings, tmp_path, SQL, is_upgraded=True) as views:
         topics = [table.topic for table in views.catalog.tables.values()]
         publish(views, rng)
         views.catch_up()

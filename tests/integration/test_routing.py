@@ -68,7 +68,7 @@ def test_first_apply_begins_with_the_parallelism(cluster_settings: Settings, tmp
     with separate_deployment(configured(cluster_settings, kafka={"partitions": 2}, worker=worker), "views") as settings:
         catalog = load_catalog(settings)
         as_partitioned = configured(settings, worker={"parallelism": 2})
-        assert choose_first_division(as_partitioned, catalog, DeploymentRecord()) == Division()
+        assert choose_first_division(as_partitioned, catalog, DeploymentRecord()) == Division(1, 2)
 
         Commands(environment(settings), tmp_path).run("apply", "--yes", "--no-wait")
 

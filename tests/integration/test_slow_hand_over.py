@@ -76,7 +76,7 @@ def publish_sales(views):
 @pytest.fixture(scope="module")
 def views(cluster_settings, tmp_path_factory):
     """A deployment whose first sales are only in its checkpoints."""
-    with deployed_views(cluster_settings, tmp_path_factory.mktemp("views"), SQL) as views:
+    with deployed_views(cluster_settings, tmp_path_factory.mktemp("views"), SQL, is_upgraded=True) as views:
         views.published = 0
         publish_sales(views)
         views.catch_up()

@@ -10,9 +10,7 @@ import pytest
 
 from fluvial import Fluvial
 from fluvial.base.diagnostics import failpoints
-from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.transport.groups import GroupProgress
-from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import COMPATIBILITY, Registry
 from fluvial.deployment.changes import ChangeError, UnfinishedError
 from fluvial.deployment.provision.lease import hold_command_lease
@@ -20,9 +18,8 @@ from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.doctor import list_problems
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
-from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
-from fluvial.stream_apps.views.messages.marks import mark_record
 from support.commands import Commands, environment
+from support.horizons import set_horizon
 from support.other_systems import source_topic
 from support.settings import configured
 from support.steps import apply_plan
@@ -268,16 +265,9 @@ def test_frozen_rows_and_totals_follow_renames_and_their_losses_are_counted(clus
         editor = Editor(views)
         times = [datetime.now(UTC) - timedelta(days=age) for age in (90, 70, 10)]
         editor.publish(orders=[{"shop": shop, "placed": time, "price": "1.25"} for shop in "abcd" for time in times])
-        plan = views.catalog.plans()[views.catalog.tables["orders"].topic]
-        marks = [mark_record(plan, partition, RETENTION_HEADER, b"%d" % (40 * DAY_MS)) for partition in range(2)]
-
-        async def move_horizon():
-            async with Publisher(views.settings.kafka) as publisher:
-                await (await publisher.publish_records(plan.topic, marks))
-
-        asyncio.run(move_horizon())
+        set_horizon(views, "orders", timedelta(days=40))
         views.catch_up()
-        views.expire([plan.topic])
+        views.expire([views.catalog.tables["orders"].topic])
 
         editor.replace("AS amount", "AS revenue")
         refusal = editor.run("apply", "--yes", code=1)

@@ -192,7 +192,7 @@ def test_views_with_a_faulty_plan_are_named_and_corrected_one_by_one(cluster_set
 @pytest.mark.trial
 def test_an_earlier_plan_is_not_taken_for_an_edit(cluster_settings, tmp_path):
     select = "SELECT buyer, count(*) AS sales, sum(pieces) AS total, max(pieces) AS most FROM sales GROUP BY ALL"
-    with deployed_views(cluster_settings, tmp_path, sql_of(totals=select)) as views:
+    with deployed_views(cluster_settings, tmp_path, sql_of(totals=select), is_upgraded=True) as views:
         (view,) = views.catalog.views
         earlier = view.in_version(5)
         assert earlier.digest != view.digest
@@ -222,7 +222,7 @@ def test_an_earlier_plan_is_not_taken_for_an_edit(cluster_settings, tmp_path):
 
 @pytest.mark.trial
 def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(cluster_settings, tmp_path, monkeypatch):
-    with deployed_views(cluster_settings, tmp_path, sql_of(items=LATEST, totals=ITEMS)) as views:
+    with deployed_views(cluster_settings, tmp_path, sql_of(items=LATEST, totals=ITEMS), is_upgraded=True) as views:
         view, _ = views.catalog.views
         own_topic = view.original.shuffle_topic
         settings = views.settings
@@ -266,7 +266,7 @@ def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(clu
 @with_two_partitions
 def test_the_shuffle_topic_outlasts_a_view_and_its_views_outlast_the_topic(shop):
     views = shop.views
-    topic = shop.topic("fluvial.all-views.shuffle")
+    topic = views.catalog.shuffle_topic
     admin = KafkaAdmin.connect(views.settings.kafka)
     shapes = admin.topic_shapes([topic])
 
@@ -282,9 +282,7 @@ def test_the_shuffle_topic_outlasts_a_view_and_its_views_outlast_the_topic(shop)
     apply("--drop-removed")
     assert admin.topic_shapes([topic]) == shapes
     shop.run("audit")
-    views.add_partition([topic])
-    apply()
-    delete_topics(admin.client, [read_deployment(views.settings).division.name_shuffle_topic(topic)])
+    delete_topics(admin.client, [topic])
     apply()
 
 
@@ -432,7 +430,7 @@ def test_erased_rows_never_come_back(shop):
     erase = ("erase", "--key", "buyer=adelheid", "--archive", "archive")
     output = shop.run(*erase, "--yes")
     assert "archived records" in output
-    assert "fluvial.all-views.shuffle" in output
+    assert shop.views.catalog.shuffle_topic in output
     shop.run("archive", "--results", "days", "--to", "archive")
     assert "STORED" not in shop.run(*erase, "--dry-run")
 

@@ -69,7 +69,7 @@ def test_view_without_memory_pauses_alone_and_resumes(views, monkeypatch):
         asyncio.run(wait_for_roots())
     status = json.loads(views.commands.run("status", "--format", "json", code=None).out)["freshness"]
     waiting = {one["view"]: one["waiting_for"] for one in status if not one["complete_through"]}
-    assert waiting == {"roots": f"a worker that runs it in {views.catalog.tables['orders'].topic}[0]"}
+    assert waiting == {"roots": f"a worker that runs it in {views.catalog.tables['orders'].task_topic}[0]"}
 
     views.catch_up()
     counted = views.commands.run(

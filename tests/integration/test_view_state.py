@@ -3,7 +3,6 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from confluent_kafka import OFFSET_END, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from fluvial.base.transport.connection import librdkafka_config
@@ -44,9 +43,7 @@ def test_total_survives_a_lost_disk_after_retention(cluster_settings, tmp_path):
         uploaded = list_pieces()
         assert uploaded
         admin = AdminClient(librdkafka_config(kafka))
-        ends = [TopicPartition(views.catalog.tables["sales"].topic, partition, OFFSET_END) for partition in PARTITIONS]
-        for deletion in admin.delete_records(ends).values():
-            deletion.result(60)
+        views.expire([views.catalog.tables["sales"].topic])
 
         # No worker uses the files of another. Half of these events are repetitions.
         views.publish("sales", list_sales(7_990, 8_010))

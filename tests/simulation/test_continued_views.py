@@ -83,9 +83,10 @@ class RestoredShop(ExpiringShop):
     # --- losses
 
     async def _lose_everything(self):
-        """The last orders are only in the tails."""
+        """The last orders are only in the tails. Those have no records that a router has yet to pass on."""
         await self._stop_services()
-        await asyncio.gather(self._order(0), self._move("anna"))
+        if not self.division.is_routed:
+            await asyncio.gather(self._order(0), self._move("anna"))
         await self.run_command("backup", self._back_up)
         self._delete_storage()
         self._delete_topics(self.brokers.topic_ids)
@@ -246,9 +247,10 @@ IN_OTHER_TASKS = (
 @pytest.mark.parametrize(
     ("loss", "tasks"),
     [
+        ("lose_everything", None),
         ("lose_everything", 2),
         ("lose_storage_after_edit", 2),
-        *mark_as_trials(*((loss, None) for loss in (*LOSSES, *IN_OTHER_TASKS))),
+        *mark_as_trials(*((loss, None) for loss in (*LOSSES[1:], *IN_OTHER_TASKS))),
         *mark_as_trials(("lose_storage", 2), ("lose_storage_after_resize", 2), ("resize_after_mistake", 3)),
     ],
 )

@@ -78,6 +78,18 @@ def require_equal_views(deployment):
     assert deployment.find_violations() == []
 
 
+class UpgradedRecovery(Recovery):
+    gets_routers = True
+
+    async def add_routers(self):
+        await self._run(partial(change.apply, yes=True))
+        assert self.division.tasks == 2
+
+
+def test_registry_is_restored_directly_after_apply_has_added_routers(seed):
+    require_equal_views(UpgradedRecovery(seed, [("add_routers",), ("lose", "registry")]))
+
+
 class NewServers(Recovery):
     """Begins without task topics, and is restored with ``worker.parallelism``."""
 

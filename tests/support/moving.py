@@ -164,12 +164,12 @@ class Resizable:
 
     # --- resizes
 
-    def begin_resize(self, tasks):
+    def begin_resize(self, tasks, rebuildable_tables=()):
         """From now on, the stages write checkpoints at random moments."""
         number = self.division.number + 1
         division = Division(number, tasks, number * VERSIONS_PER_DIVISION)
         self._next_deployment = Deployment(self.catalog.with_division(division))
-        self.mover = StateMover(open_factory(self._next_deployment, tasks, division))
+        self.mover = StateMover(open_factory(self._next_deployment, tasks, division), rebuildable_tables)
         self._checkpoints = {place: stage.state() for place, stage in self.stages.items()}
 
     def prepare(self):
@@ -186,8 +186,8 @@ class Resizable:
         self.division = self.factory.deployment.division
         self.run_stages(restore_stages(self.factory, {place: stage.state() for place, stage in stages.items()}))
 
-    def resize(self, tasks):
-        self.begin_resize(tasks)
+    def resize(self, tasks, rebuildable_tables=()):
+        self.begin_resize(tasks, rebuildable_tables)
         self.finish_resize()
 
     # --- checks

@@ -24,6 +24,8 @@ from fluvial.base.query.cells import decoded, execute_raw
 from fluvial.base.results.layout import ViewLayout, carrier_type
 from fluvial.base.results.rows import restore_rows
 from fluvial.base.transport.admin import admin_client
+from fluvial.base.transport.deployment import read_deployment
+from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.tables import stored_table
 from fluvial.library.publishing import EventPublisher
 from fluvial.operations.audit.views.reference import ViewReference, compare_rows, list_rows
@@ -50,8 +52,8 @@ class ViewDeployment:
         self.settings = settings
         self.commands = commands
         self.session = session
-        self.catalog = load_catalog(settings)
-        self._catalogs = {self._digest_declarations(): self.catalog}
+        self._catalogs = {self._digest_declarations(): load_catalog(settings)}
+        self.catalog = self.load_current_catalog().with_division(read_deployment(settings).division)
         views = {one.name: one for view in self.catalog.views for one in (*view.upstream, view.declared)}.values()
         self.reference = ViewReference(open_database(1 << 28), self.catalog.tables.values(), views)
 
@@ -82,8 +84,9 @@ class ViewDeployment:
         self.commands.run("run", "--until-caught-up", *options)
 
     def expire(self, topics: Sequence[str]) -> None:
-        """Do what retention does to all records of some topics."""
-        logs = read_logs(self.settings, topics)
+        """Do what retention does to all records of some topics, and of their task topics."""
+        task_topics = map(read_deployment(self.settings).division.name_task_topic, topics)
+        logs = read_logs(self.settings, sorted({*topics, *task_topics}))
         ends = [TopicPartition(topic, *end) for topic, log in logs.items() for end in enumerate(log.end_offsets)]
         admin = admin_client(self.settings.kafka)
         for deletion in admin.delete_records(ends).values():
@@ -140,14 +143,22 @@ def deployed_views(
     *declarations: str,
     partitions: int | None = 2,
     parallelism: int | None = None,
+    is_upgraded: bool = False,
 ) -> Iterator[ViewDeployment]:
-    """Provide a deployment of just ``folder / "views.sql"``, and perhaps further declarations."""
+    """Provide a deployment of just ``folder / "views.sql"``, and perhaps further declarations.
+
+    One that ``is_upgraded`` has no routers until its first `fluvial apply`, even with several partitions.
+    """
     path = folder / "views.sql"
     path.write_text(sql)
     worker = {"declarations": ",".join([*declarations, str(path)]), "shipped": False, "parallelism": parallelism}
     kafka = {} if partitions is DEFAULT_PARTITIONS else {"partitions": partitions}
     with separate_deployment(configured(cluster, kafka=kafka, worker=worker), "views") as settings:
         commands = Commands(environment(settings), folder)
+        if is_upgraded:
+            provision(
+                settings.kafka, settings.registry, settings.cassandra, settings.worker.group, load_catalog(settings)
+            )
         commands.run("init")
         with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
             yield ViewDeployment(settings, commands, session)

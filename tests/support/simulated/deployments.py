@@ -31,6 +31,7 @@ from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import settle_division
 from fluvial.deployment.provision.lease import hold_command_lease, repeat_in_background
 from fluvial.errors import CheckpointError, FluvialError
+from fluvial.operations.apply.resize.planning import ResizePlanner
 from fluvial.services.lifecycle import owns_process, run_apps
 from fluvial.services.overtaken import run_without_overtaken
 from fluvial.services.reloading import FollowRevisions, Reload, Reloader, Revision
@@ -95,8 +96,10 @@ class DeployedApp(SimulatedApp):
 class SimulatedDeployment(Simulation):
     """Subclasses implement `operate`. A process that starts reads the declarations that are then in ``catalog``."""
 
-    #: The setting with which it is provisioned. Other than `PARTITIONS`, it gives a routed division.
+    #: The setting with which it is provisioned. Without it, it has `PARTITIONS` tasks and no routers, as after an upgrade.
     parallelism: int | None = None
+    #: Whether `fluvial apply` then adds routers. If not, all steps run in division 0, which has races only with several tasks.
+    gets_routers = False
 
     def __init__(self, plan: Plan, catalog: Catalog, topic: str, trace: Trace, **options: Any) -> None:
         super().__init__(plan, Deployment(catalog), topic, (), trace=trace, **options)
@@ -319,6 +322,8 @@ class SimulatedDeployment(Simulation):
             # Each request draws a delay. With one for any number of topics, the course of a seed does not depend on this limit.
             patch.setattr("fluvial.base.transport.admin.MANY_TOPICS", 0)
             patch.setattr(asyncio, "run", blocking.wait_for)
+            if not self.gets_routers:
+                patch.setattr(ResizePlanner, "_list_unrouted_tables", lambda _: {})
             yield
 
 

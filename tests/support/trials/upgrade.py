@@ -217,7 +217,7 @@ class UpgradeTrial(ConvergenceTrial):
 
         def list_changes() -> list[str]:
             plan = json.loads(self.commands.run("plan", "--format", "json").out)
-            return [change["name"] for change in plan["changes"] if change["action"] != "configure"]
+            return [change["name"] for change in plan["changes"] if change["action"] not in ("configure", "resize")]
 
         if not self.wait_until(lambda: not list_changes(), self.size.converge_seconds):
             self.add_violation(f"`fluvial plan` still has changes: {list_changes()}")

@@ -403,6 +403,15 @@ class DeploymentRecord:
         rebuild = self.rebuilds.get(name)
         return rebuild.kept_generation if isinstance(rebuild, ViewRebuild) else None
 
+    def list_split_tables(self) -> list[str]:
+        """Return the stored tables, with their prefix, in which a resize has found a key in several partitions."""
+        tables = {
+            name: one
+            for name, one in self.rebuilds.items()
+            if name.startswith(_TABLE_PREFIX) and one.status != "removed"
+        }
+        return [name for name, rebuild in tables.items() if any(loss.kind == "split" for loss in rebuild.losses)]
+
     def is_removed(self, pipeline: str) -> bool:
         """Return whether `fluvial apply` has removed a pipeline, view or table."""
         return pipeline in self.rebuilds and self.rebuilds[pipeline].status == "removed"

@@ -1,26 +1,19 @@
-"""Finds keys whose events are in several partitions, with the cause and the remedy. Worker, doctor and audit all use this.
+"""Finds keys of pipelines whose events are in several partitions, with the cause and the remedy.
 
 Each partition aggregates its own events, so the rows of such a key overwrite each other. Workers count the events that are
 not in the partition of their key (`fluvial.stream_apps.worker.placement`). Only if there are any, the keys in the checkpoints
 of all partitions are compared: a topic whose producers all use another partitioner has no split keys.
 """
 
-import asyncio
-from collections.abc import Mapping
 from functools import partial
-from itertools import islice
 
-from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.transport.admin import partition_counts
-from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.ledger.engine import LedgerFacet
-from fluvial.deployment.ledger.sampled_keys import sample_split_keys
-from fluvial.deployment.ledger.split_topics import EXAMINED_KEYS, SplitPipeline, SplitTopic
+from fluvial.deployment.ledger.split_topics import SplitTopic
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower, read_clocks, read_topic
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.placement import EventPlacement, key_fields
 
 
@@ -47,7 +40,6 @@ def find_split_topics(settings: Settings, catalog: Catalog) -> list[SplitTopic]:
         stored = read_clocks(partial(read_topic, kafka, checkpoints), own, counts[checkpoints])
         clocks = {state.partition: components for state, components in stored.items()}
         pipelines = catalog.load_facet(LedgerFacet).find_split_pipelines(settings, plan, key_field, clocks, placements)
-        pipelines += _split_views(settings, catalog, plan, key_field, placements)
         if pipelines:
             without_key = sum(placement.without_key for placement in placements.values())
             with_other_key = sum(placement.with_other_key for placement in placements.values())
@@ -56,19 +48,3 @@ def find_split_topics(settings: Settings, catalog: Catalog) -> list[SplitTopic]:
                 SplitTopic(topic, key_field, counts[topic], pipelines, without_key, with_other_key, with_right_key)
             )
     return split_topics
-
-
-def _split_views(
-    settings: Settings, catalog: Catalog, plan: TopicPlan, key_field: str, placements: Mapping[int, EventPlacement]
-) -> tuple[SplitPipeline, ...]:
-    if not plan.keyed_views:
-        return ()
-    with open_registry(settings.registry) as registry:
-        decoder = Decoder(catalog.schema_of(plan.topic), registry)
-        keys = asyncio.run(sample_split_keys(settings.kafka, plan.topic, key_field, decoder, placements))
-    examples = dict(islice(keys.items(), EXAMINED_KEYS))
-    return tuple(
-        SplitPipeline(view.name, len(keys), examples, 0, 0, is_repairable=False, is_view=True)
-        for view in plan.keyed_views
-        if keys
-    )

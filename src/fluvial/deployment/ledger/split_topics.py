@@ -21,8 +21,7 @@ class SplitPipeline:
         examples: the partitions of some values of the record key's field.
         begin_ms: the first event time that a replay must include.
         end_ms: the event time after the last one.
-        is_repairable: False for latest events and views, which no replay can correct.
-        is_view: whether it is a view.
+        is_repairable: False for latest events, which no replay can correct.
     """
 
     pipeline: str
@@ -31,13 +30,10 @@ class SplitPipeline:
     begin_ms: int
     end_ms: int
     is_repairable: bool = True
-    is_view: bool = False
 
     @property
     def command(self) -> str:
         """The command that corrects its rows."""
-        if self.is_view:
-            return f"fluvial apply --rebuild {self.pipeline}"
         begin, end = self.begin_ms // SECOND_MS * SECOND_MS, -(-self.end_ms // SECOND_MS) * SECOND_MS
         return f"fluvial replay {self.pipeline} --across-partitions --from {iso_from_ms(begin)} --to {iso_from_ms(end)}"
 
@@ -98,12 +94,10 @@ class SplitTopic:
     def remedy(self) -> str:
         """What the operator should do."""
         commands = ", ".join(f"`{split.command}`" for split in self.pipelines if split.is_repairable)
-        latest = ", ".join(split.pipeline for split in self.pipelines if not split.is_repairable and not split.is_view)
+        latest = ", ".join(split.pipeline for split in self.pipelines if not split.is_repairable)
         steps = f", wait until the windows have closed, then run {commands}" if commands else ""
         if latest:
             steps += f". To correct {latest}, run `fluvial apply --rebuild …` after retention has deleted the misplaced events"
-        if views := ", ".join(split.pipeline for split in self.pipelines if split.is_view):
-            steps += f". To correct {views}, publish the records to a new table, or let the key of a table of events allow null"
         return (
             f"let all producers use {self.key_field} as the record key and partitioner=murmur2_random (the default of Java "
             f"clients){steps}. If you cannot change the producers, declare "

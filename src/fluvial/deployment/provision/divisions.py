@@ -84,20 +84,26 @@ def choose_first_division(settings: Settings, catalog: Catalog, deployment: Depl
     catalog = catalog.with_division(Division())
     topics = _list_task_topics(catalog)
     segments = settings.kafka.topic(f"{checkpoint_topic(settings.worker.group)}.segments")
-    existing_counts = admin.find_partition_counts([*topics, segments])
-    declared_counts = {
-        spec.name: spec.partitions for spec in topic_specs(catalog, settings.kafka, settings.worker.group)
-    }
-    counts = {(declared_counts | existing_counts)[topic] for topic in topics}
-    parallelism = settings.worker.parallelism
-    tasks = parallelism or choose_default_tasks(max(counts))
-    needs_routers = counts != {tasks} if parallelism else tasks < max(counts)
-    # That topic comes with the first table. From then on, a worker may have state, and only a resize is safe.
-    if segments in existing_counts or not needs_routers:
+    partitions = max(count_task_partitions(settings, catalog).values())
+    tasks = settings.worker.parallelism or choose_default_tasks(partitions)
+    # The topic of the segments comes with the first table. From then on, a worker may have state, and only a resize is safe.
+    if tasks == partitions == 1 or admin.find_partition_counts([segments]):
         return deployment.division
     if any(stored.place.topic in topics for stored in read_all_checkpoints(settings)):
         return deployment.division
     return Division(find_free_number(admin, catalog, 0), tasks)
+
+
+def count_task_partitions(settings: Settings, catalog: Catalog) -> dict[str, int]:
+    """Return the partitions that the topics of tables and views have in division 0, or get when they are created.
+
+    With more than one, a deployment needs routers: nothing else makes all producers agree on the partition of a key.
+    """
+    catalog = catalog.with_division(Division())
+    topics = _list_task_topics(catalog)
+    specs = topic_specs(catalog, settings.kafka, settings.worker.group)
+    declared_counts = {spec.name: spec.partitions for spec in specs if spec.name in topics}
+    return declared_counts | KafkaAdmin.connect(settings.kafka).find_partition_counts(topics)
 
 
 def find_free_number(admin: KafkaAdmin, catalog: Catalog, after: int) -> int:

@@ -12,6 +12,7 @@ from fluvial.deployment.journal import APPLY_COMMAND, Journal, Operation
 from fluvial.deployment.provision.divisions import settle_division
 from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
 from fluvial.operations.apply.executor import execute
+from fluvial.operations.apply.moving.placing import SplitKeysError
 from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.planning.permissions import require_service_permissions
@@ -59,13 +60,14 @@ def apply_declarations(settings: Settings, catalog: Catalog, options: PlanOption
 
 
 def converge(settings: Settings, catalog: Catalog, options: PlanOptions, operation: Operation, dialog: Dialog) -> None:
-    """Carry out a plan, and a further one if it ends with `PlanAgain`.
+    """Carry out a plan, and a further one if it ends with `PlanAgain`, or if its resize finds split keys.
 
     Raises:
         ChangeError: the plan needs something.
         UnfinishedError: the services do not follow or make no progress, or a new row breaks a new NOT NULL.
         FluvialError: a server or the archive fails, or the lease is lost.
     """
+    split_tables = set[str]()
     while True:
         with closing(WorkerPreloader()) as preloader:
             preloader.import_faust(settings)
@@ -85,7 +87,16 @@ def converge(settings: Settings, catalog: Catalog, options: PlanOptions, operati
             with dialog.show_progress() as report:
                 run = Run(settings, catalog, plan, report)
                 run.preloader = preloader
-                carry_out(run, operation)
+                try:
+                    carry_out(run, operation)
+                except SplitKeysError as error:
+                    if error.table.name in split_tables:  # its producers have split them again
+                        raise
+                    split_tables.add(error.table.name)
+        if set(run.deployment.list_split_tables()).difference(plan.deployment.list_split_tables()):
+            dialog.say("A table has stored a key in several partitions, so it is rebuilt.")
+            options = options if plan.is_partial else replace(options, rebuild=())
+            continue
         dialog.show_result(plan, options, run.applied)
         if not plan.is_partial:
             return

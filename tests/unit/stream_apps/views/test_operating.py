@@ -20,7 +20,6 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages.marks import refresh_mark
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.worker.metrics import WorkerMetrics
-from fluvial.stream_apps.worker.placement import key_fields
 from fluvial.stream_apps.worker.stage import PartitionStage
 
 SQL = """
@@ -134,9 +133,3 @@ def test_a_view_is_behind_by_its_oldest_dirty_or_unread_record() -> None:
     assert lag_after(PlainRecord(2, 30_000, mark.key, None, mark.headers), 4) == 70
     assert lag_after(PlainRecord(3, 40_000, mark.key, None, mark.headers), 4) == 0
     assert read(VIEW_FAILURES) == 2
-
-
-def test_a_table_without_views_counts_its_misplaced_records():
-    sql = "CREATE TABLE taps (card VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'card', time = 't');"
-    catalog = Catalog([Declaration.from_sql(sql)])
-    assert key_fields(catalog, catalog.plans()) == {"taps": "card"}

@@ -255,6 +255,11 @@ class FormerTable:
         return self._plan.is_routed and self.has_other_topic and has_rows and not has_origin_offsets
 
     @property
+    def has_split_keys(self) -> bool:
+        """Whether a resize has found a key that was stored in several partitions."""
+        return any(loss.kind == "split" for loss in self.last_rebuild.losses)
+
+    @property
     def is_replaced(self) -> bool:
         """Whether a rebuild has followed its rows."""
         generation = self._checkpoints.deployment.generation(self.step.name)

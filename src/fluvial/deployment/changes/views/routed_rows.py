@@ -172,7 +172,7 @@ class RoutedRows(TableRows):
     @property
     def _regroups_keys(self) -> bool:
         """Whether producers have chosen the partitions of rows that later records replace. They may have another hash."""
-        return self._former.was_unrouted and bool(self._step.table.primary_key)
+        return (self._former.was_unrouted or self._former.has_split_keys) and bool(self._step.table.primary_key)
 
     def _read_origin(
         self, stages: Sequence[PartitionStage], end_offsets: Sequence[int], listeners: Sequence[LogListener]

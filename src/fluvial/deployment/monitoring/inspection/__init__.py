@@ -16,7 +16,13 @@ from fluvial.deployment.monitoring.inspection.durability import (
 )
 from fluvial.deployment.monitoring.inspection.fields import check_copied_fields, check_written_fields
 from fluvial.deployment.monitoring.inspection.parts import check_schemas, check_tables, check_topics, find_lost_registry
-from fluvial.deployment.monitoring.inspection.state import check_changes, check_keys, check_notifier, check_stores
+from fluvial.deployment.monitoring.inspection.state import (
+    check_changes,
+    check_keys,
+    check_notifier,
+    check_routers,
+    check_stores,
+)
 from fluvial.deployment.monitoring.observations import Inspection, Problem
 from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS, unreachable
 from fluvial.errors import FluvialError
@@ -93,6 +99,7 @@ class Inspector:
             run(problems, "stores", lambda: check_stores(settings, catalog, max_sampled_tables))
         if has_registry and has_topics:
             run(problems, "partitions", lambda: check_keys(settings, catalog))
+        run(problems, "partitions", lambda: check_routers(settings, catalog))
         run(problems, "topics", lambda: check_topic_settings(settings, catalog))
         run(problems, "replicas", lambda: check_topic_replicas(settings, catalog))
         run(problems, "views", lambda: check_changes(settings, catalog, manifests))

@@ -46,6 +46,18 @@ def check_keys(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
         yield Problem(what, "run fluvial doctor", level="error", details=(details,))
 
 
+def check_routers(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
+    """Return a problem if tables rely on their producers to keep each key in one partition."""
+    if read_deployment(settings).division.is_routed:
+        return
+    tables = catalog.select_tables(settings.worker.pipelines)
+    counts = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).find_partition_counts({one.topic for one in tables})
+    if names := [table.name for table in tables if counts.get(table.topic, 0) > 1]:
+        what = f"tables {join_names(names)} have" if len(names) > 1 else f"table {names[0]} has"
+        why = "rows are wrong if producers use different partitioners"
+        yield Problem(f"{what} several partitions, but no router", "run fluvial apply", why, "partitions")
+
+
 def check_changes(settings: Settings, catalog: Catalog, manifests: Mapping[StateId, Manifest]) -> Iterator[Problem]:
     """Return what `fluvial apply` has not finished, and what is left out. Views have a state that says so."""
     deployment = read_deployment(settings)

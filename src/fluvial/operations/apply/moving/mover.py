@@ -7,7 +7,7 @@ draft, and each further pass applies what has changed since. Only the last one n
 import logging
 import zlib
 from collections import defaultdict
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from fluvial.errors import LostFileError, MoveError
@@ -82,9 +82,13 @@ class StateMover:
     may finish between two passes, because the files of the draft would keep the removed rows.
     """
 
-    def __init__(self, new_factory: StageFactory) -> None:
-        """A later pass may get another ``factory`` for the same topics."""
+    def __init__(self, new_factory: StageFactory, rebuildable_tables: Collection[str] = ()) -> None:
+        """A later pass may get another ``factory`` for the same topics.
+
+        The ``rebuildable_tables`` also move with split keys. The caller must then rebuild them; see `list_split_tables`.
+        """
         self.factory = new_factory
+        self._rebuildable_tables = rebuildable_tables
         self._placements: dict[str, KeyPlacement] = {}
         self._draft: _Draft | None = None
 
@@ -102,6 +106,10 @@ class StateMover:
         for name in old.plans:
             obstacles += (obstacle for part in old.list_parts(name) for obstacle in list_part_obstacles(part))
         return list(dict.fromkeys(obstacles))
+
+    def list_split_tables(self) -> list[str]:
+        """Return the tables in which a pass has found split keys."""
+        return sorted(name for name, placement in self._placements.items() if placement.has_split_keys)
 
     def prepare(self, old_stages: Stages) -> Stages:
         """Pre-copy stages of any moments. Storing the states of the result uploads its files, but it must not run.
@@ -169,6 +177,9 @@ class StateMover:
                     parts = (part for view in old.plans.values() for part in view.parts)
                     placement.needs_partitioner = any(needs_partitioner(part, name) for part in parts)
                 self._placements[name] = placement
+            # Only a rebuild before the move can tell apart the frozen totals of a key in two partitions.
+            has_expired = any(source.history.horizon_ms for source in sources)
+            self._placements[name].allows_split_keys = name in self._rebuildable_tables and not has_expired
             draft.tables[name] = TableMove(sources, targets, self._placements[name])
         if self._draft and not all(move.can_follow(self._draft.tables[name]) for name, move in draft.tables.items()):
             self._draft = None

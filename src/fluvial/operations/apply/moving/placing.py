@@ -12,16 +12,31 @@ from fluvial.stream_apps.views.nodes.logical_partitions import MURMUR2, list_fit
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 
 
+class SplitKeysError(MoveError):
+    """A table without a router may have stored a key in several partitions."""
+
+    def __init__(self, table: SqlTable) -> None:
+        super().__init__(
+            f"cannot move table {table.name}: its producers have used an unknown partitioner, or several",
+            hint="stop those that do not use murmur2, until `fluvial apply` has rebuilt the table and given it a router",
+        )
+        self.table = table
+
+
 class KeyPlacement:
     """The former and the new places of the keys of one table.
 
     Attributes:
         needs_partitioner: whether the logical partitions of a view follow from the partitioner of the actual producers.
+        allows_split_keys: whether the table and its views are rebuilt after the move, if it `has_split_keys`.
+        has_split_keys: whether a key may be in several partitions. The moved state of its views is then wrong.
     """
 
     def __init__(self, table: SqlTable, schema: Mapping[str, Any], former_count: int) -> None:
         self.table = table
         self.needs_partitioner = False
+        self.allows_split_keys = False
+        self.has_split_keys = False
         self._has_misplaced_keys = False
         self._former_chooser = TaskChooser(table, schema, former_count)
         self._chooser = TaskChooser(table, schema, table.division.tasks)
@@ -34,16 +49,12 @@ class KeyPlacement:
         return max(self._partitioners or [MURMUR2])
 
     def choose_tasks(self, rows: pa.Table, partition: int) -> I64:
-        """Return the tasks of rows of a former partition.
-
-        Raises:
-            MoveError: no known partitioner explains the keys.
-        """
-        if self.needs_partitioner:
+        """Return the tasks of rows of a former partition. Raises like `note_split_keys`."""
+        if self.needs_partitioner and not self.has_split_keys:
             fitting = list_fitting_partitioners(rows[self.table.key], partition, self._former_count)
             self._partitioners = fitting if self._partitioners is None else self._partitioners & fitting
             if not self._partitioners:
-                raise self.explain_misplaced_keys()
+                self.note_split_keys()
         return self._chooser.for_rows(rows)
 
     def may_be_scattered(self, rows: pa.Table, partition: int) -> bool:
@@ -51,10 +62,12 @@ class KeyPlacement:
         self._has_misplaced_keys |= bool((self._former_chooser.for_rows(rows) != partition).any())
         return self._has_misplaced_keys
 
-    def explain_misplaced_keys(self) -> MoveError:
-        """Return the error for keys whose rows cannot be brought together."""
-        name = self.table.name
-        return MoveError(
-            f"cannot move table {name}: its producers have used an unknown partitioner, or several",
-            hint=f"let them use Kafka's default partitioner, and run `fluvial apply --rebuild {name}` before the resize",
-        )
+    def note_split_keys(self) -> None:
+        """Set `has_split_keys`.
+
+        Raises:
+            SplitKeysError: it does not allow these.
+        """
+        if not self.allows_split_keys:
+            raise SplitKeysError(self.table)
+        self.has_split_keys = True

@@ -101,22 +101,28 @@ class TableMove:
             if table.has_change_data:
                 rows = take_rows(rows, numbers_of(rows, SCOPE) != TRUNCATIONS_SCOPE)
             if len(rows):
-                self._check_primary_keys(rows, partition)
+                self._find_split_keys(rows, partition)
                 yield with_columns(rows, {_TASK: self._placement.choose_tasks(rows, partition)})
 
-    def _check_primary_keys(self, rows: pa.Table, partition: int) -> None:
-        """Refuse keys that another partition has too."""
+    def _find_split_keys(self, rows: pa.Table, partition: int) -> None:
+        """Note primary keys that another partition has too, and events whose repetitions another one may have."""
         source = self.sources[partition]
+        placement = self._placement
         key = source.declared.primary_key
-        if not key or len(self.sources) == 1 or source.declared.division.is_routed:
+        # `KeyPlacement.choose_tasks` finds those of a table whose views need its partitioner.
+        needs_check = key or (source.declared.identity and not placement.needs_partitioner)
+        if not needs_check or len(self.sources) == 1 or source.declared.division.is_routed or placement.has_split_keys:
             return
-        if not self._placement.may_be_scattered(rows, partition):
+        if not placement.may_be_scattered(rows, partition):
+            return
+        if not key:
+            placement.note_split_keys()
             return
         regions = Regions.of_rows(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))
         fingerprints = fingerprint_rows(rows, key)
         for other in self.sources:
             if other is not source and is_among(fingerprint_rows(other.store.read(regions), key), fingerprints).any():
-                raise self._placement.explain_misplaced_keys()
+                placement.note_split_keys()
 
     def _write_versions(self, changes: pa.Table) -> None:
         for task, rows in divide_rows(changes.drop_columns(_TASK), numbers_of(changes, _TASK)):

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from operator import itemgetter
 
 from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.division import choose_default_tasks
@@ -9,6 +10,7 @@ from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.deployment.changes.compare import lost_checkpoints
 from fluvial.deployment.changes.deployed import Deployed, read_deployed
 from fluvial.deployment.journal import Journal
+from fluvial.deployment.provision.divisions import choose_first_division, count_task_partitions
 from fluvial.operations.apply.executor import PlanAgain
 from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
 from fluvial.operations.apply.resize.growth import count_former_partitions, find_growth_time
@@ -59,22 +61,48 @@ class ResizePlanner:
         return ChangePlan((change,), deployment=deployment, steps=(*moving, CleanUp(), TakeSnapshot(), PlanAgain()))
 
     def extend(self, plan: ChangePlan) -> ChangePlan:
-        """Return a plan that ends with the resize that ``worker.parallelism`` asks for."""
+        """Return a plan that ends with the resize that ``worker.parallelism`` asks for, or that adds routers."""
+        if self._options.restored:
+            return plan
         tasks = self._settings.worker.parallelism
         division = plan.deployment.division
         counts = {division.tasks} if division.is_routed else self._list_counts()
-        if tasks is None or counts <= {tasks} or self._options.restored:
+        is_requested = tasks is not None and not counts <= {tasks}
+        if tasks is not None and is_requested:
+            most_tasks = count_of(max(counts), "task")
+            deployed_tasks = most_tasks if len(counts) == 1 else f"{min(counts)} to {most_tasks}"
+            reason = f"worker.parallelism is {tasks}, but they have {deployed_tasks}"
+        elif unrouted_counts := self._list_unrouted_tables():
+            name, partitions = max(unrouted_counts.items(), key=itemgetter(1))
+            tasks = tasks or choose_default_tasks(partitions, self._count_present_tasks())
+            reason = f"table {name} has {partitions} partitions, and needs a router to keep each key in one task"
+        else:
             return plan
-        deployed_tasks = (
-            count_of(max(counts), "task") if len(counts) == 1 else f"{min(counts)} to {count_of(max(counts), 'task')}"
-        )
-        change = _describe_resize((f"worker.parallelism is {tasks}, but they have {deployed_tasks}",), tasks)
+        change = _describe_resize((reason,), tasks)
         after_plan = replace(self._deployed, deployment=plan.deployment)
         if names := list_absent_steps(self._settings, self._catalog, after_plan):
+            if not is_requested:  # that would hold up all other changes
+                return plan
             need = f"the declaration of {', '.join(names)}, whose state must move too; or --drop-removed"
             change = replace(change, needs=(need,))
         steps = (MoveState(tasks), SwitchTasks(), CleanUp(), TakeSnapshot()) if self._options.waits else ()
         return replace(plan, changes=(*plan.changes, change), steps=(*plan.steps, *steps))
+
+    def _list_unrouted_tables(self) -> dict[str, int]:
+        """Return the partitions of each table that has several and no router, unless the deployment is yet to begin."""
+        settings = self._settings
+        deployment = self._deployed.deployment
+        if deployment.division.is_routed or self._options.survey is not None:  # a restore should end soon
+            return {}
+        counts = count_task_partitions(settings, self._catalog)
+        tables = [table for table in self._catalog.select_tables(settings.worker.pipelines) if counts[table.topic] > 1]
+        if not tables or choose_first_division(settings, self._catalog, deployment).is_routed:
+            return {}
+        return {table.name: counts[table.topic] for table in tables}
+
+    def _count_present_tasks(self) -> int:
+        topics = (topic for topic in self._topics if self._deployed.checkpoints_of(topic))
+        return max((count_former_partitions(self._deployed, topic) for topic in topics), default=1)
 
     def _list_counts(self) -> set[int]:
         return {len(log.end_offsets) for log in self._deployed.logs.values()}
@@ -85,6 +113,7 @@ class ResizePlanner:
         deployment = deployed.deployment
         options = self._options
         is_rebuilding = any(rebuild.is_unfinished for rebuild in deployment.rebuilds.values())
+        is_rebuilding = is_rebuilding or bool(deployment.list_split_tables())
         asks_for_rebuild = options.rebuild or options.restored or options.incomplete or deployed.is_generation_raised
         if is_rebuilding or asks_for_rebuild or deployment.division.is_routed or any(self._list_edited_steps()):
             return False

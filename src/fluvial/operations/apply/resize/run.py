@@ -17,13 +17,13 @@ from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import find_free_number
 from fluvial.deployment.provision.service_acls import read_acls, require_worker_permissions
-from fluvial.deployment.snapshots.schema_ids import record_schemas
 from fluvial.operations.apply.moving.mover import StateMover
 from fluvial.operations.apply.moving.settling import Stages
 from fluvial.operations.apply.resize.former_tasks import AGAIN_HINT, FormerTasks, Settled
 from fluvial.operations.apply.resize.growth import count_former_partitions, find_growth_time
 from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, encode_last_output
 from fluvial.operations.apply.resize.switching import (
+    SPLIT_TOPICS,
     TOPICS,
     States,
     locate_seed,
@@ -85,8 +85,7 @@ class Move:
         divided = catalog.with_division(self._division)
         require_worker_permissions(settings, divided, read_acls(self._admin))
         provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, divided)
-        record_schemas(settings, divided)
-        self._mover = StateMover(_build_new_factory(settings, divided, deployment, registry))
+        self._mover = StateMover(_build_new_factory(settings, divided, deployment, registry), catalog.tables)
         self._topic_ids = self._admin.topic_ids(self._mover.factory.plans)
         if set(self._admin.partition_counts(self._topic_ids).values()) != {tasks}:
             raise ChangeError("another worker group has begun a resize at the same time", hint=AGAIN_HINT)
@@ -154,6 +153,7 @@ class Move:
                 table.history, origin_id=table.history.origin_id or origin_ids[table.declared.topic]
             )
         last_output = encode_last_output(settled.last_output) | {TOPICS: sorted(self._topic_ids)}
+        last_output[SPLIT_TOPICS] = [self._catalog.tables[name].topic for name in self._mover.list_split_tables()]
         seeds = {**self._list_seeds(stages), locate_seed(self._settings, LAST_OUTPUT, 0, self.seal): last_output}
         await write_states(self._store, publisher, seeds)
         for table in (table for table in tables if table.partition == 0):

@@ -18,16 +18,18 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.progress import AwaitedStep, RebuildProgress
 from fluvial.deployment.changes.views.plan_versions import settle_versions
+from fluvial.deployment.snapshots.schema_ids import record_schemas
 from fluvial.errors import FluvialError, LeaseLostError
 from fluvial.operations.apply.executor import Step
+from fluvial.operations.apply.moving.placing import SplitKeysError
 from fluvial.operations.apply.planning.protection import protect_resized_views
-from fluvial.operations.apply.resize.switching import LostSeedError, install_seeds
+from fluvial.operations.apply.resize.switching import LostSeedError, install_seeds, with_split_keys
 from fluvial.operations.apply.steps.context import Run
 from fluvial.stream_apps.checkpoints.opening import lease_files
 from fluvial.stream_apps.plan.drafts import Workload
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.plans import plan_workload
-from fluvial.stream_apps.plan.views.step import TableStep
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 
 log = logging.getLogger(__name__)
 
@@ -67,6 +69,13 @@ class MoveState(Step[Run]):
 
         try:
             division = asyncio.run(move.copy_state(record_seal, run.report))
+        except SplitKeysError as error:
+            name = TABLE_PREFIX + error.table.name
+            rebuild = with_split_keys(run.deployment.table_rebuild(name), error.table.topic)
+            run.deployment = run.deployment.with_rebuilds({name: rebuild})
+            run.record()
+            _undo(run)
+            raise
         except Exception, KeyboardInterrupt:
             _undo(run)
             raise
@@ -95,6 +104,7 @@ class SwitchTasks(Step[Run]):
             _lift_seals(run)
             raise
         _lift_seals(run)
+        record_schemas(run.settings, run.catalog)  # only those of the deployed division are recorded
         _wait_for_services(run)
 
 
@@ -128,6 +138,8 @@ class CatchUp(Step[Run]):
     def run(self, run: Run) -> None:
         names = run.settings.worker.pipelines
         catalog = settle_versions(run.settings, run.catalog.with_division(run.deployment.division), run.deployment)
+        if run.deployment.list_split_tables():  # they wait for the next plan
+            return
         # No worker runs until the next plan has rebuilt the pipelines of these topics.
         if self.grown_topics.isdisjoint(plan_workload(Workload(catalog.engine, catalog.select(names)))):
             run.preloader.close()

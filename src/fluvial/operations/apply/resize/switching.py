@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from fluvial.base.formats.division import Division
-from fluvial.base.transport.deployment import DeploymentRecord, Rebuild, RebuildInput
+from fluvial.base.transport.deployment import AcceptedLoss, DeploymentRecord, Rebuild, RebuildInput
 from fluvial.base.transport.publisher import Publisher, open_publisher
 from fluvial.deployment.changes import ChangeError
 from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, decode_last_output
@@ -21,6 +21,8 @@ from fluvial.stream_apps.worker.publishing import wait_for_deliveries
 
 # In the seed of the last output: the topics of the other seeds.
 TOPICS = "topics"
+# There too: the topics of the tables that were moved with split keys.
+SPLIT_TOPICS = "split_topics"
 States = Mapping[StateId, Mapping[str, Any]]
 
 
@@ -47,10 +49,21 @@ async def install_seeds(settings: Settings, deployment: DeploymentRecord, divisi
         await wait_for_deliveries(await publish_output(list(decode_last_output(last_output)), publisher))
         await write_states(store, publisher, checkpoints)
     rebuilds = _describe_rebuilds(deployment, checkpoints)
+    for topic in last_output.get(SPLIT_TOPICS, ()):
+        # The table and its views wait for the next plan, which rebuilds them.
+        for name in checkpoints[StateId(division.name_task_topic(topic), 0, settings.worker.generation)]["components"]:
+            rebuild = with_split_keys(rebuilds[name], topic) if name.startswith(TABLE_PREFIX) else rebuilds[name]
+            rebuilds[name] = rebuild.with_status("paused")
     for name in rebuilds:
         if name.startswith(TABLE_PREFIX):
             store.drop_listed_table(name.removeprefix(TABLE_PREFIX), first_partition=division.tasks)
     return replace(deployment.with_rebuilds(rebuilds), division=division)
+
+
+def with_split_keys(rebuild: Rebuild, topic: str) -> Rebuild:
+    """Return the entry of a table with the loss for which `fluvial apply` brings the rows of each key together."""
+    loss = AcceptedLoss("split", topic, f"the records of {topic} that were in other partitions than their keys")
+    return replace(rebuild, losses=(loss,))
 
 
 def _load_all(store: CheckpointStore, places: list[StateId]) -> list[dict[str, Any]]:

@@ -131,7 +131,8 @@ def _compare_horizons(loader: "StateLoader", inputs: TableInputs) -> list[tuple[
     """Return the loaded partitions of a table, each with the milliseconds by which its stored rows have a later horizon."""
     loaded = [partition.table for partition in loader.tables[inputs.recipe.step.table.name]]
     loaded_horizons = [TableHistory.from_json(one.component["history"]).horizon_ms for one in loaded]
-    horizons = [one.history.horizon_ms for one in inputs.former.partitions]
+    # A table that was dropped has lost its tasks.
+    horizons = [one.history.horizon_ms for one in inputs.former.partitions] or [0] * len(loaded)
     if loader.is_divided:  # each task has got the latest one
         return [(loaded[0], max(horizons) - max(loaded_horizons))]
     return [(one, horizons[one.partition] - loaded_horizons[one.partition]) for one in loaded]

@@ -256,6 +256,7 @@ class TablePlanner:
         rebuild = replace(
             rebuild,
             status="paused",
+            losses=(),
             raised_by=generation - self._deployment.worker_generation,
             edits=last.edits if self._fate == "same" else (),
             keeps_below=generation if has_lost_log else 0,
@@ -364,7 +365,8 @@ class TablePlanner:
         if former_key != record_key:
             yield f"record key changes from {former_key} to {record_key}"
         losses = [loss for rebuild in self._deployment.rebuilds.values() for loss in rebuild.losses]
-        if self._is_named and any((loss.kind, loss.topic) == ("split", self._topic) for loss in losses):
+        is_reported = self._is_named and any((loss.kind, loss.topic) == ("split", self._topic) for loss in losses)
+        if is_reported or self._former.has_split_keys:
             yield "some keys have rows in several partitions"
 
     def _read_registered_key(self) -> str | None:
@@ -427,7 +429,8 @@ class TablePlanner:
     def _choose_inputs(self, recipe: TableRecipe) -> TableInputs:
         last = self._last
         converts = bool(self._edit_reasons)
-        needs_log = recipe.rereads or self._is_named or (converts and self._edit.may_admit_records)
+        needs_log = recipe.rereads or self._is_named or self._former.has_split_keys
+        needs_log = needs_log or (converts and self._edit.may_admit_records)
         has_undone_rows = self._restored is not None and bool(self._restored.revived_ms) and not self._former.is_undone
         rereads = self._fate == "same" and (needs_log or has_undone_rows)
         recipe = replace(
@@ -503,7 +506,7 @@ class TablePlanner:
         if self.redistributes and self._is_routed:
             yield "move its rows to the tasks of their record keys"
         elif self.redistributes:
-            yield "move its rows to the partitions of their record keys; all producers must use these from then on"
+            yield "move its rows to the partitions of their record keys"
         yield from (f"lack {lack}" for lack in inputs.find_lacks().describe())
 
     def _count_forgotten_records(self) -> int:

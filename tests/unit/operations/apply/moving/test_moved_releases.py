@@ -66,7 +66,7 @@ def test_recorded_state_continues_in_three_tasks(release, name):
     recording = read_recordings(release)[name]
     moment = min(recording["moments"], key=lambda moment: moment["sent_inputs"])
     cluster = RecordedCluster(recording, moment)
-    cluster.resize(3)
+    cluster.resize(3, rebuildable_tables=["readings"])  # it has an identity, and was not placed by murmur2
     for record in recording["inputs"][moment["sent_inputs"] :]:
         cluster.send_recorded(Published(*record))
     cluster.settler.drain()
