@@ -63,8 +63,7 @@ async def test_client_sends_events_alone_and_together_with_fluvial(wheel: Path, 
             packed.extractall(site)
     for name in ("__init__.py", "errors.py", "paths.py", "version.py"):
         shutil.copy(ROOT / "src" / "fluvial" / name, together / "fluvial")
-    for name in ("client", "upgrade"):
-        shutil.copytree(ROOT / "src" / "fluvial" / name, together / "fluvial" / name, dirs_exist_ok=True)
+    shutil.copytree(ROOT / "src" / "fluvial" / "client", together / "fluvial" / "client", dirs_exist_ok=True)
     runs = [
         *((python, alone, "fluvial_client/client") for python in pythons()),
         (sys.executable, together, "fluvial/client"),

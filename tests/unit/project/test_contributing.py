@@ -71,7 +71,7 @@ def test_tree_has_the_order_that_the_linter_checks():
     contracts = ConfigParser()
     contracts.read(ROOT / ".importlinter")
     for contract, indent, first, last in [
-        ("package", "  ", "upgrade", "serving"),
+        ("package", "  ", "pipelines", "serving"),
         ("stream_apps", "  ", "views", "declare"),
         ("base", "    ", "archive", "diagnostics"),
     ]:

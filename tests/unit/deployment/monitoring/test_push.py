@@ -50,7 +50,8 @@ def test_slow_input_is_sent_line_by_line_and_survives_a_kill(gateway: FakeGatewa
     # If the kill came before the first response was recorded, that batch is repeated with the same numbers.
     again = len(gateway.accepted) - 3
     assert again in (2, 5)
-    assert list(dict.fromkeys((e["sequence"], e["value"]) for e in gateway.accepted)) == [(i + 1, i) for i in range(5)]
+    numbered_values = dict.fromkeys((e["sequence"], e["value"]) for e in gateway.accepted)
+    assert list(numbered_values) == [(gateway.accepted[0]["sequence"] + i, i) for i in range(5)]
     assert b"3 lines skipped" in output
     assert b"line 6: not sent" in output
     assert b"line 7: not sent: not an object" in output

@@ -1,6 +1,5 @@
 """The steps that keep fluvial's readers away from incomplete, mixed and outdated rows; see `base.query.views.read_blocks`."""
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -36,7 +35,7 @@ class BlockReaders(Step[Run]):
             names = [name for name in self.views if ReadBlock(name, "pending") in blocks]
             add_blocks(session, keyspace, names, "switching")
         if names:
-            time.sleep(LEASE_SECONDS)
+            run.settings.clients.sleep(LEASE_SECONDS)
 
 
 @dataclass(frozen=True)
@@ -64,7 +63,7 @@ class BlockRemovedViews(Step[Run]):
             add_blocks(session, keyspace, (block.view for block in needed - present), "removed")
             delete_blocks(session, keyspace, present - needed)
         if needed - present:
-            time.sleep(LEASE_SECONDS)
+            run.settings.clients.sleep(LEASE_SECONDS)
 
 
 @contextmanager
