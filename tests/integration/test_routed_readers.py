@@ -68,7 +68,7 @@ def test_commands_reach_routed_and_unrouted_records(cluster_settings, tmp_path):
         assert [(table.rows, table.behind) for table in status.stored_tables] == [(50, 20)]
         assert [group.lag for group in status.groups if group.topic == topic] == [20]
         assert count_orders(views, "customer = 'c3'") == 6
-        assert "1 row ignored" in run("sql", "INSERT INTO orders VALUES (59, 'c9', '2')").err
+        assert "1 row ignored" in run("sql", "INSERT INTO orders VALUES (59, 'c9', '1')").err
         assert run("sql", "DELETE FROM orders WHERE id IN (0, 50)").out == "2 rows deleted from orders\n"
 
         # The reports of these rows lack the customer.

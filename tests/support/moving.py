@@ -84,7 +84,8 @@ class Resizable:
         return [stage for stage in self.stages.values() if stage.plan.topic == topic]
 
     def _observe(self, stage, output):
-        assert not output.dead, output.dead[0].fields
+        # Some generators repeat an identity with other values. Their oracles keep the first event, as the table does.
+        assert [letter.fields for letter in output.dead if letter.fields["error_type"] != "Conflict"] == []
         self.failures += output.failures
         for columns in output.alerts:
             self.alerts += zip(columns["key"].tolist(), columns["state"].tolist(), strict=True)

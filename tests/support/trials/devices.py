@@ -63,7 +63,8 @@ class DeviceTrial(Trial):
         """Start gateways and devices, inject each fault when the log is long enough, and check the log."""
         create_topics(self.settings, Catalog([DECLARATION]))  # a gateway needs the shipped ones, too
         stack.enter_context(created_topics(self.settings, self.catalog))
-        gateways = [GatewayProcess(self.settings, self.folder) for _ in self.gateways]
+        # Other tests on these servers use another file of pseudonym keys, which these gateways must not displace.
+        gateways = [GatewayProcess(self.settings, self.folder, FLUVIAL_GATEWAY__PSEUDONYMS="") for _ in self.gateways]
         for name, gateway in zip(self.gateways, gateways, strict=True):
             host, _, port = gateway.http_url.removeprefix("http://").rpartition(":")
             self.proxies[name] = stack.enter_context(Proxy((host, int(port))))

@@ -231,8 +231,9 @@ def _predict_result(
         return WriteResult(total, (f"cannot check whether {name} ignores any of the rows: {error.message}",))
     if conflicts:
         number, reason = next(iter(conflicts.items()))
+        others = ", and has the others" if len(conflicts) < total else ""
         raise StatementError(
-            f"{name} refuses {len(conflicts):,} of {total:,} rows, and has the others; row {number}: {reason}",
+            f"{name} refuses {len(conflicts):,} of {total:,} rows{others}; row {number}: {reason}",
             hint=f"the refused rows are dead letters: `fluvial dead-letters list {name}`",
         )
     if not ignored_rows:
