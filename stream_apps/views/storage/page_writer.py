@@ -25,7 +25,6 @@ class PageWriter:
 
     workspace: Workspace
     is_by_time: bool
-    is_only_scanned: bool
     keeps_series_whole: bool
 
     def create_page(self, changes: NetChanges, *, is_brief: bool, is_cold: bool, is_large: bool) -> Page:
@@ -42,7 +41,7 @@ class PageWriter:
 
     def _choose_block_rows(self, changes: NetChanges, size_bytes: int) -> int | None:
         block_rows = choose_block_rows(changes.rows, size_bytes)
-        if block_rows is None or self.is_only_scanned:
+        if block_rows is None:
             return None
         if self.is_by_time and SERIES_ROWS * np.count_nonzero(starts_of(changes.keys[0])) <= changes.rows:
             return None if self.keeps_series_whole else SERIES_BLOCK_SCALE * block_rows

@@ -64,7 +64,7 @@ class MergePolicy:
         max_removed_share: all runs are merged when this share of their rows are removals.
         spares_newest: whether a large merge leaves out the newest run, in which the next reads will end.
         has_ordered_scopes: whether a large run is sealed while the writes have only greater scopes.
-        is_only_scanned: whether no batch looks up its rows, so that sealed runs need no decoded files.
+        is_only_scanned: whether batches rarely look up its rows, so that sealed runs need no decoded files.
         extends_runs: whether large changes that follow all keys of the newest run become part of it. Such a run is not
             copied for the sake of much smaller ones.
         keeps_series_whole: whether time series get no blocks, which makes their files smaller.
@@ -139,7 +139,7 @@ class Store:
         self._is_by_time = is_by_time
         self._policy = policy
         self._format = PageFormat(schema, adapt)
-        self._writer = PageWriter(workspace, is_by_time, policy.is_only_scanned, policy.keeps_series_whole)
+        self._writer = PageWriter(workspace, is_by_time, policy.keeps_series_whole)
         self._list = RunList(workspace, self._format)
         self._long_merge: _Merge | None = None
 

@@ -49,6 +49,8 @@ FIRST_RENUMBERED_OFFSET = -(1 << 46)
 IDENTITIES = "identities"
 RETRY_IDS = "retry_ids"
 _PARTITION_BITS = 16
+# Reading more events with the same time costs as much as reading a run.
+_MOST_EVENTS_OF_INSTANT = 10_000
 
 
 def offset_of_event(ids: I64) -> I64:
@@ -82,13 +84,15 @@ class EventTable(StoredTable):
 
     def _open_stores(self) -> dict[str, Store]:
         schema = self._derive_schema({**KEY_TYPES, **self.history.types})
+        is_own_index = self.declared.time in self.declared.identity
+        has_separate_index = bool(self.declared.identity) and not is_own_index
         policy = MergePolicy(
             sealed_bytes=SEALED_BYTES,
-            keeps_series_whole=True,
-            is_only_scanned=self.declared.time not in self.declared.identity,
+            keeps_series_whole=not (has_separate_index and self.declared.time),  # see `_read_by_times`
+            is_only_scanned=not is_own_index,
         )
         stores = {ROWS: Store(self._workspace, schema, is_by_time=True, policy=policy, adapt=match_names)}
-        if self.declared.identity and self.declared.time not in self.declared.identity:
+        if has_separate_index:
             stores[IDENTITIES] = Store(self._workspace, self._derive_schema(KEY_TYPES), is_by_time=False)
         if RETRY_ID in self.history.types:
             stores[RETRY_IDS] = Store(self._workspace, self._derive_schema(KEY_TYPES), is_by_time=False)
@@ -267,7 +271,8 @@ class EventTable(StoredTable):
         ids = identified.original_ids
         is_in_batch = is_among(ids, numbers_of(identified.new, ID))
         if IDENTITIES in self.stores:
-            stored = self._read_events(np.unique(ids[~is_in_batch]), names)
+            times = self._find_times(identified.duplicates)
+            stored = self._read_by_times(np.unique(ids[~is_in_batch]), np.unique(times[~is_in_batch]), names)
         else:
             entries = self._derive_index_entries(take_rows(identified.duplicates, ~is_in_batch), self.store)
             stored = self.store.read(Regions.of_rows(numbers_of(entries, SCOPE), numbers_of(entries, POSITION)))
@@ -282,6 +287,15 @@ class EventTable(StoredTable):
         entries = self.stores[RETRY_IDS].read(Regions.of_scopes(retry_ids))
         names = [ID, RETRY_ID, *(column.name for column in self.declared.columns)]
         return find_retries(self.declared, events, self._read_events(np.sort(numbers_of(entries, ID)), names))
+
+    def _read_by_times(self, ids: I64, likely_times: I64, names: Sequence[str]) -> pa.Table:
+        """Like `_read_events`, in any order. An event that has one of some ascending times costs a block, not a whole run."""
+        if self.declared.time is None:
+            return self._read_events(ids, names)
+        regions = Regions(np.zeros(len(likely_times), np.int64), likely_times, likely_times)
+        nearby = self.store.read(regions[self.store.count(regions) <= _MOST_EVENTS_OF_INSTANT])
+        found = take_rows(nearby, is_among_sorted(numbers_of(nearby, ID), ids)).select(names)
+        return pa.concat_tables([found, self._read_events(np.setdiff1d(ids, numbers_of(found, ID)), names)])
 
     def _read_events(self, ids: I64, names: Sequence[str]) -> pa.Table:
         """Return some columns of the stored events with some ascending ids, in that order."""

@@ -176,6 +176,18 @@ async def test_conflicts_name_their_columns_and_a_remedy(tmp_path):
     assert "declare PRIMARY KEY (station, event_time)" in late_part
 
 
+async def test_original_is_found_in_the_batch_and_at_another_time(tmp_path):
+    fleet = Fleet(0, COLUMNS, f"time = '{TIME}', identity = '{STATION}, a'", tmp_path)
+    event = fleet.event(0)
+    await fleet.send("http-json", [event, event])
+    fleet.workers.catch_up()
+    await fleet.send("http-json", [event | {TIME: fleet.event(1)[TIME]}, event])
+    rows, _ = fleet.finish()
+    [letter] = fleet.workers.failures
+    assert list_values(rows) == [1, 2, 3]
+    assert f"but other values in {TIME}." in letter["error_message"]
+
+
 async def test_table_can_expect_conflicts(tmp_path):
     fleet = Fleet(0, COLUMNS, f"identity = '{STATION}, a', on_conflict = 'ignore'", tmp_path)
     event = fleet.event(0)
