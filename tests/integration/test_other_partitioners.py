@@ -73,6 +73,10 @@ def test_new_deployment_needs_no_partitioner(cluster_settings, tmp_path):
             assert views.differences() == {}
 
 
+def read_status(views):
+    return " ".join(views.commands.run("status").out.split())  # lines are wrapped at the terminal's width
+
+
 @pytest.mark.extended
 def test_apply_adds_routers_and_joins_split_keys_under_traffic(cluster_settings, tmp_path):
     def keep_publishing():
@@ -85,7 +89,7 @@ def test_apply_adds_routers_and_joins_split_keys_under_traffic(cluster_settings,
         publish_by_turns(views, rng)
         views.catch_up()
         assert views.differences()
-        assert "have several partitions, but no router: run fluvial apply" in views.commands.run("status").out
+        assert "have several partitions, but no router: run fluvial apply" in read_status(views)
 
         with views.commands.started("run"), ThreadPoolExecutor(1) as pool:
             traffic = pool.submit(keep_publishing)
@@ -98,7 +102,7 @@ def test_apply_adds_routers_and_joins_split_keys_under_traffic(cluster_settings,
             traffic.result()
             until(lambda: not views.differences(), 120)
         assert "No changes" in views.commands.run("plan").out
-        assert "no router" not in views.commands.run("status").out
+        assert "no router" not in read_status(views)
 
 
 @pytest.mark.extended
