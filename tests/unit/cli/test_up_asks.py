@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
 from fluvial.settings import DECLARATIONS_FILE, Settings
@@ -50,7 +51,7 @@ def test_up_asks_when_it_must(tmp_path, change, answer, options, is_applied):
             Journal=lambda _: mock.Mock(operation=None),
             require_service_permissions=mock.DEFAULT,
             plan_changes=lambda *_: ChangePlan((change,)),
-            Run=lambda *_: mock.Mock(applied=Applied()),
+            Run=lambda *_: mock.Mock(applied=Applied(), deployment=DeploymentRecord()),
         ),
         mock.patch("fluvial.operations.apply.run.carry_out") as carry_out,
     ):
