@@ -67,7 +67,9 @@ def test_rebuild_without_services_also_writes_the_new_rows_of_other_views(clock,
     monkeypatch.setattr(waiting, "read_deployment", lambda _: Mock(is_held=lambda name: name == "edited"))
     monkeypatch.setattr(waiting.Services, "_has_workers", lambda _: False)
     services = waiting.Services(clock.settings, Mock(select_views=lambda _: views), Mock())
-    services._progress = Mock(positions=lambda _, topics: [GroupPosition(one, 0, 0, 0, ends[one]) for one in topics])
+    services._progress = Mock(
+        read_sink_positions=lambda _, topics: [GroupPosition(one, 0, 0, 0, ends[one]) for one in topics]
+    )
     services._run_workers = AsyncMock()
     services.wait_for_sinks = Mock()
 
