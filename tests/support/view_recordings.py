@@ -82,6 +82,7 @@ class ViewWorker:
 
     def __init__(self, sql, recorded_schemas=None, digests=()):
         self.deployment = deploy(sql, digests)
+        self.expected_errors = set()
         self.view = self.deployment.catalog.views[-1]
         self._recorded_schemas = recorded_schemas or self.deployment.schemas
         self._partitions = dict.fromkeys(self.deployment.plans, PARTITIONS)
@@ -123,7 +124,7 @@ class ViewWorker:
             return []
         end = records[-1].offset + 1
         output = stage.process(columns_of(*place, records, end), log_end=end + 1)
-        assert not output.dead
+        assert {letter.fields["error_type"] for letter in output.dead} <= self.expected_errors
         assert not output.marks
         for changes in output.changes:
             for row in changes.rows.to_pylist() if changes.view.name == self.view.name else ():

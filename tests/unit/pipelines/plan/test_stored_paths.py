@@ -1,8 +1,6 @@
 """Moving a module of fluvial changes no fingerprint. The digests here were computed by version 0.3."""
 
-import json
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 
@@ -11,8 +9,12 @@ from fluvial import Increase, Pipeline, Sum, Tumbling
 from fluvial.pipelines.plan.fingerprints import digest_of
 from support.joins import HOUR, ORDERS
 
-RELEASED_NAMES = json.loads((Path(__file__).parents[3] / "data" / "interfaces" / "241407b9.json").read_text())["python"]
-RELEASED_CLASSES = [getattr(fluvial, name) for name in sorted(fluvial.__all__) if f"fluvial:{name}" in RELEASED_NAMES]
+RELEASED_NAMES = """
+Aggregate AlertRule AsyncClient Calendar Client Computed Count Declaration Distinct Events External FieldValue First
+Hopping Increase Join Last Latest Lookup Max MaxBy Mean Min MinBy OrderedAggregate Pipeline Quantile RateOfChange
+Rekey Session Silence StdDev Sum Surprise Table Threshold TimeWeightedMean Top Topic Tumbling ZScore
+"""
+RELEASED_CLASSES = [getattr(fluvial, name) for name in RELEASED_NAMES.split()]
 SALES = Pipeline(ORDERS, key="store", window=Tumbling(HOUR), aggregates={"total": Sum("amount")}, table="sales")
 
 

@@ -137,6 +137,8 @@ def test_own_marks_and_shuffles_lead_to_the_rows_of_the_release(recording):
 
 
 def start_tables(worker, snapshots, log_starts):
+    # A copy has only the columns that its view reads. A repetition has the others too, so it is kept as a dead letter.
+    worker.expected_errors = {"Conflict"}
     logs = TableLogs(lambda *place: log_starts[place])
     for place, stage in worker.stages.items():
         snapshot = snapshots[place]
