@@ -121,13 +121,21 @@ class EventTable(StoredTable):
             first = self.receive(records[:middle], offsets[:middle])
             second = self.receive(records[middle:], offsets[middle:])
             return Received(pa.concat_tables([first.changes, second.changes]), [*first.conflicts, *second.conflicts])
-        conflicts: list[Conflicts] = []
-        if not self.declared.ignores_conflicts:
-            conflicts += retries.conflicts if retries else []
-            if duplicates:
-                conflicts += find_conflicts(self.declared, duplicates, self._read_originals(identified))
+        conflicts = retries.conflicts if retries and not self.declared.ignores_conflicts else []
+        conflicts = [*conflicts, *self._find_conflicts(identified)]
         self._write(identified)
         return Received(_with_offsets(identified.new), conflicts)
+
+    def compare(self, records: pa.Table, offsets: I64) -> Received:
+        """Return what `receive` would for records without retry ids, but store nothing."""
+        events = _as_events(records, offsets << _PARTITION_BITS | self.partition)
+        identified = self._identify(events, self._identity_index)
+        return Received(_with_offsets(identified.new), self._find_conflicts(identified))
+
+    def _find_conflicts(self, identified: _Identified) -> list[Conflicts]:
+        if not identified.duplicates or self.declared.ignores_conflicts:
+            return []
+        return find_conflicts(self.declared, identified.duplicates, self._read_originals(identified))
 
     def add_distinct(self, records: pa.Table, offsets: I64) -> None:
         """Store events that repeat no stored one. Looking up a whole history would read the index again for each part."""

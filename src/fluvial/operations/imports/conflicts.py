@@ -19,7 +19,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from fluvial.stream_apps.views.storage.changes import numbers_of
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
-from fluvial.stream_apps.views.tables.events import offset_of_event
+from fluvial.stream_apps.views.tables.events import EventTable, offset_of_event
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, StoredTable
 
 # The ids of events follow from offsets, and no log gets this far.
@@ -37,9 +37,12 @@ class Prediction(NamedTuple):
 
 
 def predict_effects(
-    partitions: Sequence[StoredTable], batches: Iterable[tuple[Spans, Spans]], decoder: Decoder
+    partitions: Sequence[StoredTable], batches: Iterable[tuple[Spans, Spans]], decoder: Decoder, *, stores: bool = True
 ) -> Prediction:
-    """Apply the keys and values of records to forks of all ``partitions`` of a table, which are in their order."""
+    """Apply the keys and values of records to forks of all ``partitions`` of a table, which are in their order.
+
+    Unless it ``stores`` them, which takes most of the time, events are not compared with those of earlier batches.
+    """
     forks = [partition.fork() for partition in partitions]
     ignored_rows: list[int] = []
     reasons: dict[int, str] = {}
@@ -54,7 +57,8 @@ def predict_effects(
             table = forks[number]
             rows = np.flatnonzero(numbers == number)
             records = events_to_arrow(table.declared, events, rows, table.schema)
-            changes, conflicts = table.receive(records, first_offset + rows)
+            receive = table.compare if isinstance(table, EventTable) and not stores else table.receive
+            changes, conflicts = receive(records, first_offset + rows)
             is_ignored[numbers_of(changes, RECORD_OFFSET) - first_offset] = False
             for one in conflicts:
                 reasons |= dict.fromkeys((offset_of_event(one.ids) - _FIRST_OFFSET + 1).tolist(), one.reason)
@@ -71,13 +75,20 @@ class ConflictReport(NamedTuple):
 
 
 class ConflictCheck:
-    """Compares the events of an import with those that its table had before. Enter it before the first is published. Blocking."""
+    """Compares the events of an import with those that its table had before. Enter it before the first is published. Blocking.
+
+    Create it before the import writes any tick or mark, so that it can tell an empty table by its topic.
+    """
 
     def __init__(self, settings: Settings, catalog: Catalog, topic: str) -> None:
         self._settings = settings
         self._catalog = catalog
         tables = (table for table in catalog.tables.values() if table.identity and not table.ignores_conflicts)
         self._table = next((table for table in tables if table.topic == topic), None)
+        if self._table is not None:
+            admin = KafkaAdmin.connect(settings.kafka)
+            if not any(admin.end_offsets(partitions_of(admin.partition_counts([topic]))).values()):
+                self._table = None
         self._readers = ExitStack()
         self._former_rows: FormerRows | None = None
         self._batches: list[tuple[Spans, Spans]] = []
@@ -85,11 +96,9 @@ class ConflictCheck:
         self._is_complete = True
 
     def __enter__(self) -> Self:
-        if (table := self._table) is not None:
-            admin = KafkaAdmin.connect(self._settings.kafka)
-            if any(admin.end_offsets(partitions_of(admin.partition_counts([table.topic]))).values()):
-                reader = partial(StoredTableReader, self._settings, self._catalog, table.name)
-                self._former_rows = FormerRows(lambda: self._readers.enter_context(reader()))
+        if self._table is not None:
+            reader = partial(StoredTableReader, self._settings, self._catalog, self._table.name)
+            self._former_rows = FormerRows(lambda: self._readers.enter_context(reader()))
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -115,7 +124,8 @@ class ConflictCheck:
         try:
             with open_registry(self._settings.registry) as registry:
                 decoder = Decoder(self._catalog.schema_of(self._table.topic), registry)
-                ignored_rows, conflicts = predict_effects(self._former_rows.read_partitions(), self._batches, decoder)
+                partitions = self._former_rows.read_partitions()
+                ignored_rows, conflicts = predict_effects(partitions, self._batches, decoder, stores=False)
         except FluvialError as error:
             return ConflictReport(0, (f"cannot compare the events with {name}: {error.message}. {_ADVICE}",))
         notes = []

@@ -169,6 +169,7 @@ async def import_files(
     partitions = partition_counts(settings.kafka, {into.topic})[into.topic]
     with open_registry(settings.registry) as registry:
         encoder = Encoder(into.schema, into.schema_id(registry))
+    conflict_check = ConflictCheck(settings, catalog, into.topic)
     # Events after a lost one would advance the watermark. The lost one would then be late when the import is repeated.
     async with open_publisher(settings.kafka, gapless=True) as publisher:
         worker_check, clock = None, TopicClock()
@@ -181,7 +182,7 @@ async def import_files(
         in_order = await asyncio.to_thread(_check_if_ordered, into, plan, sources, completing)
         publisher.shared_headers = build_write_headers(await asyncio.to_thread(protect))
         publisher.shared_headers += _describe_parts(plan, sources)
-        with _sorting(into, in_order) as order, ConflictCheck(settings, catalog, into.topic) as conflict_check:
+        with _sorting(into, in_order) as order, conflict_check:
             check = DataCheck(sources, plan) if in_order is None else None
             importer = Importer(
                 publisher,
