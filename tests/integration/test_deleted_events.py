@@ -25,11 +25,11 @@ CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n, max(power) AS peak FROM 
 """
 
 
-def import_day(views: ViewDeployment, day: int, power: int) -> None:
+def import_day(views: ViewDeployment, day: int, power: int, code: int = 0) -> None:
     lines = [f"m{meter},2024-03-{day:02}T{hour:02}:00:00Z,{power}" for meter in range(10) for hour in range(20)]
     path = views.commands.folder / f"{day}-{power}.csv"
     path.write_text("\n".join(["meter,event_time,power", *lines]))
-    views.commands.run("import", "readings", str(path))
+    views.commands.run("import", "readings", str(path), code=code)
 
 
 @pytest.mark.trial
@@ -44,7 +44,7 @@ def test_bad_import_is_replaced_and_stays_away(cluster_settings, tmp_path):
         archive = str(tmp_path / "archive")
         import_day(views, 1, power=5)
         import_day(views, 2, power=7_000)
-        import_day(views, 2, power=8_000)  # only repetitions
+        import_day(views, 2, power=8_000, code=3)  # only conflicts
         with views.commands.started("run") as services:
             until(lambda: views.read("total")["n"].to_pylist() == [400], 300)
             delete = "DELETE FROM readings WHERE event_time >= '2024-03-02'"
@@ -104,7 +104,7 @@ def test_terminal_is_asked_and_saved_events_can_be_imported_again(cluster_settin
 @pytest.mark.trial
 def test_no_worker_of_0_4_passes_over_a_deletion(cluster_settings, tmp_path):
     old_python = install_release(RELEASE_0_4)
-    with deployed_views(cluster_settings, tmp_path, TABLE) as views:
+    with deployed_views(cluster_settings, tmp_path, TABLE, is_upgraded=True) as views:
         commands = views.commands
         admin = KafkaAdmin.connect(views.settings.kafka)
         import_day(views, 1, power=5)

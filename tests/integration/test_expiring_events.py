@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fluvial.stream_apps.views.scheduling import expiry_pacing as pacing
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 
 pytestmark = pytest.mark.extended
 
@@ -32,7 +32,7 @@ def test_results_outlive_their_events(cluster_settings, tmp_path, monkeypatch):
             {"device": device, "t": now - timedelta(days=age), "power": float(age)} for device in "ab" for age in ages
         ]
 
-    with deployed_views(cluster_settings, tmp_path, SQL) as views:
+    with deployed_views(cluster_settings, tmp_path, SQL, partitions=DEFAULT_PARTITIONS) as views:
         run = views.commands.run
         declare = (tmp_path / "views.sql").write_text
         views.publish("readings", list_readings(1, 90, 5, 40))

@@ -15,6 +15,7 @@ from fluvial.deployment.snapshots.keeper import open_keeper
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
+from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.marks import mark_record
 from support.settings import configured
@@ -51,6 +52,7 @@ def publish(views, ages, per_device=1):
 
 
 def move_horizons(views, *days_by_partition):
+    route_acknowledged_records(views.settings, views.catalog, "readings")  # the marks must follow these
     plan = views.catalog.plans()[views.catalog.tables["readings"].task_topic]
     marks = [
         mark_record(plan, partition, RETENTION_HEADER, b"%d" % (days * DAY_MS))
@@ -67,7 +69,7 @@ def move_horizons(views, *days_by_partition):
 @pytest.mark.trial
 def test_totals_survive_more_partitions_and_lost_stores(cluster_settings, tmp_path):
     cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
-    with deployed_views(cluster, tmp_path, TABLE + TOTALS + OTHERS) as views:
+    with deployed_views(cluster, tmp_path, TABLE + TOTALS + OTHERS, is_upgraded=True) as views:
         run = views.commands.run
         topics = [views.catalog.tables["readings"].topic]
         publish(views, [90], per_device=1_000)

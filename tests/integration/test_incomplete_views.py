@@ -193,7 +193,7 @@ def test_a_lost_log_is_remembered_although_the_new_one_begins_at_zero(views):
     kafka = views.settings.kafka
     delete_topics(admin_client(kafka), [kafka.topic("sales")])
     run("init")
-    assert run("audit", "--recompute", code=1).out.count("UNDECIDED") == 2
+    assert run("audit", "--recompute", code=2).out.count("UNDECIDED") == 2
     # With its checkpoints, the table would keep its rows.
     delete_topics(admin_client(kafka), [kafka.topic(f"{views.settings.worker.group}.checkpoints")])
     run("init")

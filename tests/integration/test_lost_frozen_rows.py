@@ -88,8 +88,9 @@ def test_without_storage_rows_come_from_the_topic_or_the_loss_is_named(cluster_s
         assert "No changes" in run("plan").out
 
         backup = back_up_table(views)
-        restore_table(views, [(row.replace("garage", "cellar"),) for (row,) in backup])
-        assert "the rows that only its Cassandra table has (3)" in run("plan").out.partition("LOSES")[2]
+        # The check for lost rows samples one partition, so both devices are replaced.
+        restore_table(views, [(row.replace("garage", "cellar").replace("kitchen", "attic"),) for (row,) in backup])
+        assert "the rows that only its Cassandra table has (6)" in run("plan").out.partition("LOSES")[2]
 
         expire_results(views)
         empty_tables(views, "days", "store_marks")

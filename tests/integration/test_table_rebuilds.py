@@ -73,8 +73,10 @@ class Shop:
 
 
 @pytest.fixture
-def shop(cluster_settings, tmp_path) -> Iterator[Shop]:
-    with deployed_views(cluster_settings, tmp_path, SQL) as views:
+def shop(cluster_settings, tmp_path, request) -> Iterator[Shop]:
+    with deployed_views(
+        cluster_settings, tmp_path, SQL, is_upgraded=getattr(request, "param", "") == "unrouted"
+    ) as views:
         shop = Shop(views)
         shop.sell(14_000)  # enough for files
         views.catch_up()
@@ -83,6 +85,7 @@ def shop(cluster_settings, tmp_path) -> Iterator[Shop]:
 
 
 @pytest.mark.trial
+@pytest.mark.parametrize("shop", ["unrouted"], indirect=True)  # routers would just read the added partitions
 def test_rows_follow_their_keys_into_added_partitions_and_outlive_their_topics(shop):
     shop.sell()
     shop.views.add_partition(shop.topics)
@@ -129,7 +132,7 @@ def test_lost_checkpoints_are_replaced_from_the_files(shop):
     settings = shop.views.settings
     shop.declare(SQL + TOTAL)
     shop.run("apply")
-    delete_checkpoints(settings, shop.topics[:1])
+    delete_checkpoints(settings, [shop.views.catalog.tables["sales"].task_topic])
     shop.sell()
     assert "total cannot continue" in shop.run("run --until-caught-up", 1)
     delete_topics(admin_client(settings.kafka), [settings.kafka.topic(checkpoint_topic(settings.worker.group))])

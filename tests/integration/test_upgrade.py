@@ -175,9 +175,9 @@ def assert_newer_checkpoint_stops_both(views, run_old):
 
     # 0.4 stops even earlier at a rebuilt view with state or with microseconds in its ids, whose plan it does not know.
     assert "totals has changed" in run_old("run", "--until-caught-up", "--pipelines", "totals", code=1)
-    for command in (["apply", "--yes"], ["run", "--until-caught-up", "--pipelines", "idle_days"]):
-        assert "written by a newer release" in views.commands.run(*command, code=1).err
-        assert "not enough values to unpack" in run_old(*command, code=1)
+    for command in ("apply --yes", "run --until-caught-up --only idle_days"):
+        assert "written by a newer release" in views.commands.run(*command.split(), code=1).err
+        assert "not enough values to unpack" in run_old(*command.replace("--only", "--pipelines").split(), code=1)
     last_values = {record.key: record.value for record in read_topic(kafka, topic, {0: (0, None)})}
     assert last_values[key] == manifest
 
@@ -222,7 +222,8 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
     assert views.differences() == {}
     assert_readings(run, MANY_READINGS + 50)
     assert "No changes" in run("plan").out
-    assert read_deployment(views.settings).rebuilds == {}
+    # The resize that adds routers records every table and view, but gives none a new generation.
+    assert not any(rebuild.raised_by for rebuild in read_deployment(views.settings).rebuilds.values())
 
     shutil.copytree(tmp_path / "backup", tmp_path / "renewed")
     assert "The backup is complete" in run("storage", "backup", "renewed").out
