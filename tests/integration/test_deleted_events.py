@@ -38,7 +38,7 @@ def test_bad_import_is_replaced_and_stays_away(cluster_settings, tmp_path):
         assert views.read("total").to_pylist() == [{"n": rows, "peak": peak}]
         assert sum(views.read("days")["n"].to_pylist()) == rows
 
-    with deployed_views(cluster_settings, tmp_path, TABLE + VIEWS) as views:
+    with deployed_views(cluster_settings, tmp_path, TABLE + VIEWS, is_upgraded=True) as views:
         run = views.commands.run
         topic = views.catalog.tables["readings"].topic
         archive = str(tmp_path / "archive")

@@ -191,9 +191,9 @@ def test_a_gap_of_a_sink_is_reported_until_a_rebuild(views):
 def test_a_lost_log_is_remembered_although_the_new_one_begins_at_zero(views):
     run = views.commands.run
     kafka = views.settings.kafka
-    delete_topics(admin_client(kafka), [kafka.topic("sales")])
+    delete_topics(admin_client(kafka), [kafka.topic("sales"), views.catalog.tables["sales"].task_topic])
     run("init")
-    assert run("audit", "--recompute", code=2).out.count("UNDECIDED") == 2
+    assert run("audit", "--recompute", code=1).out.count("UNDECIDED") == 2
     # With its checkpoints, the table would keep its rows.
     delete_topics(admin_client(kafka), [kafka.topic(f"{views.settings.worker.group}.checkpoints")])
     run("init")

@@ -222,8 +222,9 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
     assert views.differences() == {}
     assert_readings(run, MANY_READINGS + 50)
     assert "No changes" in run("plan").out
-    # The resize that adds routers records every table and view, but gives none a new generation.
-    assert not any(rebuild.raised_by for rebuild in read_deployment(views.settings).rebuilds.values())
+    # The resize that adds routers gives the tables a new generation, but no view.
+    deployment = read_deployment(views.settings)
+    assert [view.name for view in views.catalog.views if deployment.raised_by(view.name)] == []
 
     shutil.copytree(tmp_path / "backup", tmp_path / "renewed")
     assert "The backup is complete" in run("storage", "backup", "renewed").out
