@@ -94,5 +94,5 @@ def test_no_wait_ends_well_if_all_unread_records_are_deleted(views):
 
     views.publish("items", [{"id": 100, "revision": 2}])
     views.expire([views.catalog.tables["items"].topic])
-    assert_gap_is_reported("worker")
+    assert_gap_is_reported("router")
     views.catch_up("--from-available", "all")

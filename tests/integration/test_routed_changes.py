@@ -117,9 +117,9 @@ def test_lost_checkpoints_are_replaced_and_a_table_comes_and_goes(views):
     assert views.read("ids").to_pylist() == [{"id": 7}]
 
     declare(views, SQL)
-    assert count_partitions(kafka, kafka.topic("notes.fluvial-tasks.1")) == 3
+    assert count_partitions(kafka, kafka.topic("notes.fluvial-tasks.2")) == 3
     views.commands.run("apply", "--drop-removed", "--yes")
-    until(lambda: not count_partitions(kafka, kafka.topic("notes.fluvial-tasks.1")), 60)
+    until(lambda: not count_partitions(kafka, kafka.topic("notes.fluvial-tasks.2")), 60)
 
 
 @pytest.mark.trial

@@ -139,7 +139,7 @@ def test_readers_follow_resizes(cluster_settings, tmp_path):
         assert "are equal" in run("audit", "--recompute").out
         until(lambda: [table.rows for table in observer.observe().stored_tables] == [52], 120)
         groups = [group.group for group in kafka_status(settings.kafka).groups if group.topic == topic]
-        assert groups == [f"{settings.worker.group}.router.{topic}.fluvial-tasks.2"]
+        assert groups == [f"{settings.worker.group}.router.{topic}.fluvial-tasks.3"]
         assert [one for one in examine(settings, views.catalog) if one.area in ("stores", "views", "partitions")] == []
 
 
@@ -171,5 +171,5 @@ def test_audit_notices_a_row_that_a_resize_has_lost(cluster_settings, tmp_path, 
         assert "n is 20, should be 21" in audit
         groups = KafkaAdmin.connect(settings.kafka).list_groups().states
         assert [group for group in groups if topic in group] == [
-            f"{settings.worker.group}.router.{topic}.fluvial-tasks.2"
+            f"{settings.worker.group}.router.{topic}.fluvial-tasks.3"
         ]

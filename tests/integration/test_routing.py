@@ -139,6 +139,6 @@ async def test_program_shares_a_routed_topic_with_a_pipeline_and_another_group(c
             await other_app.catch_up()
             assert await count(other_app, "seen_by_others") == 50
 
-        assert [read_deployment(one).division.tasks for one in (first, second)] == [3, 0]
+        assert [read_deployment(one).division.tasks for one in (first, second)] == [3, 2]
         assert list_unmarked_groups(first, first.kafka.topic("rooms")) == [second.worker.group]
         assert list_unmarked_groups(second, first.kafka.topic("rooms")) == [first.worker.group]

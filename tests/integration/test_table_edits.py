@@ -135,7 +135,7 @@ def test_edits_can_be_undone_and_overtaken_and_interrupted(cluster_settings, tmp
 
         editor.replace("cents INT", f"cents INT{check}")
         failing = environment(views.settings, **{failpoints.VARIABLE: "apply.after-alterations=raise"})
-        Commands(failing, tmp_path).run("apply", "--yes", code=1)
+        Commands(failing, tmp_path).run("apply", "--accept-data-loss", code=1)
         editor.run("apply")
         assert editor.read("t") == []
         editor.replace(check, "")
@@ -170,7 +170,10 @@ def test_reused_name_and_wider_type_can_be_undone(cluster_settings, tmp_path):
 @pytest.mark.trial
 def test_no_null_outlasts_a_new_not_null_beside_a_worker_with_the_former_declaration(cluster_settings, tmp_path):
     sql = "CREATE TABLE t (id INT PRIMARY KEY, cents INT);"
-    with deployed_views(cluster_settings, tmp_path, sql) as views, views.commands.started("worker") as worker:
+    with (
+        deployed_views(cluster_settings, tmp_path, sql, partitions=1) as views,
+        views.commands.started("worker") as worker,
+    ):
         editor = Editor(views)
         topic = views.catalog.tables["t"].topic
         edited_path = tmp_path / "edited.sql"
@@ -242,7 +245,7 @@ def test_random_edits_equal_alter_table(cluster_settings, tmp_path, seed, steps)
             editor.path.write_text("".join(table.sql for table in tables))
             counts = {name: re.findall(r"(\d+) of its", str(lines)) for name, lines in editor.list_losses().items()}
             assert {name: sum(map(int, numbers)) for name, numbers in counts.items()} == expected
-            output = editor.run("apply", *["--yes"] * bool(expected)).out
+            output = editor.run("apply", *["--accept-data-loss"] * bool(expected)).out
             for table in tables:
                 assert editor.read(table.name) == table.read_rows(), table.sql
             stored_tables = [table for table in tables[:2] if f"rebuild table:{table.name}" in output]

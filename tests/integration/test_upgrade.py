@@ -231,6 +231,9 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
 
     lose_state(views)
     run("storage", "restore", "backup", "--yes")
+    if views.settings.kafka.partitions > 1:  # the mark was in a task topic, and the declared retention is longer
+        set_horizon(views, "readings", timedelta(days=60))
+        views.catch_up()
     assert views.differences() == {}
     assert_readings(run, MANY_READINGS + 50)
 

@@ -238,7 +238,7 @@ def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(clu
         with monkeypatch.context() as earlier_release:
             earlier_release.setattr("fluvial.services.worker.settle_versions", lambda *arguments: earlier_catalog)
             views.catch_up()
-        assert shop.plan() == {}
+        assert shop.plan().keys() == {"tables and views"}  # only the resize that adds routers
         for topics_without_checkpoints in ([], list(view.original.topics.values())):
             delete_checkpoints(settings, topics_without_checkpoints)
             shop.sell(SALES[: 2 + len(topics_without_checkpoints)])
@@ -534,7 +534,6 @@ def test_views_are_rebuilt_erased_and_audited_while_events_arrive(shop):
 
 
 @pytest.mark.trial
-@with_two_partitions
 def test_running_services_wait_for_apply_when_partitions_are_added(shop):
     views = shop.views
 
