@@ -256,7 +256,9 @@ def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(clu
 
             until(lambda: is_fresh_with(own_topic), 60)
             shop.run("apply", "--rebuild", "items", "--yes")
-            until(lambda: is_fresh_with(view.shuffle_topic), 60)
+            views.catch_up()  # the same command has added routers, whose tasks no worker has run yet
+            shuffle_topic = views.catalog.with_division(read_deployment(settings).division).shuffle_topic
+            until(lambda: is_fresh_with(shuffle_topic), 60)
         assert (read_digests(), shop.rows("items")) == ({view.digest}, [("rum", "adelheid"), ("tea", "b")])
         assert own_topic not in existing_topics(settings.kafka)
 
