@@ -83,6 +83,7 @@ class ViewWorker:
     def __init__(self, sql, recorded_schemas=None, digests=()):
         self.deployment = deploy(sql, digests)
         self.expected_errors = set()
+        self.dead_letters = []
         self.view = self.deployment.catalog.views[-1]
         self._recorded_schemas = recorded_schemas or self.deployment.schemas
         self._partitions = dict.fromkeys(self.deployment.plans, PARTITIONS)
@@ -125,6 +126,7 @@ class ViewWorker:
         end = records[-1].offset + 1
         output = stage.process(columns_of(*place, records, end), log_end=end + 1)
         assert {letter.fields["error_type"] for letter in output.dead} <= self.expected_errors
+        self.dead_letters += [letter.fields for letter in output.dead]
         assert not output.marks
         for changes in output.changes:
             for row in changes.rows.to_pylist() if changes.view.name == self.view.name else ():

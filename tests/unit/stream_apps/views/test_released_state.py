@@ -1,6 +1,7 @@
 """Views continue from the checkpoints and segments that releases have written; see `support.view_recordings`."""
 
 import pkgutil
+import re
 from typing import get_args
 
 import pytest
@@ -166,7 +167,12 @@ def test_a_copy_becomes_the_table_if_its_records_are_gone(name, log, monkeypatch
         if stage.plan.tables:
             append_recorded(worker, recording["logs"][place])
             expected = recording["published"][place][moment["published_counts"][place] :]
-            assert group_by_topic(worker.process(place), stage.plan) == group_by_topic(expected, stage.plan), place
+            published = group_by_topic(worker.process(place), stage.plan)
+            assert len(published.pop(stage.plan.dead_letter_topic, ())) == len(worker.dead_letters)
+            assert published == group_by_topic(expected, stage.plan), place
+            while worker.dead_letters:
+                differing = re.search(r"other values in (.*?)\. ", worker.dead_letters.pop()["error_message"])[1]
+                assert set(differing.split(", ")).isdisjoint(worker.view.fields_of(place[0]))
             table, view = (branch.head for branch in stage.branches)
             assert not table.table.history.missing_records
             # The erasure names this column, and 0.3 has ignored it in a view that does not read it.
