@@ -1,7 +1,8 @@
 """All that one file declares: tables and views, or pipelines."""
 
+import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +11,22 @@ from fluvial.errors import PipelineError
 from fluvial.stream_apps.declare.opaque import AlertRule, Lookup, Pipeline
 from fluvial.stream_apps.declare.sql.definitions import Macro, SqlTable, View
 from fluvial.stream_apps.declare.sql.functions import Function, as_functions
+
+SHIPPED_SCHEMA_DIR = Path(__file__).parents[2] / "schemas"
+
+
+@dataclass(frozen=True, slots=True)
+class SqlSource:
+    """The text of some statements. Errors call it ``file``, even if Python has supplied it."""
+
+    file: str
+    text: str
+    is_file: bool = False
+
+    @property
+    def lines(self) -> list[str]:
+        """The text without what differs between two checkouts of a file."""
+        return re.split(r"\r\n?|\n", self.text.removeprefix("\ufeff").rstrip())
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +46,7 @@ class Declaration(metaclass=CheckedArguments):
     """
 
     pipelines: tuple[Pipeline, ...] = ()
-    schema_dir: Path = Path(__file__).parents[2] / "schemas"
+    schema_dir: Path = SHIPPED_SCHEMA_DIR
     alerts: tuple[AlertRule, ...] = ()
     schemas: tuple[Mapping[str, Any], ...] = field(default=(), kw_only=True, repr=False, hash=False)
     lookups: tuple[Lookup, ...] = field(default=(), kw_only=True, repr=False)
@@ -37,6 +54,8 @@ class Declaration(metaclass=CheckedArguments):
     views: tuple[View, ...] = field(default=(), kw_only=True, repr=False)
     macros: tuple[Macro, ...] = field(default=(), kw_only=True, repr=False)
     functions: tuple[Function[..., Any], ...] = field(default=(), kw_only=True, repr=False)
+    # No argument, so that `dataclasses.replace` cannot pair a text with other statements.
+    sql: SqlSource | None = field(default=None, init=False, repr=False, compare=False)
 
     if TYPE_CHECKING:
 
@@ -84,13 +103,30 @@ class Declaration(metaclass=CheckedArguments):
         Raises:
             PipelineError: a statement is invalid. The message has its line and column.
         """
-        from fluvial.stream_apps.declare.sql.statements import (
-            read_statements,  # loads DuckDB, which pipelines do without
-        )
-
         if not isinstance(text, str) or (text.endswith(".sql") and len(text.split()) == 1):
             raise PipelineError(
                 f"Declaration.from_sql needs statements, not {text!r:.80}", hint='use Path("views.sql").read_text()'
             )
-        tables, views, macros = read_statements(text, file)
-        return cls(tables=tables, views=views, macros=macros, functions=functions)
+        return add_functions(parse_sql(SqlSource(str(file), text)), functions)
+
+
+def parse_sql(source: SqlSource) -> Declaration:
+    """Return the statements of a text. Raises like `Declaration.from_sql`."""
+    from fluvial.stream_apps.declare.sql.statements import read_statements  # loads DuckDB, which pipelines do without
+
+    tables, views, macros = read_statements(source.text, source.file)
+    declaration = Declaration(tables=tables, views=views, macros=macros)
+    object.__setattr__(declaration, "sql", source)
+    return declaration
+
+
+def add_functions(declaration: Declaration, functions: object) -> Declaration:
+    """Return a declaration with one further function or several. It keeps its SQL text."""
+    extended = replace(declaration, functions=(*declaration.functions, *as_functions(functions)))
+    object.__setattr__(extended, "sql", declaration.sql)
+    return extended
+
+
+def needs_python(declaration: Declaration) -> bool:
+    """Return whether a declaration has more than a SQL text and functions, so that the deployment cannot store it."""
+    return declaration.sql is None and replace(declaration, functions=()) != Declaration()

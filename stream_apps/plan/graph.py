@@ -14,6 +14,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.sql.definitions import Macro, SavedQuery, SqlTable
+from fluvial.stream_apps.declare.sql.functions import MissingFunction
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
 from fluvial.stream_apps.plan.drafts import IsDeployed, Late, Workload
 from fluvial.stream_apps.plan.engine import PlanFacet
@@ -23,6 +24,7 @@ from fluvial.stream_apps.plan.plans import TopicPlan, plan_workload
 from fluvial.stream_apps.plan.results import ResultTable
 from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.plan.views.result_table import ViewResult
+from fluvial.stream_apps.plan.views.step import TableStep
 
 Role = Literal["events", "rekeyed", "results", "alerts", "late", "dead-letter", "lookup"]
 
@@ -56,6 +58,8 @@ class Catalog:
         functions: the Python functions that SQL can call.
         notices: all warnings about the declarations.
         division: the one whose topics its tables and views use.
+        table_digests: the applied digests of the tables that Python declares, by name.
+        unapplied_files: the files that differ from it, if it has the applied declarations.
 
     Raises:
         PipelineError: the declarations contradict each other, or would give wrong rows.
@@ -95,6 +99,8 @@ class Catalog:
         self.notices = tuple(graph.notices)
         self._notice_subjects = graph.notices
         self.division = Division()
+        self.table_digests: Mapping[str, str] = {}
+        self.unapplied_files: tuple[str, ...] = ()
         self._schemas = graph.schemas
         self._newest: Catalog | None = None
 
@@ -130,6 +136,44 @@ class Catalog:
         catalog._schemas = self._schemas | {view.shuffle_topic: view.shuffle_schema for view in versions}
         catalog._schemas |= {table.task_topic: self._schemas[table.topic] for table in catalog.tables.values()}
         return catalog
+
+    def with_table_digests(self, digests: Mapping[str, str]) -> "Catalog":
+        """Return itself with other ``table_digests``."""
+        if digests == self.table_digests:
+            return self
+        catalog = self._copy()
+        catalog.table_digests = digests
+        catalog._newest = self._newest and self._newest.with_table_digests(digests)
+        return catalog
+
+    def with_unapplied_files(self, names: tuple[str, ...]) -> "Catalog":
+        """Return itself with other ``unapplied_files``."""
+        catalog = self._copy() if names else self
+        catalog.unapplied_files = names
+        return catalog
+
+    @property
+    def unapplied_notice(self) -> str:
+        """One line about the ``unapplied_files``, if there are any."""
+        if not self.unapplied_files:
+            return ""
+        names = ", ".join(self.unapplied_files)
+        return f"the changes in {names} are not applied, so services run without them; see `fluvial plan`"
+
+    @cached_property
+    def unavailable(self) -> Mapping[str, str]:
+        """Why this process cannot run some views and tables, by the names of their steps: it lacks their applied Python code."""
+        missing = {one.stored_name: one.problem for one in self.functions if isinstance(one, MissingFunction)}
+        calling = self.views if missing else ()
+        reasons = {
+            view.name: missing[name] for view in calling for name in view.stored_function_names if name in missing
+        }
+        steps = (TableStep(table) for name, table in self.tables.items() if name in self.table_digests)
+        return reasons | {
+            step.name: "the Python files of this machine declare it differently than the deployment"
+            for step in steps
+            if step.declaration_digest != self.table_digests[step.table.name]
+        }
 
     @property
     def shuffle_topic(self) -> str:

@@ -1,20 +1,21 @@
-"""Load the declarations that the settings name."""
+"""Load the files that the settings name, and plan declarations. For those of the deployment, see `applied_loading`."""
 
 import codecs
 import importlib
 import importlib.util
+import linecache
 import sys
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from pathlib import Path
 from types import ModuleType
 
 from fluvial.errors import PipelineError, SettingsError
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.declaration import Declaration, SqlSource, add_functions, needs_python, parse_sql
 from fluvial.stream_apps.declare.opaque import Pipeline
 from fluvial.stream_apps.declare.sql.definitions import Location
 from fluvial.stream_apps.declare.sql.functions import list_functions
@@ -29,6 +30,26 @@ from fluvial.stream_apps.plan.shipped_need import needs_shipped
 _HINT = "`fluvial up FILE` or worker.declarations lists SQL files, and Python files or modules with functions or a DECLARATION"
 
 
+@dataclass(frozen=True, slots=True)
+class Declared:
+    """Declarations before they are planned, without the shipped ones.
+
+    Attributes:
+        is_only_sql: whether they are SQL files and their functions, which do without the shipped pipelines by default.
+        table_digests, unapplied_files: see `Catalog`.
+    """
+
+    declarations: tuple[Declaration, ...] = ()
+    is_only_sql: bool = False
+    table_digests: Mapping[str, str] = field(default_factory=dict)
+    unapplied_files: tuple[str, ...] = ()
+
+    @property
+    def has_only_functions(self) -> bool:
+        """Whether they have no SQL and no pipelines."""
+        return not any(one.sql or needs_python(one) for one in self.declarations)
+
+
 def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catalog:
     """Return the graph of the shipped pipelines, the ``given`` ones, and those of the modules in ``worker.declarations``.
 
@@ -39,56 +60,40 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.
         PipelineError, SchemaError: a declaration is invalid.
     """
-    return _build_catalog(settings, given, DeployedSubjects(settings.registry).has_subject, _load_declaration)
-
-
-def load_declarations(settings: Settings) -> dict[str, Declaration]:
-    """Return the declarations by the name of their file or module, without planning them. Raises like `load_catalog`."""
-    declarations = {}
-    problems = Problems()
-    for name in _list_names(settings):
-        with problems.collect():
-            declarations[name] = _load_declaration(name)
-    problems.raise_all()
-    return declarations
-
-
-def plan_declarations(settings: Settings, declarations: Mapping[str, Declaration]) -> Catalog:
-    """Do the rest of `load_catalog` for a result of `load_declarations`."""
-    return _build_catalog(settings, (), DeployedSubjects(settings.registry).has_subject, declarations.__getitem__)
+    return plan_declarations(settings, read_files(settings, given))
 
 
 def load_undeployed_catalog(settings: Settings) -> Catalog:
     """Like `load_catalog` for servers that have nothing yet, so without contacting any."""
-    return _build_catalog(settings, (), lambda _: False, _load_declaration)
+    return _build_catalog(settings, read_files(settings), lambda _: False)
 
 
-def reload_sql_files(settings: Settings, catalog: Catalog) -> Catalog:
-    """Return a result of `load_catalog` with the present SQL files; itself if these have the same statements.
+def read_files(settings: Settings, given: Sequence[Declaration] = (), names: Sequence[str] | None = None) -> Declared:
+    """Do the first half of `load_catalog`, perhaps for only some of its files."""
+    names = list_names(settings) if names is None else names
+    declarations = list(given)
+    problems = Problems()
+    for name in names:
+        with problems.collect():
+            loaded = load_declaration(name)
+            if not _is_given(loaded, name, given):
+                declarations.append(loaded)
+            elif loaded.functions:  # the given declaration need not list those of its file
+                declarations.append(Declaration(functions=loaded.functions))
+    problems.raise_all()
+    is_only_sql = bool(names) and not given and all(map(_is_for_sql, names, declarations, strict=False))
+    return Declared(tuple(declarations), is_only_sql)
 
-    Python modules are not executed again. Raises like `load_catalog`.
-    """
-    loaded = _name_declarations(settings, catalog)
-    current = loaded | {name: _load_declaration(name) for name in loaded if _is_sql_file(name)}
-    if current == loaded:
-        return catalog
-    return plan_declarations(settings, current)
 
-
-def declares_sql_in_python(settings: Settings, catalog: Catalog) -> bool:
-    """Return whether a result of `load_catalog` has tables or views that `reload_sql_files` would not update."""
-    declarations = _name_declarations(settings, catalog)
-    return any(one.tables or one.views or one.macros for name, one in declarations.items() if not _is_sql_file(name))
-
-
-def _name_declarations(settings: Settings, catalog: Catalog) -> dict[str, Declaration]:
-    # The shipped declaration may precede the named ones.
-    return dict(zip(reversed(_list_names(settings)), reversed(catalog.declarations), strict=False))
+def plan_declarations(settings: Settings, declared: Declared) -> Catalog:
+    """Do the second half of `load_catalog`."""
+    catalog = _build_catalog(settings, declared, DeployedSubjects(settings.registry).has_subject)
+    return catalog.with_table_digests(declared.table_digests).with_unapplied_files(declared.unapplied_files)
 
 
 def list_python_files(settings: Settings) -> list[Path]:
     """Return the Python files among the loaded declarations."""
-    names = [name for name in _list_names(settings) if not _is_sql_file(name)]
+    names = [name for name in list_names(settings) if not _is_sql_file(name)]
     return [Path(_locate_module(name) or name) for name in names]
 
 
@@ -114,38 +119,22 @@ def forget_python_file(path: Path) -> None:
 
 def list_sql_files(settings: Settings) -> list[Path]:
     """Return the SQL files among the declarations."""
-    return [Path(name) for name in _list_names(settings) if _is_sql_file(name)]
+    return [Path(name) for name in list_names(settings) if _is_sql_file(name)]
 
 
-def _list_names(settings: Settings) -> list[str]:
+def list_names(settings: Settings) -> list[str]:
+    """Return the files and modules of ``worker.declarations``."""
     return [name.strip() for name in settings.worker.declarations.split(",") if name.strip()]
 
 
-def _build_catalog(
-    settings: Settings, given: Sequence[Declaration], has_subject: HasSubject, load: Callable[[str], Declaration]
-) -> Catalog:
+def _build_catalog(settings: Settings, declared: Declared, has_subject: HasSubject) -> Catalog:
     if settings.sink.raw_readings and not settings.worker.shipped:
         raise SettingsError(
             "sink.raw_readings writes a shipped table, but worker.shipped is false", hint="change one of them"
         )
-    names = _list_names(settings)
-    declarations = list(given)
-    problems = Problems()
-    for name in names:
-        with problems.collect():
-            loaded = load(name)
-            if not _is_given(loaded, name, given):
-                declarations.append(loaded)
-            elif loaded.functions:  # the given declaration need not list those of its file
-                declarations.append(Declaration(functions=loaded.functions))
-    problems.raise_all()
+    declarations = declared.declarations
     has_shipped = bool(settings.worker.shipped)
-    if (
-        settings.worker.shipped == "auto"
-        and names
-        and not given
-        and all(map(_is_for_sql, names, declarations, strict=False))
-    ):
+    if settings.worker.shipped == "auto" and declared.is_only_sql:
         has_shipped = needs_shipped(settings, declarations, has_subject)
     late: Late = "declared" if settings.worker.repair else "drop"
     shipped = PlanFacet.load().find_shipped() if has_shipped else None
@@ -159,7 +148,7 @@ def _build_catalog(
         late=late,
     )
     if not catalog.engine.pipelines and not catalog.views and not catalog.event_topics:
-        if names:
+        if names := list_names(settings):
             raise SettingsError(f"nothing is declared in {', '.join(names)}", hint="add a table and a view")
         raise SettingsError("worker.shipped is false, and no other pipeline is declared", hint=_HINT)
     return catalog
@@ -169,6 +158,12 @@ def _build_catalog(
 def _plan_shipped(shipped: Declaration, kafka: KafkaSettings, retention_days: int, late: Late) -> Catalog:
     """The shipped pipelines agree on their record keys, so their plan does not depend on what is deployed."""
     return Catalog([shipped], kafka, retention_days, late=late)
+
+
+def list_own_declarations(catalog: Catalog) -> list[Declaration]:
+    """Return those of a catalog without the shipped one."""
+    shipped = PlanFacet.load().find_shipped() if catalog.engine.pipelines else None
+    return [one for one in catalog.declarations if one is not shipped]
 
 
 def try_user_code(catalog: Catalog) -> None:
@@ -229,12 +224,14 @@ def _is_python_path(name: str) -> bool:
 
 def _is_for_sql(name: str, declaration: Declaration) -> bool:
     """Return whether a file has SQL, or nothing but functions for it."""
-    return _is_sql_file(name) or (bool(declaration.functions) and replace(declaration, functions=()) == Declaration())
+    return _is_sql_file(name) or (bool(declaration.functions) and not declaration.sql and not needs_python(declaration))
 
 
-def _load_declaration(name: str) -> Declaration:
+def load_declaration(name: str) -> Declaration:
+    """Return what one file or module declares. Raises like `load_catalog`."""
     if _is_sql_file(name):
-        return Declaration.from_sql(_read_sql_file(name), name)
+        return parse_sql(read_sql_file(name))
+    linecache.checkcache()  # digests come from these lines, which would be those of an earlier load
     try:
         module = _import_file(name) if _is_python_path(name) else importlib.import_module(name)
     except ModuleNotFoundError as e:
@@ -257,7 +254,7 @@ def _load_declaration(name: str) -> Declaration:
             f"{name}: schema_dir {declaration.schema_dir} is not a local directory",
             hint="set it to the directory of the Avro and CQL files, e.g. schema_dir=Path(__file__).parent",
         )
-    return replace(declaration, functions=(*declaration.functions, *functions)) if functions else declaration
+    return add_functions(declaration, functions) if functions else declaration
 
 
 def _is_module(name: str) -> bool:
@@ -267,11 +264,16 @@ def _is_module(name: str) -> bool:
         return False
 
 
-def _read_sql_file(name: str) -> str:
+def read_sql_file(name: str) -> SqlSource:
+    """Return the text of a file. Raises like `load_catalog`."""
     try:
-        content = Path(name).read_bytes()
+        return SqlSource(name, decode_sql(Path(name).read_bytes(), name), is_file=True)
     except OSError as error:
         raise SettingsError(f"cannot read declarations file {name}: {error.strerror}", hint=_HINT) from None
+
+
+def decode_sql(content: bytes, name: str) -> str:
+    """Return the text of a file in UTF-8 or UTF-16, or raise a `PipelineError`."""
     encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
     try:
         return content.decode(encoding)

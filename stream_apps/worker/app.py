@@ -52,13 +52,14 @@ class WorkerServices:
     Attributes:
         extensions: each is called once, with the new worker.
         guard: stops the worker if a topic is recreated or gets more partitions.
-        check_stores: see `Assignment`.
+        check_stores, check_columns: see `Assignment`.
         erased: the records to ignore.
     """
 
     extensions: Sequence[Callable[["Worker"], WorkerExtension]] = ()
     guard: TopicGuard | None = None
     check_stores: Callable[[], None] | None = None
+    check_columns: Callable[[], None] | None = None
     erased: ErasedOffsets = field(default_factory=dict)
     #: None if Kafka holds the files.
     storage: FileStorage | None = None
@@ -110,7 +111,7 @@ class Worker:
         self.checkpoints = CheckpointWriter(context, store, self.publishers.ensure_side)
         self.checkpoints.start_timers()
         self._early_checkpoints = EarlyCheckpoints(context, self.checkpoints)
-        self.assignment = Assignment(context, self.checkpoints, services.check_stores)
+        self.assignment = Assignment(context, self.checkpoints, services.check_stores, services.check_columns)
         self.path = BatchPath(context, self.publishers, writers, services.erased, traces)
         self.flusher = Flusher(context, self.path)
         self._isolation = ViewIsolation(context, self.path)

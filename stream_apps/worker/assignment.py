@@ -40,12 +40,14 @@ class Assignment:
 
     Attributes:
         check_stores: is called in a thread before a partition starts without a checkpoint, and raises if it must not.
+        check_columns: is called likewise before each assignment.
         unused: the assigned partitions without a state, because nothing runs there any more.
     """
 
     context: WorkerContext
     checkpoints: CheckpointWriter
     check_stores: Callable[[], None] | None
+    check_columns: Callable[[], None] | None
     unused: set[TP] = field(default_factory=set)
     # The loads of interrupted updates. Their threads go on, and the next update uses the segments that they download.
     _loads: list[asyncio.Future[_Snapshots]] = field(default_factory=list)
@@ -70,6 +72,8 @@ class Assignment:
     async def update(self, tps: frozenset[TP]) -> None:
         """Restore the partitions that are new."""
         await self.wait_for_restores()
+        if self.check_columns is not None:
+            await asyncio.to_thread(self.check_columns)
         await self._drop_replaced_states()
         if any(plan.erasing_steps for plan in self.context.factory.plans.values()):
             await self.checkpoints.store.register_storage(await self.checkpoints.publisher())

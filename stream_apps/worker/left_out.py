@@ -1,4 +1,4 @@
-"""The state of views and pipelines that a worker does not run, as with ``--only`` or older declarations.
+"""The state of views and pipelines that a worker does not run, as with ``--only`` or for lack of Python code.
 
 Kafka may have deleted the records from which it was computed. So it passes unchanged from checkpoint to checkpoint, with its own
 offset, until its owner returns or `fluvial apply` raises the owner's generation.

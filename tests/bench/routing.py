@@ -37,7 +37,7 @@ EVENTS_PER_CALL = 50_000
 
 async def publish_readings(settings: Settings, catalog: Catalog, events: int) -> None:
     """Fill the table's topic."""
-    publisher = EventPublisher(settings_from(settings), catalog)
+    publisher = EventPublisher(settings_from(settings), lambda: catalog)
     for first in range(0, events, EVENTS_PER_CALL):
         readings = BuildingsInput().draw_readings(range(first, min(first + EVENTS_PER_CALL, events)), START_US)
         await publisher.publish(catalog.tables["readings"].topic, readings)

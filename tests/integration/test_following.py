@@ -5,8 +5,6 @@ from contextlib import closing
 import httpx
 import pytest
 
-from fluvial.services.following import NotAppliedError, require_rebuilt
-from fluvial.stream_apps.plan.loading import load_catalog
 from support.gateway_process import GatewayProcess
 from support.ports import PORTS
 from support.settings import configured
@@ -29,8 +27,6 @@ def test_api_follows_a_view_and_a_column(cluster_settings, tmp_path):
         views.publish("payments", [{"id": 1}])
         views.catch_up()
         (tmp_path / "views.sql").write_text(WITH_NOTE + "CREATE MATERIALIZED VIEW paid AS FROM payments")
-        with pytest.raises(NotAppliedError, match="view paid"):
-            require_rebuilt(views.settings, views.catalog, load_catalog(views.settings))
         views.commands.run("apply", "--yes")
 
         until(lambda: api.get("/v1/query?table=paid&wait=10").is_success, 120)
@@ -40,13 +36,10 @@ def test_api_follows_a_view_and_a_column(cluster_settings, tmp_path):
             assert stream.is_success
 
 
-def test_gateway_accepts_a_column_only_when_the_workers_store_it(cluster_settings, tmp_path):
+def test_gateway_accepts_a_column_only_when_it_is_applied(cluster_settings, tmp_path):
     def is_accepted(table, event):
         answer = httpx.post(f"{gateway.http_url}/v1/topics/{table}/events", json=[event], timeout=120)
         return answer.json().get("accepted") == 1
-
-    def wait_for_log(text):
-        until(lambda: text in (tmp_path / "gateway.log").read_text(), 120, text)
 
     with (
         deployed_views(
@@ -59,13 +52,13 @@ def test_gateway_accepts_a_column_only_when_the_workers_store_it(cluster_setting
         views.catch_up()
 
         (tmp_path / "views.sql").write_text(WITH_NOTE + REFUNDS)
-        wait_for_log("is not registered")
-        views.commands.run("apply", "--yes")
-        wait_for_log("no worker stores")
+        gateway.close()
+        gateway.start()
+        assert "views.sql are not applied" in (tmp_path / "gateway.log").read_text()
         assert not is_accepted("payments", {"id": 2, "note": "too early"})
         assert is_accepted("payments", {"id": 3})
 
-        views.commands.run("run", "--until-caught-up")
+        views.commands.run("apply", "--yes")
         until(lambda: is_accepted("payments", {"id": 4, "note": "kept"}), 120)
         assert is_accepted("refunds", {"id": 4})
         assert gateway.ready()

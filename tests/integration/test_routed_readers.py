@@ -14,7 +14,6 @@ from fluvial.deployment.monitoring.servers import kafka_status
 from fluvial.deployment.stores.losses import find_losses
 from fluvial.operations.apply.moving.mover import StateMover
 from fluvial.operations.doctor import examine
-from fluvial.services.following import require_stored
 from fluvial.serving.freshness import FreshnessObserver, now_ms
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
@@ -54,7 +53,6 @@ def test_commands_reach_routed_and_unrouted_records(cluster_settings, tmp_path):
         assert count_orders(views) == 50
         views.catch_up()
         assert [one.waiting_for for one in freshness.observe()] == [None] * 3
-        require_stored(settings, views.catalog.tables.values())
         audit = run("audit", "--recompute").out
         assert "52 rows of views are equal" in audit
         assert "instead of the log" not in audit

@@ -18,7 +18,6 @@ from fluvial.deployment.changes.deployed import delete_checkpoints, read_deploye
 from fluvial.deployment.monitoring.pipeline import PipelineObserver
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.topics import delete_topics
-from fluvial.services.following import require_rebuilt
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_running_catalog, record_digests
 from support.commands import Commands, environment
@@ -214,7 +213,6 @@ def test_an_earlier_plan_is_not_taken_for_an_edit(cluster_settings, tmp_path):
         shop.run("apply", "--yes")
         edited = load_catalog(views.settings)
         assert read_deployment(views.settings).rebuilds["large"].digest != edited.views[-1].digest
-        require_rebuilt(views.settings, views.catalog, edited)  # or the API would keep its declarations
 
         shop.run("erase", "--key", "buyer=d", "--yes")
         assert shop.rows("large") == [("b", 8)]

@@ -21,12 +21,15 @@ pytestmark = pytest.mark.extended
 FIXED_SEEDS = (1,)
 SEED_COST = 1_000
 # The first two have all operations. The others are an undo after a resize, and a restore after an erasure.
-CI_SEQUENCES = (0, 1, 37, 58)
+CI_SEQUENCES = (0, 1, 47, 71)
 # In the notation of `support.lifecycle.steps`. Each begins after an expiry and a backup.
 GIVEN_STEPS = [
     "routed redrive:early",
     "routed files resize_down edit_view:totals lose:storage",  # only the list has the totals of the edited view
+    "routed draft:table restart draft:typo restart:worker delete_events lose:cassandra",
     *mark_as_trials(
+        "files draft:view restart erase backup draft:removal restart lose:storage!3 restart",
+        "draft:empty restart edit_table:column!4 draft:table restart undo",
         "routed files resize_up edit_view:totals lose:storage",
         "files edit_table:check edit_view:totals lose:storage",
         "edit_table:check undo redrive",

@@ -52,7 +52,7 @@ class ImportCommand:
         output = io.StringIO()
         with (
             mock.patch.object(SeriesCounter, "add", collect),
-            mock.patch.object(importing, "_accepts_connections", return_value=False),
+            mock.patch.object(importing, "accepts_connections", return_value=False),
             redirect_stdout(output),
             redirect_stderr(output),
         ):

@@ -71,7 +71,7 @@ class ViewDeployment:
         """Publish rows, which all have the same columns."""
 
         async def publish() -> None:
-            publisher = EventPublisher(settings_from(self.settings), self.load_current_catalog())
+            publisher = EventPublisher(settings_from(self.settings), self.load_current_catalog)
             try:
                 await publisher.publish(self.catalog.tables[table].topic, rows)
             finally:

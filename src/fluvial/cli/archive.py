@@ -165,12 +165,12 @@ def _row_formats(
     from fluvial.base.archive.events import event_row_format, result_row_format
     from fluvial.base.transport.erased import read_erased_rows
     from fluvial.base.transport.registry import open_registry
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     if not topics and not results:
         return {}
     registry = held.enter_context(open_registry(settings.registry))
-    catalog = load_catalog(settings)
+    catalog = load_applied_catalog(settings)
     aggregates = {p.result_topic: p.short_form_columns for p in catalog.engine.pipelines}
     aggregates |= {view.result_topic: () for view in catalog.views}
     _, erased = read_erased_rows(settings.kafka, aggregates)

@@ -102,7 +102,7 @@ def audit(
     """
     from fluvial.operations.audit.auditor import Auditor
     from fluvial.operations.audit.options import AuditSelection, RowAuditOptions, WindowStarts
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     only = {"--sample": sample, "--from": start, "--to": end, "--consistency": consistency}
     given = [name for name, value in only.items() if value is not None] + ["--replicas"] * replicas
@@ -127,7 +127,7 @@ def audit(
         )
         with progress() as report:
             found = Auditor(
-                settings, load_catalog(settings), pipeline or [], report, partition_range(partitions)
+                settings, load_applied_catalog(settings), pipeline or [], report, partition_range(partitions)
             ).audit(rows)
     except FluvialError as e:
         print_error(e.message, e.hint)

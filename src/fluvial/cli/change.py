@@ -100,7 +100,9 @@ def plan(
     settings, catalog, options = _load(archive, options)
     unfinished = Journal(settings).operation
     changes = plan_changes(settings, catalog, add_unfinished(settings, catalog, options, unfinished))
-    steps = changes.describe_steps() if changes.changes or changes.notes or unfinished else ()
+    steps = (
+        changes.describe_steps() if changes.changes or changes.notes or changes.new_declarations or unfinished else ()
+    )
     warn_of_changed(settings, catalog, changes)
     warn_of_missing_permissions(list_missing_permissions(settings, catalog, changes))
     if output == "json":
@@ -195,13 +197,13 @@ def apply_changes(
 
 def _load(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catalog, PlanOptions]":
     from fluvial.base.transport.admin import KafkaAdmin
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
 
     settings = settings_for({"worker.archive": archive})
     if archive and not settings_for({}).worker.archive:
         workers = KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members
         options = replace(options, workers_lack_archive=bool(workers) or not options.waits)
-    catalog = load_catalog(settings)
+    catalog = load_proposed_catalog(settings)
     resume_collections()
     return settings, catalog, replace(options, fills_tables=bool(archive))
 
@@ -257,7 +259,12 @@ def _print_plan(changes: "ChangePlan") -> None:
     for warning in _describe_left_out_tables(changes):
         typer.secho(warning, fg="yellow")
     if not changes.changes and not changes.notes and not changes.left_out_tables:
-        typer.echo("No changes: the deployment matches the declarations.")
+        if changes.new_declarations:
+            typer.echo(
+                "No changes of stored rows or results. The deployment gets the present text of the declarations."
+            )
+        else:
+            typer.echo("No changes: the deployment matches the declarations.")
     elif changes.unchanged:
         typer.echo(f"Unchanged: {', '.join(changes.unchanged)}.")
 
@@ -275,6 +282,6 @@ def show_result(changes: "ChangePlan", options: "PlanOptions", applied: "Applied
     if changes.is_partial:
         typer.echo("The tables and views continue.\n")
     elif changes.changes and not options.waits:
-        typer.echo("Workers with these declarations now compute the changes. Run `fluvial apply` again to finish them.")
-    elif changes.changes or changes.notes:
+        typer.echo("Workers now compute the changes. Run `fluvial apply` again to finish them.")
+    elif changes.changes or changes.notes or changes.new_declarations:
         typer.echo("Applied.")

@@ -185,10 +185,10 @@ def _watch(interval: float, output: str, as_text: "Callable[[PipelineView], str]
     from fluvial.cli.status_view import watch
     from fluvial.deployment.monitoring.pipeline import PipelineObserver
     from fluvial.settings import load_settings
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     settings = load_settings()
-    look = PipelineObserver(settings, load_catalog(settings))
+    look = PipelineObserver(settings, load_applied_catalog(settings))
     try:
         watch(look, interval, output, as_text)
     finally:
@@ -241,7 +241,7 @@ def doctor(
     from fluvial.operations.doctor import examine
     from fluvial.operations.doctor.advice import Advice
     from fluvial.settings import cluster_dir
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     try:
         settings = settings_for({})
@@ -251,7 +251,7 @@ def doctor(
     except SettingsError as e:
         found = [Advice("error", "settings", e.message, "no command works with invalid settings", e.hint)]
     else:
-        found = examine(settings, load_catalog(settings), cluster_dir())
+        found = examine(settings, load_applied_catalog(settings), cluster_dir())
     _print(found, output)
     if any(a.level == "error" for a in found):
         raise typer.Exit(1)

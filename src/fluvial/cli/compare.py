@@ -9,7 +9,7 @@ import typer
 
 from fluvial.cli.console import columns, progress
 from fluvial.cli.engine import CommandsFacet, SideTableRequest
-from fluvial.cli.settings import settings_and_catalog
+from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
     from fluvial.operations.compare.results import (
@@ -79,8 +79,10 @@ def compare(
 
 def _preview_edit(view: str, limit: int) -> "EditPreview":
     from fluvial.operations.compare.run import preview_edit
+    from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
 
-    settings, catalog = settings_and_catalog()
+    settings = settings_for({})
+    catalog = load_proposed_catalog(settings)
     with progress() as report:
         return preview_edit(settings, catalog, view, limit, report)
 

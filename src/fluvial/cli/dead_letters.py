@@ -298,19 +298,19 @@ def _open_log() -> "tuple[Settings, Registry, DeadLetterLog]":
 
 def _check(settings: "Settings", registry: "Registry") -> "DeadLetterCheck":
     from fluvial.deployment.dead_letters.inspection import DeadLetterCheck
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
-    return DeadLetterCheck(settings, load_catalog(settings), registry)
+    return DeadLetterCheck(settings, load_applied_catalog(settings), registry)
 
 
 def _external(settings: "Settings", registry: "Registry", topics: "Iterable[str]") -> "ExternalLetters | None":
     """Return what converts the letters of external topics, if there are any. `--unchecked` needs no declarations otherwise."""
     from fluvial.deployment.dead_letters.external import ExternalLetters
     from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     has_sources = any(topic.endswith(SOURCE_SUFFIX) for topic in topics)
-    return ExternalLetters(settings, load_catalog(settings), registry) if has_sources else None
+    return ExternalLetters(settings, load_applied_catalog(settings), registry) if has_sources else None
 
 
 def _states(state: str) -> frozenset[str]:

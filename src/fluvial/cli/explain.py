@@ -53,12 +53,13 @@ def explain(
     from fluvial.cli.explain_saved import describe_saved, format_saved
     from fluvial.cli.explain_views import analyze_views, describe_view, format_view
     from fluvial.settings import merge_settings
-    from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
+    from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
+    from fluvial.stream_apps.plan.loading import try_user_code
 
     files = [name for name in pipelines or () if name.lower().endswith((".sql", ".py"))]
     pipelines = [name for name in pipelines or () if name not in files]
     settings = merge_settings({"worker.declarations": ",".join(files) or None})
-    catalog = load_catalog(settings)
+    catalog = load_proposed_catalog(settings)
     try_user_code(catalog)
     saved = describe_saved(catalog, pipelines)
     saved_names = {*catalog.saved_views, *catalog.macros} - {

@@ -191,12 +191,12 @@ def import_(
     from fluvial.producers.files.source_files import ImportFileError
     from fluvial.producers.files.text_files import check_encoding
     from fluvial.settings import merge_settings
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     if drop_flags and decimal == ",":
         raise typer.BadParameter("it would remove the decimals of --decimal ,", param_hint="--drop-flags")
     settings = merge_settings()
-    catalog = load_catalog(settings)
+    catalog = load_applied_catalog(settings)
     resume_collections()
     result_names = {result.name.lower() for result in catalog.select_results()}
     if show is not None and show.lower() not in result_names:

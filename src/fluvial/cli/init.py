@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from fluvial.deployment.provision import ProvisioningReport
     from fluvial.deployment.provision.rights import ServiceRights
     from fluvial.settings import Settings
-    from fluvial.stream_apps.plan.graph import Catalog
 
 
 def register(app: typer.Typer) -> None:
@@ -63,6 +62,7 @@ def init(
 ) -> None:
     """Create and verify topics, schemas and Cassandra tables.
 
+    The first run deploys the declarations; after that, only `fluvial apply` changes them.
     Missing objects are created, so the command can be repeated. Existing ones are only altered where Kafka would delete what
     views need, such as the rows of a changing table, and in the comments that tell readers a view's order. Other differences
     are reported with a fix; the exit code is then 1.
@@ -72,44 +72,46 @@ def init(
     Example: fluvial init
     """
     from fluvial.base.cassandra.future_timestamps import require_writable_generation
+    from fluvial.base.transport.connection import accepts_connections
     from fluvial.deployment.provision.lease import hold_command_lease
-    from fluvial.deployment.provision.rights import service_rights
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
 
     settings = merge_settings()
-    catalog = load_catalog(settings)
-    needed = []
-    if rights is not None:
-        needed = [(role.replace("{service}", r.service), r) for r in service_rights(settings, catalog)]
+    needed = _list_rights(settings, role) if rights else []
     if rights == "show":
         _print_rights(settings, needed, output)
         return
-    try_user_code(catalog)
+    if not accepts_connections(settings.kafka):  # a mistake in the files is then reported first, and at once
+        try_user_code(load_catalog(settings))
     require_writable_generation(settings.cassandra, settings.worker.generation, "worker.generation")
     with hold_command_lease(settings, "fluvial init"):
-        _provision(settings, catalog, needed, output, quiet)
+        _provision(settings, needed, output, quiet)
 
 
-def _provision(
-    settings: "Settings", catalog: "Catalog", needed: "list[tuple[str, ServiceRights]]", output: str, quiet: bool
-) -> None:
-    from fluvial.deployment.changes.views.new_views import check_new_views
-    from fluvial.deployment.provision.deployment import check_new_sources, provision
-    from fluvial.deployment.provision.divisions import settle_division
-    from fluvial.deployment.snapshots.records import record_first_declarations
-    from fluvial.deployment.snapshots.schema_ids import record_schemas, require_recorded_schemas
-    from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
-    from fluvial.operations.apply.planning.prepared_steps import note_prepared_steps
+def _list_rights(settings: "Settings", role: str) -> "list[tuple[str, ServiceRights]]":
+    """They are those for the files, because services need them before `fluvial apply`."""
+    from fluvial.deployment.provision.rights import service_rights
+    from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
 
-    check_new_sources(catalog)
-    if catalog.tables:
-        require_recorded_schemas(settings)
-    kept_settings = with_kept_partitions(settings, catalog)
-    catalog = settle_division(kept_settings, catalog)
-    kafka = kept_settings.kafka
-    report = provision(kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
-    note_prepared_steps(settings, catalog, report)
+    rights = service_rights(settings, load_proposed_catalog(settings))
+    return [(role.replace("{service}", one.service), one) for one in rights]
+
+
+def _provision(settings: "Settings", needed: "list[tuple[str, ServiceRights]]", output: str, quiet: bool) -> None:
+    from fluvial.deployment.changes.declarations import choose_matching, load_service_catalog
+    from fluvial.operations.apply.initializing import create_missing, store_first_declarations
+    from fluvial.stream_apps.plan.applied import read_applied
+    from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
+
+    applied = read_applied(settings)
+    # Pipelines are not stored, so the first SQL beside them is a beginning too.
+    is_first = applied is None or not applied.sql
+    catalog = (
+        choose_matching(settings, load_catalog(settings)) if applied and is_first else load_service_catalog(settings)
+    )
+    try_user_code(catalog)
+    report = create_missing(settings, catalog)
     created = _create_rights(settings, needed) if needed else ""
     if output == "json":
         typer.echo(json.dumps([asdict(f) for f in report.findings], indent=2))
@@ -118,13 +120,12 @@ def _provision(
         if created:
             typer.echo(created)
     warn_of_created(catalog, report)
-    if catalog.views:
-        check_new_views(settings, catalog)
+    if catalog.unapplied_notice:
+        typer.echo(f"Note: {catalog.unapplied_notice}.", err=True)
     if not report.ok:
         raise typer.Exit(1)
-    if catalog.tables:
-        record_first_declarations(settings)
-        record_schemas(settings, catalog)
+    if is_first:
+        store_first_declarations(settings, catalog, applied)
 
 
 def _print_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]", output: str) -> None:

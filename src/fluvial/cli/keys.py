@@ -154,9 +154,9 @@ def _by_id(settings: "Settings", tables: tuple[str, ...]) -> tuple[str, ...]:
         raw_name,
     )
     from fluvial.serving.api.access import series_by_id
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
-    catalog = load_catalog(settings)
+    catalog = load_applied_catalog(settings)
     series = series_by_id(catalog, settings.gateway.pseudonyms)
     by_id = set(map(name_permission, series.tables))
     tables_by_id = {name for name in by_id if name.startswith(TABLE_PREFIX) or name in series.event_tables}

@@ -42,17 +42,14 @@ def warn_of_changed(settings: "Settings", catalog: "Catalog", plan: "ChangePlan"
 
 def _find_edited(settings: "Settings", catalog: "Catalog") -> set[str]:
     """Compare with the applied files: an edit without an effect, such as a new UNIQUE, is in no plan."""
-    from fluvial.deployment.snapshots.records import read_applied_declarations
-    from fluvial.stream_apps.declare.declaration import Declaration
+    from fluvial.stream_apps.declare.declaration import parse_sql
+    from fluvial.stream_apps.plan.applied import read_applied
 
-    if not settings.storage.url:
-        return set()
     try:
-        files = read_applied_declarations(settings)
-        applied = [Declaration.from_sql(text, name) for name, text in files.items() if name.lower().endswith(".sql")]
-    except FluvialError, UnicodeError:  # a warning is no reason to refuse a change
+        applied = read_applied(settings)
+        former = _summarize_statements(map(parse_sql, applied.sql if applied else ()))
+    except FluvialError:  # a warning is no reason to refuse a change
         return set()
-    former = _summarize_statements(applied)
     current = _summarize_statements(catalog.declarations)
     return {name for name in current.keys() & former.keys() if current[name] != former[name]}
 

@@ -272,10 +272,10 @@ def declared_windows(settings: "Settings", request: QueryRequest) -> "dict[str, 
 
 
 def _load_windows(settings: "Settings", request: QueryRequest) -> "dict[str, Window]":
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     try:
-        return {pipeline.table.name: pipeline.window for pipeline in load_catalog(settings).engine.pipelines}
+        return {pipeline.table.name: pipeline.window for pipeline in load_applied_catalog(settings).engine.pipelines}
     except FluvialError as error:
         if request.fill:
             raise

@@ -71,11 +71,11 @@ def push(
     from contextlib import closing
 
     from fluvial.client import Client
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     settings = settings_for({})
     urls = gateway or [settings.gateway.http_url]
-    catalog = load_catalog(settings)
+    catalog = load_applied_catalog(settings)
     # A device may not know the declarations of its gateway. Then events are sent unchanged.
     elsewhere = bool(gateway) and settings.kafka.topic(topic) not in {t.name for t in catalog.topics}
     fields = [] if elsewhere else catalog.schema_of(topic)["fields"]
@@ -232,14 +232,14 @@ def feed(
     import asyncio
 
     from fluvial.services.feed import run_feed, source_of
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     settings = settings_for({"watch.port": http_port})
     source = source_of(
         kind, name=name, url=url, token=token, path=file, command=command, cursor_field=cursor_field,
         jetstream=2 if jetstream == 2 else 1, contact=contact,
     )  # fmt: skip
-    feeder = asyncio.run(run_feed(settings, load_catalog(settings), source, _progress(), table))
+    feeder = asyncio.run(run_feed(settings, load_applied_catalog(settings), source, _progress(), table))
     _summary(feeder.counts, feeder.reasons)
     if not source.endless and (feeder.counts["rejected"] or feeder.counts["unreadable"]):
         raise typer.Exit(3)

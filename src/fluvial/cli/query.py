@@ -157,19 +157,19 @@ def query(
 
 def _wait_for_view(settings: "Settings", table: str, timeout: float | None) -> None:
     from fluvial.serving.freshness import wait_for_views
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     seconds = settings.sql.timeout_seconds if timeout is None else timeout
-    wait_for_views(settings, load_catalog(settings), [table], seconds)
+    wait_for_views(settings, load_applied_catalog(settings), [table], seconds)
 
 
 def report_expired_rows(settings: "Settings", query: "Query") -> None:
     """Print on stderr where rows are that the table no longer has."""
 
     from fluvial.base.query import iso
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
-    for pipeline in load_catalog(settings).engine.pipelines:
+    for pipeline in load_applied_catalog(settings).engine.pipelines:
         days = pipeline.table.retention_days
         if pipeline.table.name == query.table.name and days:
             kept_since = datetime.now(UTC) - timedelta(days=days)
@@ -560,10 +560,10 @@ def series(
 def _rebuild_series(settings: "Settings", table: str | None) -> None:
     from fluvial.sinks.scans import table_lifetimes
     from fluvial.sinks.series_catalogue import rebuild_series
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     rejected = 0
-    lifetimes = table_lifetimes(load_catalog(settings).engine.pipelines, settings.sink)
+    lifetimes = table_lifetimes(load_applied_catalog(settings).engine.pipelines, settings.sink)
     for done in rebuild_series(settings.cassandra, table, lifetimes):
         rejected += done.rejected
         lacking = f"; Cassandra rejects {done.rejected:,} more" if done.rejected else ""

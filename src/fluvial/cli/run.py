@@ -1,21 +1,25 @@
 """The commands that run services: ``worker``, ``sink``, ``run``, ``ticker``, ``copier``, ``gateway`` and ``api``."""
 
+import logging
 import sys
+from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
 from fluvial.base.process_share import is_supervised, read_process_share, stop_with_supervisor
 from fluvial.cli.console import progress
 from fluvial.cli.options import HttpPortOption
-from fluvial.cli.settings import settings_and_catalog
+from fluvial.cli.settings import settings_and_catalog, settings_for
 
 if TYPE_CHECKING:
     from fluvial.base.transport.gaps import AcceptedGaps
     from fluvial.settings import Settings
     from fluvial.stream_apps.plan.graph import Catalog
+
+log = logging.getLogger(__name__)
 
 EXIT_INTERRUPTED = 130
 
@@ -79,7 +83,7 @@ def run(
     if serve and until_caught_up:
         raise typer.BadParameter("it runs until Ctrl-C, so remove --until-caught-up", param_hint="--serve")
     stop_with_supervisor()
-    settings, catalog = settings_and_catalog({"worker.pipelines": pipelines, "watch.port": http_port})
+    settings, catalog = _prepare_service({"worker.pipelines": pipelines, "watch.port": http_port})
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
     if serve:
@@ -95,6 +99,21 @@ def run(
         _run_bounded(settings, catalog, accepted)
         return
     _run_live(settings, catalog, accepted)
+
+
+def _prepare_service(flags: Mapping[str, Any]) -> "tuple[Settings, Catalog]":
+    """Return the settings, and the declarations that a service runs."""
+    from fluvial.deployment.changes.declarations import load_service_catalog
+
+    settings = settings_for(flags)
+    catalog = load_service_catalog(settings)
+    _warn_of_unapplied_files(catalog)
+    return settings, catalog
+
+
+def _warn_of_unapplied_files(catalog: "Catalog") -> None:
+    if catalog.unapplied_notice and not is_supervised():  # the supervisor has said it
+        log.warning("%s", catalog.unapplied_notice)
 
 
 def _serve(settings: "Settings", catalog: "Catalog", run_arguments: list[str]) -> None:
@@ -193,7 +212,7 @@ def worker(
     from fluvial.stream_apps.log.replays import check_generation
 
     stop_with_supervisor()
-    settings, catalog = settings_and_catalog(
+    settings, catalog = _prepare_service(
         {
             "worker.pipelines": pipelines,
             "worker.generation": generation,
@@ -248,7 +267,7 @@ def sink(
     from fluvial.services.deployed import run_deployed
     from fluvial.services.sink import run_sink
 
-    settings, catalog = settings_and_catalog(
+    settings, catalog = _prepare_service(
         {
             "worker.pipelines": pipelines,
             "sink.raw_readings": raw_readings,
@@ -281,7 +300,7 @@ def ticker(
     from fluvial.services.lifecycle import run_service
     from fluvial.services.ticker import run_ticker
 
-    settings, catalog = settings_and_catalog({"watch.port": http_port})
+    settings, catalog = _prepare_service({"watch.port": http_port})
     named = {settings.kafka.topic(t.strip()) for t in topics.split(",")} if topics else None
     run_service(settings, run_ticker(settings, catalog, named))
 
@@ -306,7 +325,7 @@ def copier(
     from fluvial.services.external import run_copier, wait_for_changed_copy
     from fluvial.services.lifecycle import run_service
 
-    settings, catalog = settings_and_catalog({"worker.pipelines": pipelines, "watch.port": http_port})
+    settings, catalog = _prepare_service({"worker.pipelines": pipelines, "watch.port": http_port})
     copying = run_copier(settings, catalog, AcceptedGaps(from_available or ()))
     run_service(settings, copying, lambda: wait_for_changed_copy(settings, catalog))
 
@@ -341,17 +360,16 @@ def gateway(
     from fluvial.services.lifecycle import run_service
 
     stop_with_supervisor()
-    settings, catalog = settings_and_catalog(
-        {
-            "gateway.http_url": http,
-            "gateway.grpc_target": grpc,
-            "gateway.auth": auth,
-            "gateway.mqtt_routes": mqtt_routes,
-        }
-    )
+    flags = {
+        "gateway.http_url": http,
+        "gateway.grpc_target": grpc,
+        "gateway.auth": auth,
+        "gateway.mqtt_routes": mqtt_routes,
+    }
     if test_message is not None:
-        _test_message(settings, catalog, test_message)
+        _test_message(*settings_and_catalog(flags), test_message)
         return
+    settings, catalog = _prepare_service(flags)
     run_service(settings, run_gateway(settings, catalog, key_digest))
 
 
@@ -396,7 +414,9 @@ def api(
     from fluvial.services.lifecycle import run_service
 
     stop_with_supervisor()
+    # Unlike the other services, it starts without Kafka.
     settings, catalog = settings_and_catalog({"api.url": url, "api.auth": auth, "api.mysql_url": mysql_url})
+    _warn_of_unapplied_files(catalog)
     urls = " and ".join(filter(None, [settings.api.url, settings.api.mysql_url]))
 
     def announce() -> None:

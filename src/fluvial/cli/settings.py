@@ -39,11 +39,11 @@ def settings_for(flags: Mapping[str, Any]) -> "Settings":
 
 
 def settings_and_catalog(flags: Mapping[str, Any] | None = None) -> "tuple[Settings, Catalog]":
-    """Return what `settings_for` does, and the declarations that these settings name."""
-    from fluvial.stream_apps.plan.loading import load_catalog
+    """Return what `settings_for` does, and the applied declarations."""
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     settings = settings_for(flags or {})
-    return settings, load_catalog(settings)
+    return settings, load_applied_catalog(settings)
 
 
 def query_settings(flags: Mapping[str, Any] | None = None) -> "Settings":

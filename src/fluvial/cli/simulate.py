@@ -72,11 +72,11 @@ def simulate(
     Example: fluvial simulate sensors --rate 5000 --keys 200 --disorder 10 --duplicates 0.01
     """
     from fluvial.producers.simulation import SimulationRequest
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     start_ms = None if start is None else _parse_start(start)
     settings = query_settings()
-    catalog = load_catalog(settings)
+    catalog = load_applied_catalog(settings)
     kind = _choose_kind(catalog, tables or [], topic)
     keys = keys or (TABLE_KEYS if kind == "tables" else SHIPPED_KEYS)
     request = SimulationRequest(kind, seed, keys, rate, events, duration, start_ms, disorder, duplicates)

@@ -15,29 +15,31 @@ from fluvial.serving.sql.statements import FILL_GAPS, check_text
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.grammar import serialize_syntax
 from fluvial.stream_apps.declare.topics import POSTS, SHIPPED_TOPICS
+from fluvial.stream_apps.plan.applied_loading import read_applied_declarations
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import load_declarations, plan_declarations
+from fluvial.stream_apps.plan.loading import plan_declarations
 from fluvial.stream_apps.plan.views.references import list_read_names
 from fluvial.stream_apps.plan.views.syntax import walk
 
 
 class SqlCatalogs:
-    """The declarations of one command. It raises like `load_catalog`."""
+    """The declarations of one command. It raises like `load_applied_catalog`."""
 
     def __init__(self, settings: Settings, wait_seconds: float | None = None) -> None:
         self._settings = settings
-        self._declarations = load_declarations(settings)
+        self._declared = read_applied_declarations(settings)
+        self._declarations = self._declared.declarations
         self._waits_for_views = wait_seconds is not None
 
     @cached_property
     def complete(self) -> Catalog:
         """The catalog that all other commands have."""
-        return plan_declarations(self._settings, self._declarations)
+        return plan_declarations(self._settings, self._declared)
 
     @property
     def view_names(self) -> list[str]:
         """The names of the materialized views."""
-        return [view.name for one in self._declarations.values() for view in one.views if view.is_materialized]
+        return [view.name for one in self._declarations for view in one.views if view.is_materialized]
 
     def choose(self, text: str) -> Catalog:
         """Return a catalog of only the tables if that is certain to suffice for a text, and otherwise the complete one."""
@@ -52,7 +54,7 @@ class SqlCatalogs:
     def _plan_tables(self) -> Catalog | None:
         """Return None if pipelines or settings may refer to other topics, or have rules for the rows of a table."""
         settings = self._settings
-        declarations = self._declarations.values()
+        declarations = self._declarations
         topics = {settings.kafka.topic(table.topic) for one in declarations for table in one.tables}
         has_shipped_topic = any(settings.kafka.topic(topic.name) in topics for topic in SHIPPED_TOPICS)
         has_pipelines = has_shipped_topic or any(one.pipelines for one in declarations)
@@ -81,7 +83,7 @@ class SqlCatalogs:
         if tree["error"]:
             return False
         parts = list(walk(tree))
-        macros = {macro.name.lower() for one in self._declarations.values() for macro in one.macros}
+        macros = {macro.name.lower() for one in self._declarations for macro in one.macros}
         # These can read tables that the query does not name after FROM.
         calls_macro = any(part.get("function_name", "").lower() in {FILL_GAPS, *macros} for part in parts)
         lists_tables = any(part.get("type") == "SHOW_REF" and not part.get("query") for part in parts)

@@ -74,6 +74,7 @@ def _list_facts(status: PipelineView) -> Iterator[tuple[str, list[str]]]:
     views = {view.view for view in status.views}
     yield "Pipelines", [route.pipeline for route in status.ways if route.pipeline not in views and status.groups]
     rates = {name_topic(status, topic.name): topic.per_second for topic in status.topics if topic.role == "events"}
+    yield "Not applied", [f"{name} (see fluvial plan)" for name in status.unapplied_files]
     yield "Records/s", [f"{name} ({rate:,.0f})" for name, rate in rates.items() if rate is not None]
     yield "To repair", [f"{line.pipeline} ({line.repair_pending:,})" for line in status.ledger if line.repair_pending]
     yield "Dead letters", [f"{name} ({count:,})" for name, count in count_open_letters(status).most_common()]

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 _OBSERVED_PARTS = (
     "problems",
+    "unapplied_files",
     "paused_inputs",
     "failing_tasks",
     "incomplete_views",
@@ -46,13 +47,13 @@ _OBSERVED_PARTS = (
 def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
     """Return the counts of repairs. Reading checkpoints takes a while, so only if there are late events."""
     from fluvial.deployment.ledger.repair_counts import read_repairs
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
     if not any(topic.name.endswith(".late") and topic.records for topic in topics):
         return []
     try:
-        return read_repairs(settings, load_catalog(settings))
+        return read_repairs(settings, load_applied_catalog(settings))
     except FluvialError as e:
         sys.stderr.write(f"Repairs are not shown: {e.message}\n")
         return []

@@ -22,24 +22,25 @@ from fluvial.base.query.plan import DroppedColumnError, Order, Query, QueryTable
 from fluvial.base.query.tables import reload_tables
 from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.results.key_names import name_value
-from fluvial.deployment.changes.views.new_views import check_new_views
+from fluvial.base.transport.connection import accepts_connections
+from fluvial.deployment.changes.declarations import choose_matching
 from fluvial.deployment.provision import ProvisioningReport
-from fluvial.deployment.provision.deployment import provision
-from fluvial.deployment.provision.divisions import settle_division
 from fluvial.deployment.provision.lease import hold_command_lease
-from fluvial.deployment.snapshots.schema_ids import record_schemas, require_recorded_schemas
-from fluvial.errors import FluvialError, LeaseHeldError, PipelineError, ProvisioningError
+from fluvial.errors import FluvialError, LeaseHeldError, PipelineError, ProvisioningError, SchemaError, SettingsError
 from fluvial.library.events import EventData
 from fluvial.library.publishing import EventPublisher
 from fluvial.library.services import catch_up, run_services
 from fluvial.library.threads import run_in_own_loop
-from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
+from fluvial.operations.apply.initializing import apply_additions, create_missing, only_adds, store_first_declarations
 from fluvial.serving.freshness import wait_for_views
 from fluvial.serving.sql import Database, Options
 from fluvial.settings import Settings, settings_from
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.opaque import Lookup, Pipeline
 from fluvial.stream_apps.declare.topics import Topic
+from fluvial.stream_apps.plan.applied import read_applied
+from fluvial.stream_apps.plan.applied_loading import adopt_applied, is_applied, load_applied_catalog
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
 
 Key = str | int | Sequence[str | int | None] | None
@@ -47,6 +48,7 @@ Key = str | int | Sequence[str | int | None] | None
 # Cassandra does not order concurrent changes of its schema, not even those of different keyspaces.
 _provisioning = threading.Lock()
 LEASE_WAIT_SECONDS = 10.0
+_UNAPPLIED = "the declaration has edits that are not applied, so the deployed one stays in force; see `fluvial plan`"
 
 log = logging.getLogger(__name__)
 
@@ -84,10 +86,11 @@ class Fluvial:
                     hint="use Fluvial(Declaration(pipelines, schemas=…), settings)",
                 )
         self.settings = settings_from({"worker.shipped": False} if declarations else {}, settings or {})
-        self.catalog = load_catalog(self.settings, declarations)
+        self.catalog = _load_own_catalog(self.settings, declarations)
+        self._applied_catalog: Catalog | None = None
         for notice in self.catalog.notices:
             log.warning("%s", notice)
-        self._events = EventPublisher(self.settings, self.catalog)
+        self._events = EventPublisher(self.settings, self._load_applied)
         self._session: Any = None
         self._key_lookups: KeyLookups | None = None
         self._database: Database | None = None
@@ -107,11 +110,14 @@ class Fluvial:
     async def provision(self) -> ProvisioningReport:
         """Create the missing topics, schemas and tables, like ``fluvial init``. It can be called at every start.
 
+        The first call deploys the declaration. A later one applies new tables, columns and views, if it has no other edits.
+        Those need ``fluvial apply``: until then, it logs a warning, and this object uses the deployed declaration.
+
         While a command or another copy of the program changes the deployment, it waits for that.
 
         Raises:
             ProvisioningError: something exists, but differs from its declaration. It was not altered.
-            ChangeError: a new view needs records that Kafka has deleted, and so ``fluvial apply``.
+            ChangeError: an addition needs ``fluvial apply``, as for records that Kafka has deleted.
             FluvialError: a server is unavailable, or a function of the declaration fails.
         """
         await asyncio.to_thread(try_user_code, self.catalog)
@@ -248,7 +254,7 @@ class Fluvial:
             described = describe_table(session, self.settings.cassandra.keyspace, _name_of(table))
             planned = plan_on(described)
             if wait is not None:
-                wait_for_views(self.settings, self.catalog, [described.name], wait)
+                wait_for_views(self.settings, self._load_applied(), [described.name], wait)
             return read(session, planned)
 
         if wait is None and self._key_lookups is not None:
@@ -308,21 +314,34 @@ class Fluvial:
             self._services = None
 
     def _provision(self) -> ProvisioningReport:
-        with hold_command_lease(self.settings, "Fluvial.provision()", LEASE_WAIT_SECONDS):
-            settings = with_kept_partitions(self.settings, self.catalog)
-            if self.catalog.tables:
-                require_recorded_schemas(settings)
-            with _provisioning:
-                catalog = settle_division(settings, self.catalog)
-                group = settings.worker.group
-                report = provision(settings.kafka, settings.registry, settings.cassandra, group, catalog)
-            with self._connecting:
-                if self._session is not None:  # it would learn of the new tables only seconds later
-                    self._session.cluster.refresh_schema_metadata()
-            check_new_views(settings, catalog)
-            if catalog.tables:
-                record_schemas(settings, catalog)
-            return report
+        settings = self.settings
+        with hold_command_lease(settings, "Fluvial.provision()", LEASE_WAIT_SECONDS), _provisioning:
+            applied = read_applied(settings)
+            is_first = applied is None or not applied.sql
+            catalog = (
+                choose_matching(settings, self.catalog) if is_first else adopt_applied(settings, self.catalog, applied)
+            )
+            if applied and not is_first and not all(is_applied(applied, one) for one in self.catalog.declarations):
+                if only_adds(catalog, self.catalog):
+                    apply_additions(settings, self.catalog)
+                    catalog = self.catalog
+                else:
+                    log.warning("%s", _UNAPPLIED)
+            report = create_missing(settings, catalog)
+            if is_first and report.ok:
+                store_first_declarations(settings, catalog, applied)
+        self._applied_catalog = catalog
+        with self._connecting:
+            if self._session is not None:  # it would learn of the new tables only seconds later
+                self._session.cluster.refresh_schema_metadata()
+        return report
+
+    def _load_applied(self) -> Catalog:
+        """Return the deployed declarations, as they were at the first call or the last `provision`. Blocking."""
+        # Like the commands, it reads Cassandra while Kafka is down.
+        if self._applied_catalog is None and accepts_connections(self.settings.kafka):
+            self._applied_catalog = adopt_applied(self.settings, self.catalog, read_applied(self.settings))
+        return self._applied_catalog or self.catalog
 
     def _ensure_session(self) -> Any:
         with self._connecting:
@@ -334,9 +353,8 @@ class Fluvial:
     def _ensure_database(self) -> Database:
         with self._connecting:
             if self._database is None:
-                self._database = Database(
-                    self._ensure_session(), self.settings, self.catalog, functions=self.catalog.functions
-                )
+                catalog = self._load_applied()
+                self._database = Database(self._ensure_session(), self.settings, catalog, functions=catalog.functions)
             return self._database
 
     def _disconnect(self) -> None:
@@ -347,6 +365,19 @@ class Fluvial:
             database.close()
         if session is not None:
             close(session)
+
+
+def _load_own_catalog(settings: Settings, declarations: Sequence[Declaration]) -> Catalog:
+    """A mistake in a file that is being edited must not keep a program from starting."""
+    try:
+        return load_catalog(settings, declarations)
+    except PipelineError, SchemaError, SettingsError:
+        if declarations or not accepts_connections(settings.kafka) or read_applied(settings) is None:
+            raise
+    catalog = load_applied_catalog(settings)
+    if catalog.unapplied_notice:
+        log.warning("%s", catalog.unapplied_notice)
+    return catalog
 
 
 def _name_of(declared: Topic | Pipeline | Lookup | str) -> str:

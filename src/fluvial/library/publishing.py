@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import Publisher, open_publisher
@@ -25,19 +26,19 @@ from fluvial.stream_apps.plan.lookups import find_lookup
 class _Destination:
     """What is needed to publish to one topic."""
 
+    catalog: Catalog
     validator: EventValidator
     partitions: int
     now_ms: Callable[[], int]
 
 
 class EventPublisher:
-    """Connects at its first use, and belongs to that event loop until `close`."""
+    """Connects at its first use, and belongs to that event loop until `close`. ``load_catalog`` may block."""
 
-    def __init__(self, settings: Settings, catalog: Catalog) -> None:
+    def __init__(self, settings: Settings, load_catalog: Callable[[], Catalog]) -> None:
         self._settings = settings
-        self._catalog = catalog
-        self._engine = catalog.load_facet(ServicesFacet)
-        self._destinations: dict[str, _Destination] = {}
+        self._load_catalog = load_catalog
+        self._destinations: dict[tuple[Catalog, str], _Destination] = {}
         self._publisher: Publisher | None = None
         self._connections = AsyncExitStack()
         # Calls reach the log in their order, although a large one takes longer to encode.
@@ -45,35 +46,35 @@ class EventPublisher:
 
     async def publish(self, topic: str, events: EventData) -> int:
         """See `Fluvial.publish`."""
-        return await self._publish(self._event_topic(topic), events)
+        return await self._publish(partial(_name_event_topic, topic), events)
 
     async def update_lookup(self, name: str, versions: EventData) -> int:
         """See `Fluvial.update_lookup`."""
-        return await self._publish(
-            self._settings.kafka.topic(find_lookup(self._catalog.engine.lookups, name).topic), versions
-        )
+        return await self._publish(partial(_name_lookup_topic, name), versions)
 
-    async def _publish(self, topic: str, events: EventData) -> int:
+    async def _publish(self, name_topic: Callable[[Catalog], str], events: EventData) -> int:
         async with self._turn:
-            _, records = await asyncio.to_thread(self._encode, topic, events)
+            destination, records = await asyncio.to_thread(self._encode, name_topic, events)
             publisher = await self._ensure_publisher()
-            delivery = await publisher.publish(topic, records.keys, records.values)
+            delivery = await publisher.publish(destination.validator.topic, records.keys, records.values)
         await delivery
         return len(records.values)
 
     async def backfill(self, topic: str, events: EventData) -> int:
         """See `Fluvial.backfill`."""
-        topic = self._event_topic(topic)
         async with self._turn:
-            destination, records = await asyncio.to_thread(self._encode, topic, events)
+            destination, records = await asyncio.to_thread(self._encode, partial(_name_event_topic, topic), events)
+            topic, catalog = destination.validator.topic, destination.catalog
             records = await asyncio.to_thread(records.sort_by_time)
             publisher = await self._ensure_publisher()
             await (await publisher.publish(topic, records.keys, records.values))
             latest = LatestTimes()
             await asyncio.to_thread(latest.add, records.keys, records.times)
             keys, times = latest.result()
-            pipelines, now_ms = self._catalog.engine.pipelines, destination.now_ms()
-            completion = self._engine.plan_completion(keys, times, topic, pipelines, destination.partitions, now_ms)
+            pipelines, now_ms = catalog.engine.pipelines, destination.now_ms()
+            completion = catalog.load_facet(ServicesFacet).plan_completion(
+                keys, times, topic, pipelines, destination.partitions, now_ms
+            )
             await publish_completion(publisher, topic, completion)
         return len(records.values)
 
@@ -91,21 +92,16 @@ class EventPublisher:
             self._publisher = await self._connections.enter_async_context(open_publisher(self._settings.kafka))
         return self._publisher
 
-    def _event_topic(self, name: str) -> str:
-        kafka, declared = self._settings.kafka, self._catalog.event_topics
-        if kafka.topic(name) not in declared:
-            known = ", ".join(topic.removeprefix(kafka.topic_prefix) for topic in declared)
-            raise PipelineError(f"no pipeline reads events from {name}", hint=f"publish to one of {known}")
-        return kafka.topic(name)
-
-    def _encode(self, topic: str, events: EventData) -> tuple[_Destination, EventRecords]:
-        if topic not in self._destinations:
-            self._destinations[topic] = self._describe(topic)
-        destination = self._destinations[topic]
+    def _encode(self, name_topic: Callable[[Catalog], str], events: EventData) -> tuple[_Destination, EventRecords]:
+        catalog = self._load_catalog()
+        topic = name_topic(catalog)
+        if (catalog, topic) not in self._destinations:
+            self._destinations[catalog, topic] = self._describe(catalog, topic)
+        destination = self._destinations[catalog, topic]
         return destination, encode_events(events, destination.validator, destination.now_ms())
 
-    def _describe(self, topic: str) -> _Destination:
-        settings, catalog = self._settings, self._catalog
+    def _describe(self, catalog: Catalog, topic: str) -> _Destination:
+        settings = self._settings
         check_private_fields(settings.gateway, catalog)
         partitions = partition_counts(settings.kafka, {topic})
         claim_pseudonym_keys(settings, [topic])
@@ -117,7 +113,21 @@ class EventPublisher:
             else:
                 validator = next(
                     v
-                    for v in self._engine.list_version_validators(settings, catalog, registry).values()
+                    for v in catalog.load_facet(ServicesFacet)
+                    .list_version_validators(settings, catalog, registry)
+                    .values()
                     if v.topic == topic
                 )
-        return _Destination(validator, partitions[topic], event_clock(settings.kafka, partitions))
+        return _Destination(catalog, validator, partitions[topic], event_clock(settings.kafka, partitions))
+
+
+def _name_event_topic(name: str, catalog: Catalog) -> str:
+    kafka = catalog.kafka
+    if kafka.topic(name) not in catalog.event_topics:
+        known = ", ".join(topic.removeprefix(kafka.topic_prefix) for topic in catalog.event_topics)
+        raise PipelineError(f"no pipeline reads events from {name}", hint=f"publish to one of {known}")
+    return kafka.topic(name)
+
+
+def _name_lookup_topic(name: str, catalog: Catalog) -> str:
+    return catalog.kafka.topic(find_lookup(catalog.engine.lookups, name).topic)

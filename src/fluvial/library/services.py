@@ -4,35 +4,40 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from fluvial.base.transport.deployment import read_deployment
-from fluvial.deployment.changes.services import deployed_settings, wait_for_revision
 from fluvial.services.lifecycle import watch_rotation
+from fluvial.services.reloading import FollowRevisions, Reloader, Revision
 from fluvial.services.together import run_together, run_until_caught_up
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.replays import check_generation
+from fluvial.stream_apps.plan.applied import read_applied
+from fluvial.stream_apps.plan.applied_loading import adopt_applied
 from fluvial.stream_apps.plan.graph import Catalog
 
 log = logging.getLogger(__name__)
 
 
 async def run_services(settings: Settings, catalog: Catalog, started: Callable[[], object]) -> None:
-    """Run until cancelled, and start again after ``fluvial apply`` or a new certificate. ``started`` is called each time.
+    """Run until cancelled, and follow ``fluvial apply`` and new certificates. ``started`` is called at each start.
 
     Raises:
         FluvialError: a service cannot start, or has failed.
     """
+
+    async def serve(revision: Revision, follow: FollowRevisions) -> None:
+        await run_together(revision.settings, revision.catalog, started=started, follow=follow)
+
     check_generation(settings, catalog)
     while True:
-        deployment = read_deployment(settings)
+        reloader = Reloader(settings, catalog)
         tasks: list[asyncio.Task[str | None]] = [
-            asyncio.create_task(wait_for_revision(settings, deployment.revision)),
+            asyncio.create_task(reloader.wait_for_restart()),
             asyncio.create_task(watch_rotation(settings)()),
         ]
-        if (deployed := deployed_settings(settings, catalog, deployment)) is None:
+        if reloader.is_idle:
             log.warning("no pipeline is left: waiting until the deployment changes")
             started()
         else:
-            tasks.append(asyncio.create_task(run_together(deployed, catalog, started=started)))
+            tasks.append(asyncio.create_task(reloader.run(serve)))
         try:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -48,6 +53,7 @@ async def catch_up(settings: Settings, catalog: Catalog) -> None:
     Raises:
         FluvialError: a service cannot start, or has failed.
     """
+    catalog = adopt_applied(settings, catalog, read_applied(settings))
     check_generation(settings, catalog)
     await run_until_caught_up(settings, catalog)
 

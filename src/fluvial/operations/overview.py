@@ -18,7 +18,7 @@ from fluvial.deployment.monitoring.servers import (
 )
 from fluvial.errors import FluvialError, TransportError
 from fluvial.settings import Settings
-from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
 if TYPE_CHECKING:
     from fluvial.base.transport.lease_topic import LeaseHolder
@@ -34,7 +34,9 @@ def read_overview(settings: Settings, status: Status, stopped_servers: Sequence[
     failures = []
     if not isinstance(status.kafka, NotAnswering):
         try:
-            view = observe_deployment(settings, load_catalog(settings), MAX_SAMPLED_TABLES)
+            catalog = load_applied_catalog(settings)
+            view = observe_deployment(settings, catalog, MAX_SAMPLED_TABLES)
+            view = replace(view, unapplied_files=catalog.unapplied_files)
         except FluvialError as error:
             failures = [Problem("tables and views are not shown", str(error))]
     view = assess(replace(view, servers=tuple(_describe_servers(status))))

@@ -29,13 +29,14 @@ class PartitionWatch:
         self._counts = await asyncio.to_thread(_count_partitions, revision) | self._counts
         self.revision = revision
 
-    def was_resized(self) -> bool:
-        """Return whether the division has changed since the start, so that an error may be about deleted topics. Blocking."""
+    def has_missed_change(self) -> bool:
+        """Return whether an error may be about a resize, or about a revision that the service has not followed. Blocking."""
         with suppress(FluvialError):
             recorded = read_deployment(self.revision.settings)
             # Without its topic, the record is empty, and so has another division too.
             is_newer = recorded.revision > self.first_deployment.revision
-            return is_newer and recorded.division != self.first_deployment.division
+            was_resized = is_newer and recorded.division != self.first_deployment.division
+            return was_resized or recorded.revision > self.revision.deployment.revision
         return False
 
     def list_grown_topics(self) -> list[str]:

@@ -21,6 +21,7 @@ from fluvial.base.diagnostics import metrics
 from fluvial.base.diagnostics.metrics import MetricFamily, ServiceCollector
 from fluvial.base.output.json_values import json_rows
 from fluvial.base.query.cells import load
+from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.registry import open_registry
 from fluvial.base.web.access_log import access_log, observed_logins
 from fluvial.base.web.http_server import HttpServer
@@ -30,7 +31,7 @@ from fluvial.deployment.monitoring.health import Heartbeat
 from fluvial.deployment.monitoring.pipeline import PipelineObserver, pipeline_metrics
 from fluvial.deployment.monitoring.problems import hide_record_errors
 from fluvial.errors import FluvialError, SettingsError
-from fluvial.services.following import following_declarations, require_rebuilt, require_registered
+from fluvial.services.following import following_declarations
 from fluvial.services.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
 from fluvial.serving.api.access import AccessControl, series_by_id
 from fluvial.serving.api.app import api_app
@@ -47,6 +48,7 @@ from fluvial.serving.api.stored_views import StoredViews
 from fluvial.serving.freshness import FreshnessObserver, list_copies
 from fluvial.serving.sql import Database
 from fluvial.settings import ApiSettings, Settings
+from fluvial.stream_apps.plan.applied import AppliedDeclarations
 from fluvial.stream_apps.plan.graph import Catalog
 
 log = logging.getLogger(__name__)
@@ -95,10 +97,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
             api.sql = statements
             _declare(api, reader, session, settings, catalog)
 
-            async def switch(current: Catalog, edited: Catalog) -> None:
-                await asyncio.to_thread(require_registered, settings, edited)
-                # The text of a view decides which API keys may read it, so it must not count before the table has its rows.
-                await asyncio.to_thread(require_rebuilt, settings, current, edited)
+            async def switch(_: Catalog, edited: Catalog) -> None:
                 _declare(api, reader, session, settings, edited)
                 await live.replace_source(ResultTopics(settings.kafka, edited, registry))
                 edited_database = Database(session, settings, edited)
@@ -119,7 +118,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
             _warn_without_keys(api_settings)
             try:
                 async with (
-                    following_declarations(settings, catalog, switch),
+                    following_declarations(settings, catalog, _choose_finished, switch),
                     _mysql_server(api, statements, api_settings),
                 ):
                     await _serve(server, live, api_settings)
@@ -130,6 +129,12 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
         pool.shutdown(cancel_futures=True)
         pipeline_view.close()
         close(session)
+
+
+def _choose_finished(deployment: DeploymentRecord, applied: AppliedDeclarations) -> AppliedDeclarations | None:
+    """The text of a view decides which API keys may read it, so it must not count before its table has the new rows."""
+    is_rebuilding = any(rebuild.is_unfinished for rebuild in deployment.rebuilds.values() if rebuild.earlier_digests)
+    return None if is_rebuilding else applied
 
 
 def _warn_without_keys(api_settings: ApiSettings) -> None:

@@ -1,10 +1,10 @@
-"""Run a worker or sink with the views and pipelines that match the deployment, and follow its changes."""
+"""Run a worker or sink with what is deployed, and follow its changes."""
 
 import logging
 from collections.abc import Sequence
 from functools import partial
 
-from fluvial.deployment.changes.services import wait_for_revision
+from fluvial.deployment.changes.services import left_out, left_out_by_workers, wait_for_revision
 from fluvial.deployment.monitoring.health import monitored
 from fluvial.errors import FluvialError
 from fluvial.services.added_partitions import PartitionWatch, announce_waiting_workers
@@ -20,9 +20,9 @@ def run_deployed(settings: Settings, catalog: Catalog, name: str, service: Servi
     """Run a service until it ends. See `Reloader` and `run_service`.
 
     Raises:
-        ChangeError: a declaration has changed without `fluvial apply`.
+        ChangeError: a pipeline has changed without `fluvial apply`.
     """
-    reloader = Reloader(settings, catalog)
+    reloader = Reloader(settings, catalog, left_out if name == "sink" else left_out_by_workers)
     if reloader.is_idle:
         log.warning("all tables, views and pipelines are left out: waiting until the deployment changes")
         run_service(
@@ -40,14 +40,14 @@ def run_deployed(settings: Settings, catalog: Catalog, name: str, service: Servi
     except FluvialError as error:
         # Many checks can be the first to notice them, so the error does not decide.
         topics = partitions.list_grown_topics()
-        if not topics and not partitions.was_resized():
+        if not topics and not partitions.has_missed_change():
             raise
         log.error("%s", error)
     if topics:
         _wait_for_apply(settings, name, topics, partitions.revision.deployment.revision)
     else:
         restart = partial(wait_for_revision, settings, partitions.first_deployment.revision)
-        run_service(settings, _idle(settings, name, "a resize has replaced the topics"), restart)
+        run_service(settings, _idle(settings, name, "the deployment has changed"), restart)
 
 
 def _wait_for_apply(settings: Settings, name: str, topics: Sequence[str], revision: int) -> None:

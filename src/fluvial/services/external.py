@@ -2,32 +2,30 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
 from fluvial.base.diagnostics.metrics import MetricFamily
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.avro.schema import DatumWriter, load_schema
-from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.base.transport.registry import Registry, open_registry
+from fluvial.deployment.changes.services import watch_deployment
 from fluvial.deployment.monitoring.health import monitored
-from fluvial.errors import FluvialError, PipelineError
-from fluvial.producers.external.positions import read_position
+from fluvial.errors import PipelineError
 from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.services.lifecycle import stop_on_signal
 from fluvial.services.memory import reuse_batch_memory
 from fluvial.settings import Settings
-from fluvial.stream_apps.plan.copy_names import letter_topic, position_topic
+from fluvial.stream_apps.plan.applied_loading import adopt_applied
+from fluvial.stream_apps.plan.copy_names import letter_topic
 from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
 
 if TYPE_CHECKING:
     from fluvial.producers.external.copier import Copier
 
 # Copiers are slow to import, so only deployments with external topics do that.
-
-REVISION_SECONDS = 5.0
 
 
 class Copiers:
@@ -132,23 +130,21 @@ def new_letter_writer(registry: Registry, topic: str) -> DatumWriter:
 
 
 async def wait_for_changed_copy(settings: Settings, catalog: Catalog) -> str:
-    """Return the reason for a restart, as soon as `fluvial apply` has changed a copy. Copiers may not read its own record."""
-    topics = [topic.name for topic in catalog.external_topics(settings.worker.pipelines)]
-    admin = KafkaAdmin.connect(settings.kafka, REVISION_SECONDS)
-    revisions: dict[str, int] = {}
-    while True:
-        with suppress(FluvialError):  # the copiers report it
-            for topic in topics:
-                revision = await _read_revision(settings, admin, topic)
-                if revisions.setdefault(topic, revision) != revision:
-                    return f"the declaration of {topic} has changed"
-        await asyncio.sleep(REVISION_SECONDS)
+    """Return the reason for a restart, as soon as `fluvial apply` has added or removed a copy, or may have changed one."""
 
+    def describe_copies(declared: Catalog) -> list[object]:
+        return [
+            (topic, declared.schema_of(topic.name)) for topic in declared.external_topics(settings.worker.pipelines)
+        ]
 
-async def _read_revision(settings: Settings, admin: KafkaAdmin, topic: str) -> int:
-    await admin.require_topic(position_topic(topic))
-    position = await read_position(settings.kafka, topic)
-    return position.history.revision if position else 0
+    first = None
+    async with aclosing(watch_deployment(settings)) as revisions:
+        while True:
+            deployment, applied = await anext(revisions)
+            first = first or deployment
+            catalog, former = await asyncio.to_thread(adopt_applied, settings, catalog, applied), catalog
+            if not deployment.can_reload_from(first) or describe_copies(catalog) != describe_copies(former):
+                return "the copies of external topics have changed"
 
 
 async def run_copier(settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None = None) -> None:

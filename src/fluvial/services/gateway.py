@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from inspect import isasyncgenfunction
 from typing import Any
 from urllib.parse import urlsplit
@@ -35,11 +35,13 @@ from fluvial.producers.gateway.sparkplug import BirthFile
 from fluvial.producers.gateway.validation import EventValidator, event_validators
 from fluvial.producers.ticks import event_clock
 from fluvial.services.engine import ServicesFacet
-from fluvial.services.following import following_declarations, require_registered, require_stored
+from fluvial.services.following import following_declarations
 from fluvial.services.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
-from fluvial.services.table_watch import TableWatch
+from fluvial.services.table_watch import TableWatch, list_removed_topics
 from fluvial.services.timed_garbage import collect_garbage_by_time
 from fluvial.settings import GatewaySettings, Settings
+from fluvial.stream_apps.plan.applied import read_revision
+from fluvial.stream_apps.plan.applied_loading import adopt_applied
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.step import TableStep
 
@@ -73,12 +75,15 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
     raise_open_file_limit(2 * gateway.max_connections + SPARE_FILES)
     authenticate = authenticator(gateway, key_digest)
     mappings = load_mappings(gateway.mqtt_mappings, gateway.mqtt_time_zone)
+    deployment, applied = await asyncio.to_thread(read_revision, settings)
+    catalog = await asyncio.to_thread(adopt_applied, settings, catalog, applied and applied.followed)
     with open_registry(settings.registry) as registry:
         topics = await asyncio.to_thread(_build_validators, settings, catalog, registry)
         lookups = await asyncio.to_thread(
             catalog.load_facet(ServicesFacet).list_version_validators, settings, catalog, registry
         )
-        full_names = {validator.topic for validator in topics.values()}
+        # An unfinished `fluvial apply` may have deleted the topics of the tables that it removes.
+        full_names = {validator.topic for validator in topics.values()} - list_removed_topics(catalog, deployment)
         counted = await asyncio.to_thread(partition_counts, settings.kafka, full_names)
         clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)
         async with (
@@ -150,10 +155,7 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
                 await rpc.stop(gateway.drain_seconds)
 
             async def switch(current: Catalog, edited: Catalog) -> None:
-                known_topics = {validator.topic for validator in ingest.topics.values()}
-                changed = await asyncio.to_thread(
-                    _build_changed_validators, settings, registry, current, edited, known_topics
-                )
+                changed = await asyncio.to_thread(_build_changed_validators, settings, registry, current, edited)
                 # Removed tables stay: MQTT routes and requests in progress may refer to them.
                 validators = {**ingest.topics, **changed}
                 if gateway.mqtt_url is not None:
@@ -165,7 +167,7 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
 
             async with (
                 table_watch.running(),
-                following_declarations(settings, catalog, switch),
+                following_declarations(settings, catalog, lambda _, applied: applied.followed, switch),
                 _run_bridge(ingest, topics, counts, gateway, letters.publish, stop_bridge) as bridging,
                 collect_garbage_by_time(),
             ):
@@ -191,22 +193,12 @@ def _build_validators(settings: Settings, catalog: Catalog, registry: Registry) 
 
 
 def _build_changed_validators(
-    settings: Settings, registry: Registry, current: Catalog, edited: Catalog, known_topics: Set[str]
+    settings: Settings, registry: Registry, current: Catalog, edited: Catalog
 ) -> dict[str, EventValidator]:
-    """Return the validators of new and changed tables. ``known_topics`` include those of removed tables. Blocking.
-
-    Raises:
-        NotAppliedError: a worker would leave a new column out of the stored rows.
-    """
+    """Return the validators of new and changed tables. Blocking."""
     changed_topics = {topic for topic, _ in _describe_tables(edited).items() - _describe_tables(current).items()}
     if not changed_topics:
         return {}
-    require_registered(settings, edited)
-    stored_tables = edited.select_tables(settings.worker.pipelines)
-    # No worker reads a new topic with another declaration.
-    altered_topics = changed_topics & known_topics
-    if altered := [table for table in stored_tables if table.topic in altered_topics]:
-        require_stored(settings, altered)
     partition_counts(settings.kafka, changed_topics)  # the gateway may lack the permission for a new one
     validators = _build_validators(settings, edited, registry)
     return {name: validator for name, validator in validators.items() if validator.topic in changed_topics}

@@ -1,4 +1,4 @@
-"""Lets running workers and sinks follow `fluvial apply`: in place if only SQL has changed, and otherwise with a restart."""
+"""Lets running workers and sinks follow `fluvial apply`: in place if only views and columns have changed, and otherwise with a restart."""
 
 import asyncio
 import logging
@@ -6,15 +6,16 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from typing import NamedTuple
 
-from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.gaps import MissingOffsetsError
+from fluvial.deployment.changes.declarations import MissedChangeError
 from fluvial.deployment.changes.progress import list_awaited_steps
-from fluvial.deployment.changes.services import deployed_settings, settings_without, wait_for_revision
+from fluvial.deployment.changes.services import left_out_by_workers, settings_without, wait_for_revision
 from fluvial.errors import FluvialError, LostStateError, ViewMemoryError
-from fluvial.services.lifecycle import digest_files
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.applied import read_revision
+from fluvial.stream_apps.plan.applied_loading import adopt_applied
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import declares_sql_in_python, list_python_files, reload_sql_files
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +32,8 @@ class Revision(NamedTuple):
 Reload = Callable[[Revision], Awaitable[None]]
 # A service runs its apps in this block. It passes the settings with which it has built them.
 FollowRevisions = Callable[[Settings, Sequence[Reload]], AbstractAsyncContextManager[None]]
+# Returns what a kind of service must not run, with the reasons.
+FindLeftOut = Callable[[Settings, Catalog, DeploymentRecord], dict[str, str]]
 Service = Callable[[Revision, FollowRevisions], Awaitable[None]]
 
 
@@ -44,13 +47,14 @@ class _FailedAfterReloadError(Exception):
 
 
 class Reloader:
-    """Follows the revisions for one process. Creating it blocks, and raises like `deployed_settings`."""
+    """Follows the revisions for one process. Creating it blocks, and raises like ``find_left_out``."""
 
-    def __init__(self, settings: Settings, catalog: Catalog) -> None:
+    def __init__(self, settings: Settings, catalog: Catalog, find_left_out: FindLeftOut = left_out_by_workers) -> None:
         self._settings = settings
-        self._python_digest = digest_files(list_python_files(settings))
-        deployment = read_deployment(settings)
-        narrowed = deployed_settings(settings, catalog, deployment)
+        self._find_left_out = find_left_out
+        deployment, applied = read_revision(settings)
+        catalog = adopt_applied(settings, catalog, applied)
+        narrowed = self._narrow(catalog, deployment)
         #: Whether everything is left out, so that there is nothing to `run`.
         self.is_idle = narrowed is None
         self._revision = Revision(narrowed or settings, catalog, deployment)
@@ -79,7 +83,7 @@ class Reloader:
         task = asyncio.create_task(self._follow(first_revision._replace(settings=settings), reloads))
         try:
             yield
-        except (LostStateError, MissingOffsetsError, ViewMemoryError) as error:
+        except (LostStateError, MissedChangeError, MissingOffsetsError, ViewMemoryError) as error:
             if self._revision is first_revision:
                 raise
             log.warning("Starting again from the last checkpoints: %s", error.message)
@@ -114,21 +118,27 @@ class Reloader:
 
     def _load_revision(self) -> Revision | None:
         """Return the newest revision; None if it needs a restart. Blocking."""
-        settings = self._settings
-        catalog = self._revision.catalog
-        deployment = read_deployment(settings)
-        if not deployment.can_reload_from(self._revision.deployment) or declares_sql_in_python(settings, catalog):
+        deployment, applied = read_revision(self._settings)
+        if not deployment.can_reload_from(self._revision.deployment):
             return None
-        if digest_files(list_python_files(settings)) != self._python_digest:
+        catalog = adopt_applied(self._settings, self._revision.catalog, applied)
+        # Only a new process sees the present Python files, and the modules that they import.
+        if catalog.unavailable.keys() & self._find_left_out(self._settings, catalog, deployment).keys():
             return None
-        try:
-            catalog = catalog if deployment.is_altering else reload_sql_files(settings, catalog)
-        except FluvialError as error:  # such as the next edit, while `fluvial apply` still runs
-            log.warning("continuing with the loaded declarations: %s", error)
-        if not deployment.is_altering and _may_have_former_functions(catalog, deployment):
+        if catalog.table_digests.keys() - catalog.tables.keys() or any(
+            one.views and not one.sql for one in catalog.declarations
+        ):
             return None
-        narrowed = deployed_settings(settings, catalog, deployment)
+        narrowed = self._narrow(catalog, deployment)
         return None if narrowed is None else Revision(narrowed, catalog, deployment)
+
+    def _narrow(self, catalog: Catalog, deployment: DeploymentRecord) -> Settings | None:
+        """Return settings without what is left out, and warn about each; None if nothing remains."""
+        reasons = self._find_left_out(self._settings, catalog, deployment)
+        for name, reason in reasons.items():
+            if not (deployment.is_altering and name in deployment.live_former_views):
+                log.warning("%s is left out: %s. `fluvial plan` shows the state of the deployment", name, reason)
+        return settings_without(self._settings, catalog, reasons) if reasons else self._settings
 
     def _without_failed_steps(self, revision: Revision, running: Revision) -> Revision | None:
         """Keep out what the service has left out after an error, unless it is rebuilt. Return None if nothing remains."""
@@ -141,15 +151,6 @@ class Reloader:
             return revision
         settings = settings_without(revision.settings, revision.catalog, failed_names)
         return None if settings is None else revision._replace(settings=settings)
-
-
-def _may_have_former_functions(catalog: Catalog, deployment: DeploymentRecord) -> bool:
-    """A function also changes with a module that it imports, or a version that it reads. Only a new process sees that."""
-    rebuilds = deployment.rebuilds
-    calling = (view for view in catalog.views if view.stored_function_names and view.name in rebuilds)
-    return any(
-        rebuilds[view.name].is_unfinished and not view.can_continue(rebuilds[view.name].digest) for view in calling
-    )
 
 
 def _list_steps(revision: Revision) -> set[str]:

@@ -25,7 +25,7 @@ from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.base.transport.sink_gaps import record_sink_gap
 from fluvial.deployment.changes.former_rows import select_versions, skipping_former_rows
-from fluvial.deployment.changes.services import require_deployed
+from fluvial.deployment.changes.services import left_out, require_runnable
 from fluvial.deployment.monitoring.health import monitored
 from fluvial.deployment.stores.losses import StoreCheck
 from fluvial.deployment.stores.watch import StoreWatch
@@ -176,7 +176,7 @@ def build_sink(
         StoreLostError: the tables have rows of another log.
     """
     deployment = deployment or read_deployment(settings)
-    require_deployed(settings, catalog, deployment)
+    require_runnable(left_out(settings, catalog, deployment))
     results = catalog.select_results(settings.worker.pipelines)
     if held_names := [result.name for result in results if deployment.awaits_new_generation(result.name)]:
         log.info("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held_names))

@@ -21,6 +21,11 @@ POLL_SECONDS = 1.0
 _CONSEQUENCE = "cannot learn which tables were removed, and which events have expired"
 
 
+def list_removed_topics(catalog: Catalog, deployment: DeploymentRecord) -> set[str]:
+    """Return the topics of the declared tables that `fluvial apply` has removed."""
+    return {table.topic for table in catalog.tables.values() if deployment.is_removed(TABLE_PREFIX + table.name)}
+
+
 class TableWatch:
     """Follows the removal of tables in the deployment record, and their horizons in the commits of the workers."""
 

@@ -18,7 +18,12 @@ from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.base.transport.groups import GroupPosition, GroupProgress
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
-from fluvial.deployment.changes.services import settings_with_only
+from fluvial.deployment.changes.services import (
+    require_runnable,
+    select_unavailable,
+    settings_with_only,
+    settings_without,
+)
 from fluvial.deployment.monitoring.health import ReadinessCheck, monitored
 from fluvial.producers.ticks import Ticker
 from fluvial.services.engine_tasks import EngineTasks
@@ -115,14 +120,19 @@ async def run_until_caught_up(
 
     Raises:
         MissingOffsetsError: Kafka has deleted records that some views or pipelines need. The others have caught up.
-        BadRangeError: likewise, if they are paused.
+        BadRangeError, ChangeError: likewise, if they are paused, or this machine lacks their Python code.
         FluvialError: one of them failed.
     """
+    unavailable = select_unavailable(settings, catalog)
+    if unavailable:
+        settings = settings_without(settings, catalog, unavailable) or settings
     has_caught_up, error = await run_without_overtaken(
         settings, catalog, lambda remaining: _run_bounded(remaining, catalog, report, from_available, written_views)
     )
-    if has_caught_up and error is not None:
-        raise error
+    if has_caught_up:
+        if error is not None:
+            raise error
+        require_runnable(unavailable)
     return has_caught_up
 
 

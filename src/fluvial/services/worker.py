@@ -18,9 +18,9 @@ from fluvial.base.transport.erased import NOTHING_ERASED, read_erased, read_skip
 from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.base.transport.passed_ranges import PassedRanges
 from fluvial.base.transport.registry import Registry, open_registry
-from fluvial.deployment.changes.services import require_deployed
+from fluvial.deployment.changes.declarations import load_service_catalog, require_applied_columns
+from fluvial.deployment.changes.services import left_out_by_workers, require_runnable
 from fluvial.deployment.changes.views.edits.required_columns import add_required_columns
-from fluvial.deployment.changes.views.edits.unapplied import UnappliedEdits
 from fluvial.deployment.changes.views.plan_versions import settle_versions
 from fluvial.deployment.monitoring.health import monitored
 from fluvial.deployment.monitoring.servers import require
@@ -42,7 +42,6 @@ from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints, open_checkpoints_for_writing
 from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.views.deployment.former_views import add_former_encoders, add_former_views
 from fluvial.stream_apps.views.deployment.shuffle_starts import settle_shuffle_starts
@@ -130,7 +129,6 @@ def building_worker(
     checkpoints = open_checkpoints_for_writing(settings) if has_files else open_checkpoints(settings)
     if has_files:
         refuse_set_back_kafka(settings, checkpoints.storage, deployment, plans)
-    UnappliedEdits(settings, catalog, registry, deployment).check_start()
     with ThreadPoolExecutor(1, "fluvial-warm-up") as pool:
         warming_up = pool.submit(warm_up, catalog, plans, settings.worker)
         retentions = required_retentions(catalog, settings.kafka, settings.worker.group)
@@ -151,7 +149,7 @@ def building_worker(
 
             require_writable_generation(settings.cassandra, generation, "worker.generation")
             deployment = record_raised_generation(settings, catalog, registry, deployment)
-        require_deployed(settings, catalog, deployment)
+        require_runnable(left_out_by_workers(settings, catalog, deployment))
         factory = build_factory(settings, catalog, registry, plans, partitions, deployment)
         engine = catalog.load_facet(ServicesFacet)
         factory = replace(
@@ -172,6 +170,7 @@ def building_worker(
             ),
             guard=guard,
             check_stores=partial(_check_stores, settings, catalog, deployment),
+            check_columns=partial(require_applied_columns, settings, catalog) if catalog.tables else None,
             erased=erased,
             storage=checkpoints.storage,
             grace_seconds=choose_grace_seconds(settings),
@@ -186,13 +185,13 @@ async def reload_worker(worker: Worker, registry: Registry, revision: Revision) 
     guard = await asyncio.to_thread(_new_guard, revision.settings, set(factory.partitions))
     if worker.assignment.check_stores is not None:
         worker.assignment.check_stores = partial(_check_stores, *revision)
+    worker.assignment.check_columns = partial(require_applied_columns, revision.settings, revision.catalog)
     await worker.reload(factory, writers, guard)
 
 
 def _prepare_reload(worker: Worker, registry: Registry, revision: Revision) -> tuple[StageFactory, TopicEncoders]:
     settings, catalog, deployment = revision
     running = worker.context.factory
-    UnappliedEdits(settings, catalog, registry, deployment).check_reload(running.plans.values())
     catalog = settle_versions(settings, catalog, deployment)
     # Their operators stay, so the new plans must have the same objects.
     pipelines = [pipeline for plan in running.plans.values() for pipeline in plan.pipelines]
@@ -268,4 +267,4 @@ def worker_app() -> BatchApp:
     settings = load_settings()
     set_up_logging(settings.log_level, settings.log_format, secrets_of(settings))
     require(settings, ("kafka", "registry"))
-    return build_worker(settings, load_catalog(settings), open_registry(settings.registry)).app
+    return build_worker(settings, load_service_catalog(settings), open_registry(settings.registry)).app

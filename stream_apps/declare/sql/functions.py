@@ -8,17 +8,28 @@ def anomaly_score(z: float) -> float:
 import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from functools import cached_property, partial, update_wrapper
 from types import FunctionType
-from typing import Any, overload
+from typing import Any, NoReturn, overload
 
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.declare.digest_suffixes import SUFFIX
 from fluvial.stream_apps.declare.sql.definitions import Location, check_name
-from fluvial.stream_apps.declare.sql.signatures import read_signature
+from fluvial.stream_apps.declare.sql.signatures import Signature, ValueType, read_signature
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _STORED_NAME = re.compile(rf"__python_(\w+?)_([0-9a-f]{{16}}(?:{SUFFIX.pattern})?)\b")
+
+
+@dataclass(frozen=True, slots=True)
+class FunctionOutline:
+    """What a plan needs to know of a function: its names, and the SQL types of its parameters and its result."""
+
+    name: str
+    stored_name: str
+    parameters: tuple[str, ...]
+    result: str
 
 
 class Function[**Parameters, Result]:
@@ -68,6 +79,33 @@ class Function[**Parameters, Result]:
 
         digest = digest_function(self.implementation, self._source, str(self.signature), self.version)
         return f"__python_{self.name.lower()}_{digest}"
+
+    @property
+    def outline(self) -> FunctionOutline:
+        """What the deployment stores of it."""
+        parameters = tuple(parameter.sql for parameter in self.signature.parameters)
+        return FunctionOutline(self.name, self.stored_name, parameters, self.signature.result.sql)
+
+
+class MissingFunction(Function[..., Any]):
+    """Stands in for a deployed function whose code this process lacks. Views that call it can be planned, but must not run."""
+
+    def __init__(self, outline: FunctionOutline) -> None:
+        self.name = outline.name
+        self.stored_name = outline.stored_name
+        self.location = Location()
+        self.signature = Signature(
+            tuple(ValueType(sql, None) for sql in outline.parameters), ValueType(outline.result, None)
+        )
+        self.implementation = self._refuse
+
+    @property
+    def problem(self) -> str:
+        """Why it cannot be called."""
+        return f"the Python files of this machine lack the deployed version of function {self.name}"
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise LookupError(self.problem)
 
 
 @overload

@@ -20,7 +20,7 @@ from fluvial.base.diagnostics.function_waits import calling_function
 from fluvial.base.diagnostics.running_code import track_call
 from fluvial.base.formats.duckdb_connections import create_arrow_function
 from fluvial.errors import ViewMemoryError
-from fluvial.stream_apps.declare.sql.functions import Function, restore_names
+from fluvial.stream_apps.declare.sql.functions import Function, MissingFunction, restore_names
 from fluvial.stream_apps.plan.views.function_values import WrongResultError, call_function
 
 MAX_MESSAGE_LENGTH = 500
@@ -42,7 +42,8 @@ class FunctionError(Exception):
 def register_function(function: Function[..., Any]) -> None:
     """Make a function known to `install_functions`. DuckDB must accept its types."""
     with _lock:
-        _functions[function.stored_name] = function
+        if not (isinstance(function, MissingFunction) and function.stored_name in _functions):
+            _functions[function.stored_name] = function
 
 
 def install_functions(database: Any) -> Any:

@@ -62,6 +62,12 @@ def read_recorded_digests(
     return digests | {name: records[key] for name, key in keys.items() if key in records}
 
 
+def list_recorded_views(settings: Settings) -> set[str]:
+    """Return the views of which workers have recorded any version. Blocking."""
+    keys = (key.split("|") for key in open_worker_records(settings).read_encoded())
+    return {parts[1] for parts in keys if parts[0] == "plan" and parts[2] == str(settings.worker.generation)}
+
+
 def record_digests(settings: Settings, views: Sequence[PlannedView]) -> None:
     """Record the versions of views that have no rebuild. Blocking."""
     open_worker_records(settings).write({_name_record(settings, view): remove_suffixes(view.digest) for view in views})

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from weakref import WeakKeyDictionary
 
-from support.lifecycle.sites import Kill, LifecycleError, Site
+from support.lifecycle.sites import Kill, LifecycleError, Site, discard_draft
 
 MAX_ATTEMPTS = 5
 _COMMANDS_THAT_ASK = ("apply", "storage restore", "erase", "sql", "dead-letters redrive")
@@ -61,6 +61,8 @@ class Operator:
         for _ in range(MAX_ATTEMPTS):
             command = waiting.pop(0)
             consent_of_any_run = max(_CONSENTS_OF_RUNS[self._site])
+            if command.startswith(("apply", "plan")) or "--snapshot " in command:  # these take the file as it is
+                discard_draft(self._site.folder)
             outcome = self._site.run_fluvial(_complete_arguments(command), self._kill, self._send_traffic)
             if not outcome.exit_code:
                 self._kill = None

@@ -22,7 +22,7 @@ from support.lifecycle.producer import (
     SMALL_CENTS,
     Producer,
 )
-from support.lifecycle.sites import SQL_FILE, LifecycleError, Site
+from support.lifecycle.sites import SQL_FILE, STASHED_FILE, LifecycleError, Site, discard_draft, read_intended_sql
 from support.simulated.command_line import SYSTEMS
 
 LOSSES = tuple("+".join(lost) for count in range(1, len(SYSTEMS) + 1) for lost in combinations(SYSTEMS, count))
@@ -108,6 +108,25 @@ def rename(life: Lifecycle, operator: Operator, variant: str) -> None:
     else:
         renamed = replace(declared, count_names=(*declared.count_names, f"n_{len(declared.count_names)}"))
     _apply(life, operator, renamed)
+
+
+def draft(life: Lifecycle, operator: Operator, variant: str) -> None:
+    """Edit or break the file, and leave it so until a later step needs `fluvial apply`."""
+    folder = life.site.folder
+    declared = life.model.declarations
+    (folder / STASHED_FILE).write_text(read_intended_sql(folder))
+    drafts = {
+        "view": replace(declared, totals_offset=declared.totals_offset + 1, join_offset=declared.join_offset + 1),
+        "table": replace(declared, added_columns=declared.added_columns + 1, cents_limit=1),
+        "removal": replace(declared, has_totals=False, has_daily_maximum=False),
+    }
+    texts = {name: edited.write_sql() for name, edited in drafts.items()}
+    texts |= {"typo": declared.write_sql().replace("CREATE", "CRAETE"), "empty": ""}
+    (folder / SQL_FILE).write_text(texts[variant])
+
+
+def restart(life: Lifecycle, operator: Operator, variant: str) -> None:
+    life.site.restart(variant.split("+"))
 
 
 def rebuild(life: Lifecycle, operator: Operator, variant: str) -> None:
@@ -266,6 +285,7 @@ def lose(life: Lifecycle, operator: Operator, variant: str) -> None:
     if "storage" in systems and not _is_backup_usable(life, systems):
         backup(life, Operator(site, life.producer.send_traffic), "")
     if "kafka" in systems:
+        discard_draft(site.folder)  # the applied declarations are lost too
         site.wait_until_stored()
     site.stop_services()
     unread_orders = life.producer.send_small_orders(CUSTOMERS[:2])
@@ -321,6 +341,7 @@ def _apply(life: Lifecycle, operator: Operator, edited: Declarations, consent: C
 
 
 def _write_file(life: Lifecycle) -> None:
+    discard_draft(life.site.folder)
     (life.site.folder / SQL_FILE).write_text(life.model.declarations.write_sql())
 
 
@@ -352,6 +373,8 @@ VARIANTS: dict[Operation, tuple[str, ...]] = {
     edit_view: ("join", "totals", "drop_column", "drop"),
     edit_table: ("check", "column", "widen"),
     rename: ("table", "view", "table_reuse", "view_reuse"),
+    draft: ("table", "view", "typo", "removal", "empty"),
+    restart: ("worker+sink", "worker", "sink"),
     rebuild: ("views", "orders", "customers"),
     resize_up: ("",),
     resize_down: ("",),

@@ -10,6 +10,8 @@ from support.lifecycle.steps import Step, StepSequence
 # Customers move, so its keys come and go with the traffic.
 _VIEW_WITH_PASSING_KEYS = "by_region"
 _OPERATIONS_THAT_KEEP_ROWS = (
+    "draft",
+    "restart",
     "edit_view",
     "edit_table",
     "rename",

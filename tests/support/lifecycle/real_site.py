@@ -24,6 +24,7 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.operations.audit.views.reference import Row, list_rows
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from support.forked import Process, start_process
 from support.horizons import set_horizon
@@ -147,7 +148,7 @@ class RealSite:
         self._views.catch_up()
 
     def delete_records(self) -> None:
-        catalog = read_deployed_catalog(self.settings, self._views.load_current_catalog())
+        catalog = read_deployed_catalog(self.settings, load_applied_catalog(self.settings))
         changing_table = catalog.tables["customers"]
         topics = {catalog.tables["orders"].topic, *catalog.plans(), *(view.result_topic for view in catalog.views)}
         self._views.expire(sorted(topics - {changing_table.topic, changing_table.task_topic}))
@@ -159,6 +160,9 @@ class RealSite:
 
     def start_services(self) -> None:
         """Do nothing: the next command does their work."""
+
+    def restart(self, kinds: Collection[str]) -> None:
+        """Do nothing: each step ends with a new process."""
 
     def count_tasks(self) -> int:
         return read_deployment(self.settings).division.tasks or self._count_partitions("orders")

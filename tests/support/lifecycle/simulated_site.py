@@ -23,35 +23,36 @@ from fluvial.base.transport.transactions import TransactionalPublisher
 from fluvial.cli import build_app
 from fluvial.cli.console import print_error, progress
 from fluvial.cli.preloading import preload_parser
-from fluvial.deployment.snapshots.records import record_first_declarations
+from fluvial.deployment.changes.declarations import load_service_catalog
 from fluvial.deployment.snapshots.schema_ids import record_schemas
 from fluvial.errors import FluvialError
 from fluvial.operations.audit.views.reference import Row
 from fluvial.operations.backups.restore import open_own_storage
-from fluvial.operations.imports.importing import _accepts_connections
 from fluvial.serving.sandbox_start import starting_sandbox_early
 from fluvial.serving.sql import connect
 from fluvial.settings import merge_settings
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable, read_list
+from fluvial.stream_apps.declare.declaration import SqlSource
+from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import load_catalog, plan_declarations, reload_sql_files
 from fluvial.stream_apps.views.scheduling import cache_tasks, expiry_pacing
 from fluvial.stream_apps.views.storage import segments
 from fluvial.testing import simulation
 from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.kafka import NetworkConditions, PartitionLog
 from fluvial.testing.loop import NO_PROCESS, Process, ProcessKilled, current_process
+from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, SEGMENTS, Plan
 from support.expiring import START_MS
 from support.lifecycle.running import ROUTED_TASKS, SequenceRun, declare_first
 from support.lifecycle.simulated_clients import BlockingRunner, SimulatedTransactions, UnsandboxedDatabase
-from support.lifecycle.sites import SQL_FILE, TABLES, Kill, LifecycleError, Outcome
+from support.lifecycle.sites import SQL_FILE, TABLES, Kill, LifecycleError, Outcome, read_intended_sql
 from support.settings import configured
 from support.simulated import blocking
 from support.simulated.command_line import CommandLineDeployment
+from support.simulated.deployments import plan_sql
 from support.simulated.sql_deployments import ViolationError
 from support.simulated.stored_tables import _draw_plan
-from support.simulated.view_operations import declare
 
 TRAFFIC_SECONDS = 5.0
 READING_SECONDS = 0.25
@@ -88,6 +89,11 @@ def _choose_plan(run: SequenceRun) -> Plan:
 
 
 @cache
+def _declare_file(sql: str) -> Deployment:
+    return Deployment(plan_sql(SqlSource(SQL_FILE, sql, is_file=True)))
+
+
+@cache
 def _build_command_line() -> Any:
     return typer.main.get_command(build_app())
 
@@ -105,8 +111,8 @@ class SimulatedSite(CommandLineDeployment):
         self._last_report = ""
         (folder / SQL_FILE).write_text(declare_first(run.sequence).write_sql())
         (folder / "backup").mkdir()
-        super().__init__(_choose_plan(run), declare((folder / SQL_FILE).read_text()).catalog, START_MS)
-        self.settings = configured(self.settings, worker={"declarations": str(folder / SQL_FILE)})
+        super().__init__(_choose_plan(run), _declare_file(read_intended_sql(folder)).catalog, START_MS)
+        self.settings = configured(self.settings, worker={"declarations": SQL_FILE})
 
     def run(self) -> None:
         service_count = 2 if "faults" in self._sequence_run.sequence.traits else 1
@@ -146,16 +152,13 @@ class SimulatedSite(CommandLineDeployment):
         return next(iter(self._list_failures()), None)
 
     def _finish_init(self) -> None:
-        record_first_declarations(self.settings)
         record_schemas(self.settings, self.catalog)
 
     def _list_replacements(self) -> dict[Any, Any]:
-        return super()._list_replacements() | {
+        replacements = super()._list_replacements()
+        del replacements[load_proposed_catalog]  # there is a real file
+        return replacements | {
             merge_settings: lambda *_: self.settings,
-            _accepts_connections: lambda kafka: True,
-            load_catalog: self._load_file,
-            plan_declarations: self._load_file,
-            reload_sql_files: self._load_file,
             progress: lambda: nullcontext(self._report),
             preload_parser: lambda: None,
             starting_sandbox_early: nullcontext,
@@ -163,9 +166,11 @@ class SimulatedSite(CommandLineDeployment):
             TransactionalPublisher: partial(SimulatedTransactions, self.brokers),
         }
 
-    def _load_file(self, *_: Any) -> Catalog:
-        self._install(declare((self.folder / SQL_FILE).read_text()))
-        return self.catalog
+    def _load_file(self) -> None:
+        self._install(_declare_file(read_intended_sql(self.folder)))
+
+    def _load_for_service(self) -> Catalog:
+        return load_service_catalog(self.settings)
 
     def _new_app(self, *arguments: Any, **options: Any) -> Any:
         app = super()._new_app(*arguments, **options)
@@ -332,6 +337,11 @@ class SimulatedSite(CommandLineDeployment):
 
     def start_services(self) -> None:
         blocking.wait_for(self._start_services())
+
+    def restart(self, kinds: Collection[str]) -> None:
+        for service in self.services:
+            if service.kind in kinds and service.process is not None:
+                service.process.kill()
 
     def count_tasks(self) -> int:
         return self.division.tasks or len(self.kafka.topics["orders"])

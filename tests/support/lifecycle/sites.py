@@ -1,7 +1,7 @@
 """What operations need of a deployment, whether its servers are simulated or real. All methods block."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -12,6 +12,18 @@ from fluvial.settings import Settings
 
 TABLES = ("orders", "customers")
 SQL_FILE = "views.sql"
+# While that file has a draft, this one has its text from before.
+STASHED_FILE = "views.sql.stashed"
+
+
+def read_intended_sql(folder: Path) -> str:
+    """Return the text of the file without a draft."""
+    return (folder / (STASHED_FILE if (folder / STASHED_FILE).exists() else SQL_FILE)).read_text()
+
+
+def discard_draft(folder: Path) -> None:
+    with suppress(FileNotFoundError):
+        (folder / STASHED_FILE).replace(folder / SQL_FILE)
 
 
 class LifecycleError(AssertionError):
@@ -78,6 +90,9 @@ class Site(Protocol):
 
     def start_services(self) -> None:
         """Until the views are right again, services may refuse to run."""
+
+    def restart(self, kinds: Collection[str]) -> None:
+        """Kill the workers or sinks. Their supervisor starts them again."""
 
     def count_tasks(self) -> int: ...
 

@@ -15,8 +15,8 @@ from fluvial.cli.settings import settings_for
 from fluvial.errors import FluvialError
 from fluvial.operations.backups import backup
 from fluvial.operations.backups.restore import open_own_storage
+from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.stream_apps.views.saved import task
 from fluvial.stream_apps.views.saved.folder import ViewFolder
@@ -93,7 +93,7 @@ class CommandLineDeployment(SqlDeployment):
         return super()._list_replacements() | {
             list_unmarked_groups: lambda *_: [],  # there is one worker group
             settings_for: lambda *_: self.settings,
-            load_catalog: lambda *_: self.catalog,
+            load_proposed_catalog: lambda *_: self.catalog,
             progress: lambda: nullcontext(no_report),
         }
 

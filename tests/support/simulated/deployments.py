@@ -24,9 +24,11 @@ from faust.types import TP
 
 import fluvial
 from fluvial.base.formats.division import Division
+from fluvial.base.transport.connection import accepts_connections
 from fluvial.base.transport.deployment import decode_deployment, deployment_topic
 from fluvial.base.transport.gaps import MissingOffsetsError
 from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.services import left_out, left_out_by_workers
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import settle_division
 from fluvial.deployment.provision.lease import hold_command_lease, repeat_in_background
@@ -41,8 +43,10 @@ from fluvial.services.worker import build_worker, reload_worker
 from fluvial.settings import Clients, Settings
 from fluvial.stream_apps.checkpoints.format import decode_manifest
 from fluvial.stream_apps.checkpoints.leases import hold_lease
+from fluvial.stream_apps.declare.declaration import SqlSource, parse_sql
+from fluvial.stream_apps.plan.applied import describe_declarations, store_applied
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import reload_sql_files
+from fluvial.stream_apps.plan.loading import Declared, _build_catalog
 from fluvial.stream_apps.views.deployment.table_reader import _run_to_end
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.testing.app import SimulatedApp
@@ -72,10 +76,9 @@ MAX_STEPS = 1_000_000
 ATTEMPTS_WITHOUT_FAULTS = 3
 KILLED_COMMANDS = 0.3
 CACHED_MANIFESTS = 128
-# A worker rightly stops if its declaration is not applied yet, or if it has missed a change while it was paused.
+# A worker rightly stops if it has missed a change while it was paused.
 REFUSALS = (
-    "has changed since the last checkpoint",
-    "has changed since the last `fluvial apply`",
+    "has got the column",
     "in the deployment that this worker has read",
     "created again since the start of this worker",
 )
@@ -94,7 +97,7 @@ class DeployedApp(SimulatedApp):
 
 
 class SimulatedDeployment(Simulation):
-    """Subclasses implement `operate`. A process that starts reads the declarations that are then in ``catalog``."""
+    """Subclasses implement `operate`. ``catalog`` has the declarations of the files."""
 
     #: The setting with which it is provisioned. Without it, it has `PARTITIONS` tasks and no routers, as after an upgrade.
     parallelism: int | None = None
@@ -123,6 +126,10 @@ class SimulatedDeployment(Simulation):
                     catalog = settle_division(self.settings, catalog)
                 self.kafka.conditions = plan.network_conditions
             provision(self.settings.kafka, self.settings.registry, self.settings.cassandra, WORKERS_GROUP, catalog)
+            self.kafka.conditions = NetworkConditions()
+            with self.hold_lease():
+                store_applied(self.settings, describe_declarations(self.settings, catalog))
+            self.kafka.conditions = plan.network_conditions
         self.cassandra.conditions = plan.replica_conditions
 
     @property
@@ -245,7 +252,7 @@ class SimulatedDeployment(Simulation):
         async def run_once(catalog: Catalog, follow: FollowRevisions, remaining: Settings) -> None:
             try:
                 apps, reload = build_apps(remaining, catalog)
-            except FluvialError as error:  # a server is down, or a changed declaration is not applied yet
+            except FluvialError as error:  # a server is down
                 self.trace.note(f"{service.name} refuses to start: {error}")
                 return
             service.app = apps[0] if apps else None
@@ -263,7 +270,9 @@ class SimulatedDeployment(Simulation):
             )
 
         try:
-            reloader = Reloader(settings, self.catalog)
+            reloader = Reloader(
+                settings, self._load_for_service(), left_out if service.kind == "sink" else left_out_by_workers
+            )
             if reloader.is_idle:
                 service.app = None
                 await reloader.wait_for_restart()
@@ -273,6 +282,9 @@ class SimulatedDeployment(Simulation):
             if not self.is_justified(error):
                 raise
             self.trace.note(f"{service.name} stops: {error}")
+
+    def _load_for_service(self) -> Catalog:
+        return self.catalog
 
     def _new_app(self, *arguments: Any, **options: Any) -> DeployedApp:
         app = DeployedApp(self.kafka, self.group, self.fetching, *arguments, **options)
@@ -303,7 +315,9 @@ class SimulatedDeployment(Simulation):
         return {
             time: blocking.VirtualTime(self.kafka),
             _run_to_end: blocking.wait_for,
-            reload_sql_files: lambda settings, catalog: self.catalog,
+            accepts_connections: lambda kafka: True,
+            parse_sql: _parse_once,
+            _build_catalog: _plan_once,
             # All processes of a run read the same few manifests hundreds of times, and none changes one.
             decode_manifest: functools.lru_cache(CACHED_MANIFESTS)(decode_manifest),
             owns_process: lambda: False,
@@ -325,6 +339,21 @@ class SimulatedDeployment(Simulation):
             if not self.gets_routers:
                 patch.setattr(ResizePlanner, "_list_unrouted_tables", lambda _: {})
             yield
+
+
+_parse_once = functools.cache(parse_sql)
+
+
+@functools.cache
+def plan_sql(*sources: SqlSource) -> Catalog:
+    return Catalog([_parse_once(source) for source in sources])
+
+
+def _plan_once(settings: Settings, declared: Declared, has_subject: Any, build: Any = _build_catalog) -> Catalog:
+    """All processes of a run plan the same few texts."""
+    if declared.declarations and all(one.sql and not one.functions for one in declared.declarations):
+        return plan_sql(*(one.sql for one in declared.declarations))
+    return build(settings, declared, has_subject)
 
 
 @functools.cache

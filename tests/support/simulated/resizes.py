@@ -21,7 +21,7 @@ from fluvial.cli.settings import settings_for
 from fluvial.deployment.stores import watch
 from fluvial.errors import FluvialError
 from fluvial.operations.apply.resize.former_tasks import FormerTasks
-from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.kafka import PartitionLog
@@ -229,7 +229,7 @@ class Resizes(SqlDeployment):
     def _list_replacements(self) -> dict[Any, Any]:
         return super()._list_replacements() | {
             settings_for: lambda *_: self.settings,
-            load_catalog: lambda *_: self.catalog,
+            load_proposed_catalog: lambda *_: self.catalog,
             progress: lambda: nullcontext(self._report),
         }
 

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,6 +28,8 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
 from fluvial.stream_apps.checkpoints.view_lists import locate_view_list
+from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder
 from fluvial.stream_apps.views.storage.workspace import Workspace, open_workspace
@@ -51,6 +53,12 @@ CACHE_BYTES = 50_000
 # Shorter than a pause, so that zombies miss files.
 GRACE_SECONDS = 20.0
 SURVEY_SECONDS = 60.0
+
+
+def plan_with_tables(tables: Iterable[SqlTable], selects: Mapping[str, str]) -> Catalog:
+    """Return a catalog whose views have a SQL text, so that `fluvial apply` stores them."""
+    text = "".join(f"CREATE MATERIALIZED VIEW {name} AS {select}\n;" for name, select in selects.items())
+    return Catalog([Declaration(tables=tuple(tables)), Declaration.from_sql(text)])
 
 
 class ViolationError(StuckError):

@@ -14,7 +14,6 @@ from datetime import timedelta
 
 import pyarrow as pa
 
-from fluvial import Declaration
 from fluvial.base.formats.avro.schema import read_datum
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.operations.apply.planning.changes import PlanOptions
@@ -31,7 +30,13 @@ from fluvial.testing.view_checks import check_versions
 from support import dataflows
 from support.dataflows import START, TABLES, random_records, rows_by_sql
 from support.random_views import Grammar
-from support.simulated.sql_deployments import STORAGE_URL, SURVEY_SECONDS, SqlDeployment, ViolationError
+from support.simulated.sql_deployments import (
+    STORAGE_URL,
+    SURVEY_SECONDS,
+    SqlDeployment,
+    ViolationError,
+    plan_with_tables,
+)
 
 STEPS = ("add view", "change view", "interrupt store", "replace worker")
 # Of each table, without repetitions.
@@ -93,8 +98,8 @@ class RandomViews(SqlDeployment):
         return [*itertools.starmap(View, grammar.earlier.items()), View(name, select)]
 
     def _declare(self) -> Catalog:
-        views = tuple(itertools.chain.from_iterable(self._views.values()))
-        return Catalog([Declaration((), tables=tuple(TABLES.values()), views=views)])
+        views = itertools.chain.from_iterable(self._views.values())
+        return plan_with_tables(TABLES.values(), {view.name: view.select for view in views})
 
     async def operate(self) -> None:
         await asyncio.gather(self._send_records(), self._send_records())

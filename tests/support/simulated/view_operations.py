@@ -13,7 +13,6 @@ from operator import itemgetter
 
 from faust.types import TP
 
-from fluvial import Declaration
 from fluvial.base.diagnostics.progress import no_report
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.gaps import MissingOffsetsError
@@ -25,13 +24,14 @@ from fluvial.operations.erase import Erasure
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.operations.erase.waiting import wait_for_views
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
-from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.declare.declaration import SqlSource
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
 from fluvial.testing.cassandra import python_value
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS
 from support.deletions import select_events
 from support.settings import configured
+from support.simulated.deployments import plan_sql
 from support.simulated.long_plans import START_MS, draw_long_plan
 from support.simulated.shop import LABELS, TRAVELLERS, UPSTREAM, VIEWS, VISITED_REGIONS, Row, Shop, SqlFile, write_sql
 from support.simulated.sql_deployments import SqlDeployment, ViolationError
@@ -66,7 +66,7 @@ def draw_steps(seed: int) -> list[str]:
 
 @cache
 def declare(sql: str) -> Deployment:
-    return Deployment(Catalog([Declaration.from_sql(sql)]))
+    return Deployment(plan_sql(SqlSource("<sql>", sql)))
 
 
 class OperatedViews(SqlDeployment):

@@ -7,9 +7,10 @@ import pytest
 from fluvial.cli import main
 from fluvial.cli.notices import warn_of_changed, warn_of_created
 from fluvial.deployment.provision import Finding, ProvisioningReport
-from fluvial.deployment.snapshots import records
 from fluvial.operations.apply.planning.changes import Change, ChangePlan
 from fluvial.settings import Settings, StorageSettings, WorkerSettings
+from fluvial.stream_apps.declare.declaration import SqlSource
+from fluvial.stream_apps.plan.applied import AppliedDeclarations
 from fluvial.stream_apps.plan.loading import load_catalog
 
 SQL = """CREATE TABLE sales (shop VARCHAR(20) NOT NULL, t TIMESTAMPTZ NOT NULL, price INT) WITH (key = 'shop', time = 't');
@@ -57,7 +58,8 @@ def test_explain_warns_once_about_what_it_is_asked(names, counts, capsys):
     ids=["no edit", "a rebuild", "an edit without an effect", "unreadable files"],
 )
 def test_plan_warns_about_edits(settings, applied, changes, subjects, monkeypatch, capsys):
-    monkeypatch.setattr(records, "read_applied_declarations", lambda _: {"views.sql": applied})
+    stored = AppliedDeclarations((SqlSource("views.sql", applied),))
+    monkeypatch.setattr("fluvial.stream_apps.plan.applied.read_applied", lambda _: stored)
     warn_of_changed(settings, load_catalog(settings), ChangePlan(tuple(changes)))
     assert list_subjects(capsys.readouterr().err) == subjects
 

@@ -1,4 +1,4 @@
-"""A failed service only waits for a restart if a resize has replaced its topics."""
+"""A failed service only waits for a restart if a resize has replaced its topics, or if it has missed a revision."""
 
 from unittest.mock import Mock
 
@@ -12,15 +12,19 @@ FIRST = DeploymentRecord(revision=4, division=Division(1, 2))
 
 
 @pytest.mark.parametrize(
-    ("recorded", "was_resized"),
+    ("recorded", "has_missed_change"),
     [
         (DeploymentRecord(revision=5, division=Division(2, 3)), True),
         (DeploymentRecord(revision=5, division=FIRST.division), False),
+        (DeploymentRecord(revision=6, division=FIRST.division), True),
         pytest.param(DeploymentRecord(), False, id="the topic is lost"),
     ],
 )
-def test_only_a_later_record_with_another_division_is_a_resize(recorded, was_resized, monkeypatch):
+def test_only_a_resize_or_an_unknown_revision_explains_an_error(recorded, has_missed_change, monkeypatch):
     monkeypatch.setattr(added_partitions, "_count_partitions", lambda _: {})
     monkeypatch.setattr(added_partitions, "read_deployment", lambda _: recorded)
 
-    assert added_partitions.PartitionWatch(Mock(deployment=FIRST)).was_resized() == was_resized
+    watch = added_partitions.PartitionWatch(Mock(deployment=FIRST))
+    watch.revision = Mock(deployment=DeploymentRecord(revision=5))
+
+    assert watch.has_missed_change() == has_missed_change

@@ -7,9 +7,11 @@ import asyncio
 import importlib
 import importlib.util
 import logging
+import socket
 import ssl
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -30,6 +32,7 @@ REUSED_SHARE = 0.75
 # If the endpoint does not report a lifetime.
 DEFAULT_LIFETIME_SECONDS = 300.0
 TIMEOUT_SECONDS = 10.0
+CONNECT_SECONDS = 2.0
 
 log = logging.getLogger(__name__)
 
@@ -280,6 +283,14 @@ def aiokafka_config(kafka: KafkaSettings) -> dict[str, Any]:
 def idle_ms(kafka: KafkaSettings) -> int:
     """Return after which time aiokafka and Faust close idle connections."""
     return AIOKAFKA_IDLE_MS if kafka.idle_seconds is None else int(1000 * kafka.idle_seconds)
+
+
+def accepts_connections(kafka: KafkaSettings) -> bool:
+    """Return whether a broker accepts connections. A Kafka client would retry for half a minute. Blocking."""
+    for host, _, port in (server.rpartition(":") for server in bootstrap_servers(kafka)):
+        with suppress(OSError, ValueError), socket.create_connection((host.strip("[]"), int(port)), CONNECT_SECONDS):
+            return True
+    return False
 
 
 def bootstrap_servers(kafka: KafkaSettings) -> list[str]:

@@ -44,8 +44,12 @@ class ControlTopic[T]:
 
     def read_newest(self, key: str) -> T | None:
         """Return the newest value of a key; None if there is none, or a tombstone has deleted it."""
-        value = dict(self._read_records()).get(key)
+        value = self.read_encoded().get(key)
         return self.decode(value) if value else None
+
+    def read_encoded(self) -> dict[str, bytes]:
+        """Return the newest value of each key at one moment, as it is stored."""
+        return {key: value for key, value in dict(self._read_records()).items() if value}
 
     async def read_last(self) -> T | None:
         """Return the last value of an existing topic with one key. It searches backwards, so the topic may be long."""

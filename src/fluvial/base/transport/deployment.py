@@ -310,7 +310,7 @@ class DeploymentRecord:
         live_former_views: the held views whose former versions go on updating their tables.
         is_altering: the topics, schemas and tables of the new declarations may not exist yet.
         retentions: those of tables that the user has accepted, in ms by name. 0 is unlimited.
-        required_columns: those that edits have made NOT NULL, by table. Workers with older declarations enforce them too.
+        required_columns: those that edits have made NOT NULL, by table. Workers enforce them before they get the edit.
         division: how the keys of tables and views are divided among tasks.
         seal: the number of the last seal that a resize has begun to write; see `fluvial.stream_apps.worker.seals`.
         lifted_seal: workers ignore the seals up to this number.
@@ -436,28 +436,35 @@ def read_deployment(settings: Settings) -> DeploymentRecord:
         TransportError: Kafka does not answer.
         UnknownFormatError: a newer release has written the record.
     """
-    return _control_topic(settings).read_newest(_KEY) or DeploymentRecord(settings.worker.generation)
+    return read_deployment_topic(settings)[0]
 
 
-def store_deployment(settings: Settings, deployment: DeploymentRecord) -> None:
-    """Replace the record. Only this function writes it, and only for the holder of the lease. Blocking.
+def read_deployment_topic(settings: Settings) -> tuple[DeploymentRecord, dict[str, bytes]]:
+    """Like `read_deployment`, but also return the values that the other keys had at the same moment."""
+    values = open_worker_records(settings).read_encoded()
+    generation = settings.worker.generation
+    return decode_deployment(values[_KEY], generation) if _KEY in values else DeploymentRecord(generation), values
+
+
+def store_deployment(
+    settings: Settings, deployment: DeploymentRecord, other_values: Mapping[str, Any] | None = None
+) -> None:
+    """Replace the record, and other JSON values in the same transaction. Only the holder of the lease can. Blocking.
 
     Raises:
         LeaseLostError: another command has taken over.
         TransportError: Kafka does not accept it.
     """
-    _control_topic(settings).write_fenced({_KEY: deployment})
-
-
-def _control_topic(settings: Settings) -> ControlTopic[DeploymentRecord]:
-    name = settings.kafka.topic(deployment_topic(settings.worker.group))
-    unpack = partial(decode_deployment, worker_generation=settings.worker.generation)
-    return ControlTopic(settings.kafka, name, encode_deployment, unpack, has_transactions=True)
+    open_worker_records(settings).write_fenced({**(other_values or {}), _KEY: _build_document(deployment)})
 
 
 def encode_deployment(deployment: DeploymentRecord) -> bytes:
     """Return the value of the record."""
-    return json.dumps(_build_document(deployment), separators=(",", ":")).encode()
+    return _encode_json(_build_document(deployment))
+
+
+def _encode_json(value: Any) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
 
 
 def choose_format(deployment: DeploymentRecord) -> int:
@@ -571,4 +578,4 @@ def open_worker_records(settings: Settings) -> ControlTopic[Any]:
     """Return the deployment topic, for the JSON values that workers and commands store in it under other keys."""
     topic = settings.kafka.topic(deployment_topic(settings.worker.group))
     parse = partial(DEPLOYMENT_RECORD.parse, location=topic)
-    return ControlTopic(settings.kafka, topic, lambda value: json.dumps(value).encode(), parse, has_transactions=True)
+    return ControlTopic(settings.kafka, topic, _encode_json, parse, has_transactions=True)

@@ -1,18 +1,19 @@
-"""What workers and sinks do about changes: leave outdated pipelines out, and notice when they have to start again."""
+"""What workers and sinks do about changes: leave out what `fluvial apply` is altering, and notice new revisions."""
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import AsyncGenerator, Collection, Mapping
+from contextlib import aclosing
 
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, deployment_topic, read_deployment
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, deployment_topic
 from fluvial.base.transport.reading import open_log_reader
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.engine import ChangesFacet
-from fluvial.deployment.changes.mismatches import compare_digests, describe_unavailable
 from fluvial.deployment.changes.views.edits.required_columns import list_missing_columns
 from fluvial.errors import FluvialError, UnknownFormatError
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.applied import AppliedDeclarations, read_revision
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -27,10 +28,10 @@ log = logging.getLogger(__name__)
 
 
 def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> dict[str, str]:
-    """Return the configured pipelines and views that a service must not run now, each with the reason.
+    """Return the configured tables, views and pipelines that a service must not run now, each with the reason.
 
     Raises:
-        ChangeError: a declaration is neither the deployed one nor an earlier one.
+        ChangeError: a pipeline is neither the deployed one nor an earlier one.
         CheckpointError: a view is deployed with another version of DuckDB.
     """
     has_changes = deployment.rebuilds or deployment.required_columns
@@ -55,27 +56,23 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
     return pipelines | tables_without_columns | mismatches
 
 
-def require_deployed(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
-    """Check that a service can run all configured pipelines.
-
-    Raises:
-        ChangeError: it cannot.
-    """
-    for name, reason in left_out(settings, catalog, deployment).items():
-        raise ChangeError(f"cannot run {name}: {reason}", hint=f"use the current declarations, or {APPLY_HINT}")
+def left_out_by_workers(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> dict[str, str]:
+    """Like `left_out`, but also with those whose Python code this machine lacks."""
+    return select_unavailable(settings, catalog) | left_out(settings, catalog, deployment)
 
 
-def deployed_settings(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Settings | None:
-    """Return settings without the pipelines that are `left_out`, and warn about each; None if none remains.
+def select_unavailable(settings: Settings, catalog: Catalog) -> dict[str, str]:
+    """Return the configured ones among `Catalog.unavailable`."""
+    selection = settings.worker.pipelines
+    names = {TableStep(table).name for table in catalog.select_tables(selection)}
+    names.update(view.name for view in catalog.select_views(selection))
+    return {name: reason for name, reason in catalog.unavailable.items() if name in names}
 
-    Raises:
-        ChangeError: see `left_out`.
-    """
-    reasons = left_out(settings, catalog, deployment)
+
+def require_runnable(reasons: Mapping[str, str]) -> None:
+    """Raise a `ChangeError` if one of the functions above has returned anything."""
     for name, reason in reasons.items():
-        if not (deployment.is_altering and name in deployment.live_former_views):
-            log.warning("%s is left out: %s. `fluvial plan` shows the state of the deployment", name, reason)
-    return settings_without(settings, catalog, reasons) if reasons else settings
+        raise ChangeError(f"cannot run {name}: {reason}", hint=f"use the applied Python files, or {APPLY_HINT}")
 
 
 def settings_without(settings: Settings, catalog: Catalog, owners: Collection[str]) -> Settings | None:
@@ -100,42 +97,49 @@ def settings_with_only(settings: Settings, names: Collection[str]) -> Settings:
 
 async def wait_for_revision(settings: Settings, revision: int) -> str:
     """Return the reason for a restart, as soon as the record of the deployment has another revision."""
+    async with aclosing(watch_deployment(settings)) as revisions:
+        while (await anext(revisions))[0].revision == revision:
+            pass
+    return "the deployment has changed"
+
+
+async def watch_deployment(settings: Settings) -> AsyncGenerator[tuple[DeploymentRecord, AppliedDeclarations | None]]:
+    """Yield the result of `read_revision` at first, and whenever it may have changed. It outlasts failures of Kafka."""
     admin = KafkaAdmin.connect(settings.kafka, ANSWER_SECONDS)
     topic = settings.kafka.topic(deployment_topic(settings.worker.group))
+    place = topic, 0
     while True:
         try:
             await admin.require_topic(topic)
-            await _follow_revisions(settings, topic, revision)
+            async with open_log_reader(settings.kafka, [topic], wait_ms=int(1000 * FETCH_SECONDS)) as reader:
+                _, end = (await reader.bounds([place]))[place]
+                reader.start({place: end})
+                while True:
+                    yield await asyncio.to_thread(read_revision, settings)
+                    while not await reader.fetch(FETCH_SECONDS):
+                        pass
         except UnknownFormatError:
             raise
         except FluvialError as e:
             log.debug("cannot read the record of the deployment: %s", e)
             await asyncio.sleep(RETRY_SECONDS)
-        else:
-            return "the deployment has changed"
 
 
-async def _follow_revisions(settings: Settings, topic: str, revision: int) -> None:
-    place = topic, 0
-    async with open_log_reader(settings.kafka, [topic], wait_ms=int(1000 * FETCH_SECONDS)) as reader:
-        first, end = (await reader.bounds([place]))[place]
-        reader.start({place: max(first, end - 1)})  # the newest record may have arrived since the service read it
-        while True:
-            has_news = bool(await reader.fetch(FETCH_SECONDS))
-            if has_news and (await asyncio.to_thread(read_deployment, settings)).revision != revision:
-                return
+def describe_unavailable(rebuild: Rebuild) -> str:
+    """Return why no declaration of a rebuilt table, view or pipeline can run now; "" if one can."""
+    if rebuild.status == "removed":
+        return "it was removed from the deployment"
+    return "`fluvial apply` is preparing its rebuild" if rebuild.is_waiting else ""
 
 
 def _mismatch(declared: PlannedView | TableStep, rebuild: Rebuild) -> str:
+    """The applied text has another plan after an upgrade of DuckDB, or if it is Python that declares a table."""
     if reason := describe_unavailable(rebuild):
         return reason
-    name = declared.name
-    if isinstance(declared, TableStep):
-        digest = declared.digest
-    else:
-        known_digests = [rebuild.digest] if declared.can_continue(rebuild.digest) else rebuild.earlier_digests
-        version = declared.as_deployed(known_digests)
-        digest = next(filter(version.matches, known_digests), version.digest)
-        if digest not in rebuild.earlier_digests and not rebuild.is_unfinished:
-            require_same_duckdb(name, rebuild.digest, digest)
-    return compare_digests(name, digest, {}, rebuild)
+    if declared.digest == rebuild.digest or (
+        isinstance(declared, PlannedView) and declared.can_continue(rebuild.digest)
+    ):
+        return ""
+    if isinstance(declared, PlannedView) and not rebuild.is_unfinished:
+        require_same_duckdb(declared.name, rebuild.digest, declared.digest)
+    return "another declaration of it is deployed"

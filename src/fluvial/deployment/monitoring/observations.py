@@ -209,6 +209,7 @@ class PipelineView:
     inspection: Inspection = field(default_factory=Inspection)
     views: tuple[ViewHealth, ...] = ()
     problems: tuple[Problem, ...] = ()
+    unapplied_files: tuple[str, ...] = ()
 
     @property
     def adds_up(self) -> bool:

@@ -5,11 +5,10 @@ from pathlib import Path
 
 from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.formats.avro.schema import SCHEMA_DIR
-from fluvial.base.transport.admin import KafkaAdmin, partitions_of
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.registry import COMPATIBILITY, Registry, open_registry
 from fluvial.deployment.provision import Finding, ProvisioningReport, SettingDifference, compared_finding
-from fluvial.deployment.provision.table_subjects import list_endangered_columns, list_reused_columns
 from fluvial.deployment.provision.tables import (
     CqlSession,
     Migration,
@@ -66,7 +65,7 @@ def provision(
         subjects = set(client.subjects() if settled_topics else ())
         for topic in catalog.topics:
             if topic.name not in settled_topics or topic.subject not in subjects:
-                findings.append(_subject(client, admin, topic))
+                findings.append(_subject(client, topic))
     with cassandra_errors(), connected(cassandra, "write") as session:
         findings += _tables(session, cassandra, catalog)
     return ProvisioningReport(tuple(findings))
@@ -99,22 +98,11 @@ def _source(admin: KafkaAdmin, topic: Topic, catalog: Catalog) -> Finding:
     return Finding("topic", name, "verified", notes=notes)
 
 
-def _has_had_records(admin: KafkaAdmin, topic: str) -> bool:
-    partition_count = admin.find_partition_counts([topic]).get(topic, 0)
-    return partition_count > 0 and any(admin.end_offsets(partitions_of({topic: partition_count})).values())
-
-
-def _subject(registry: Registry, admin: KafkaAdmin, topic: KafkaTopic) -> Finding:
+def _subject(registry: Registry, topic: KafkaTopic) -> Finding:
     subject, schema = topic.subject, dict(topic.schema)
     before = registry.compatibility(subject)
     known = registry.registered_id(subject, schema)
     if known is None:
-        # Once it is registered, `fluvial apply` would take the edit for accepted, and not ask.
-        columns = list_endangered_columns(registry, subject, schema) + list_reused_columns(registry, subject, schema)
-        if columns and _has_had_records(admin, topic.name):
-            edit = f"with an edit of {', '.join(columns)}"
-            difference = SettingDifference("schema", found="of an earlier declaration", declared=edit, hint=APPLY_HINT)
-            return compared_finding("subject", subject, [difference])
         try:
             registry.register(subject, schema)
         except SchemaError:

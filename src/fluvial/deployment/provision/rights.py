@@ -90,15 +90,25 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     Raises:
         PipelineError: the settings name an unknown pipeline.
     """
+    first_rights = _list_first_rights(settings, catalog)
     further_acls = (
+        _list_declaration_acls(settings, [one.service for one in first_rights]),
         _list_lease_acls(settings),
         _list_division_acls(settings, catalog) if catalog.tables else {},
         _list_fingerprint_acls(settings, catalog),
     )
     return tuple(
         replace(one, acls=(*one.acls, *(acl for acls in further_acls for acl in acls.get(one.service, ()))))
-        for one in _list_first_rights(settings, catalog)
+        for one in first_rights
     )
+
+
+def _list_declaration_acls(settings: Settings, services: Iterable[str]) -> dict[str, tuple[Acl, ...]]:
+    """Return what all services need to read the applied declarations, and `fluvial init` to store the first ones."""
+    kafka = settings.kafka
+    topic = kafka.topic(deployment_topic(settings.worker.group))
+    reading = (_topics([topic], "Read"), _groups([kafka.id(READER_GROUPS["topics"])], "Describe"))
+    return dict.fromkeys(services, reading) | {"init": (*reading, _topics([topic], "Write"))}
 
 
 def _list_fingerprint_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple[Acl, ...]]:
@@ -139,14 +149,9 @@ def _list_division_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple
 
     routing = Acl("group", (settings.worker.group + ROUTER_INFIX,), ("Read",), "prefixed")
     observing = (prefixed(tasks + shuffles, "Read", "DescribeConfigs"), replace(routing, operations=("Describe",)))
-    deployment = kafka.topic(deployment_topic(settings.worker.group))
     return dict.fromkeys(("api", "audit", "status"), observing) | {
-        "init": (prefixed(tasks + shuffles, "Create", "Describe", "AlterConfigs"), _topics([deployment], "Write")),
-        "gateway": (
-            prefixed(tasks, "Describe"),
-            _topics([deployment], "Read"),
-            _groups([kafka.id(READER_GROUPS["topics"])], "Describe"),
-        ),
+        "init": (prefixed(tasks + shuffles, "Create", "Describe", "AlterConfigs"),),
+        "gateway": (prefixed(tasks, "Describe"),),
         "import": (prefixed(tasks, "Read"),),
         "worker": (
             prefixed(tasks + shuffles, "Read", "Write", "DescribeConfigs"),
@@ -244,7 +249,7 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
             (
                 _topics([*events, *lookups], "Write"),
                 _topics((f"{t}.dead-letter" for t in events), "Write"),
-                # To learn when the workers store a new column.
+                # To learn which events have expired.
                 *([_groups([worker], "Describe")] if catalog.tables else []),
             ),
         ),

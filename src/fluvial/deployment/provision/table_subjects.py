@@ -4,7 +4,6 @@ All functions block, and raise a `RegistryUnavailableError` if the registry does
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import chain
 from typing import Any
 
 from fluvial.base.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, TAKES_TIME_OF_RECEIPT
@@ -124,32 +123,10 @@ def was_other_column(name: str, own_names: Collection[str], schemas: Iterable[Ma
     return any(set(own_names).isdisjoint(field.get("aliases", ())) for field in fields)
 
 
-def list_reused_columns(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[str]:
-    """Return the columns that a new schema adds under the names of dropped ones. Only `fluvial apply` clears their values."""
-    if SQL_TABLE not in schema:
-        return []
-    schemas = read_table_schemas(registry, subject)
-    latest = next(schemas, schema)
-    present_names = {field["name"] for field in latest["fields"]}
-    added_names = {field["name"] for field in schema["fields"] if not field.get("aliases")} - present_names
-    return sorted(added_names & list_dropped_names(chain([latest], schemas))) if added_names else []
-
-
-def list_endangered_columns(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[str]:
-    """Return the columns of a table that a new schema drops, renames, converts, or no longer lets be null."""
-    rules = TableRules.of(schema)
-    if rules is None:
-        return []
-    former = TableRules.of(next(read_table_schemas(registry, subject), {}))
-    if former is None:
-        return []
-    return _list_endangered(former, rules, {})
-
-
 def list_unfitting_columns(
     registry: Registry, subject: str, schema: Mapping[str, Any], new_names: Mapping[str, str]
 ) -> list[str]:
-    """Like `list_endangered_columns`, for an undo. That keeps the columns that it renames back to ``new_names``."""
+    """Return the columns that an undo drops, converts, or no longer lets be null. It renames some back to ``new_names``."""
     rules = TableRules.of(schema)
     later = TableRules.of(next(read_table_schemas(registry, subject), {})) if rules else None
     if rules is None or later is None:

@@ -25,7 +25,6 @@ from fluvial.deployment.snapshots.model import (
     choose_tables,
     group_by_table,
 )
-from fluvial.deployment.snapshots.records import read_applied_declarations
 from fluvial.deployment.snapshots.saved_views import capture_rows
 from fluvial.errors import LostFileError
 from fluvial.settings import Settings
@@ -35,6 +34,7 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
 from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.plan.applied import read_applied_files
 from fluvial.stream_apps.views.messages.deletion_marks import DELETION_HEADER
 from fluvial.stream_apps.views.tables.history import TableHistory, find_accepted_retention
 from fluvial.stream_apps.views.tables.origin_offsets import find_least_offsets
@@ -76,7 +76,7 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
         unsaved_views=rows.gaps,
         tail_gap=tail_gap,
     )
-    declarations = read_applied_declarations(settings)
+    declarations = read_applied_files(settings)
     schemas = _read_schemas(settings, tables)
     return Snapshot(summary, deployment, declarations, schemas, logs, checkpoints, rows.views, lambda: in_flight)
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NoReturn
 
+from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.journal import Journal, Operation, RestoreRequest
 from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
 from fluvial.operations.apply.executor import Step, execute
@@ -16,8 +17,8 @@ from fluvial.operations.backups.former_files import use_declarations_of
 from fluvial.operations.backups.lost_registry import LostRegistry
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files
+from fluvial.stream_apps.plan.applied_loading import load_applied_catalog, load_proposed_catalog
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import load_catalog
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +69,7 @@ def restore_deployment(settings: Settings, request: RestoreRequest, dialog: Rest
             execute([RestoreRegistry(registry)], dialog)
         backup, snapshot = open_sources(settings, request)
         if snapshot is None:
-            catalog = load_catalog(settings)
+            catalog = _load_recovered_catalog(settings)
         else:
             catalog = files.enter_context(use_declarations_of(settings, snapshot, dialog.say, dialog.confirm))
         restore = Restore(settings, catalog, backup, snapshot)
@@ -86,6 +87,14 @@ def restore_deployment(settings: Settings, request: RestoreRequest, dialog: Rest
             restore.finish()
             dialog.say("All tables and views are intact. Start any workers that have stopped, or reported lost files.")
             dialog.say("To undo an edit, add --snapshot with an id from `fluvial storage snapshots`.")
+
+
+def _load_recovered_catalog(settings: Settings) -> Catalog:
+    """An edit of the files is no part of a recovery, unless an interrupted `fluvial apply` or undo has begun to make it."""
+    unfinished = Journal(settings).operation
+    is_recovering = unfinished and unfinished.restore and not unfinished.restore.snapshot
+    is_editing = read_deployment(settings).is_altering and not is_recovering
+    return load_proposed_catalog(settings) if is_editing else load_applied_catalog(settings)
 
 
 def _show_or_leave(

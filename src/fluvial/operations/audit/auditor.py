@@ -13,6 +13,7 @@ from fluvial.base.formats.columnar.records import EVERY_PARTITION
 from fluvial.base.formats.division import SLOT_BITS
 from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
 from fluvial.base.transport.groups import GroupPosition, GroupProgress
+from fluvial.deployment.changes.services import require_runnable
 from fluvial.deployment.ledger.balance import (
     AuditedLine,
     LedgerLine,
@@ -73,6 +74,9 @@ class Auditor:
             [by_name[n] for n in dict.fromkeys(names) if n in by_name] if names else list(by_name.values())
         )
         self._views = catalog.select_views(",".join(names) or settings.worker.pipelines)
+        require_runnable(
+            {view.name: catalog.unavailable[view.name] for view in self._views if view.name in catalog.unavailable}
+        )
         self._plans: dict[str, TopicPlan] = plan_workload(Workload(catalog.engine, list(by_name.values()), self._views))
         # Each topic with one of its readers. A join's audit begins with the joined events, although both sides have a ledger too.
         self._readers = [(p.source, p.name) for p in self._pipelines]

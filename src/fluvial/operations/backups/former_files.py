@@ -14,12 +14,19 @@ from pathlib import Path
 
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.snapshots.model import Snapshot
-from fluvial.deployment.snapshots.records import read_declaration_files
 from fluvial.errors import FluvialError, PipelineError, SchemaError, SettingsError, StorageError
 from fluvial.operations.backups.undo import list_other_declarations
 from fluvial.settings import Settings
+from fluvial.stream_apps.plan.applied import describe_declarations, list_sql_sources
+from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog, with_sql
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import forget_python_file, list_python_files, list_sql_files, load_catalog
+from fluvial.stream_apps.plan.loading import (
+    forget_python_file,
+    list_python_files,
+    list_sql_files,
+    plan_declarations,
+    read_files,
+)
 
 log = logging.getLogger(__name__)
 
@@ -80,12 +87,13 @@ def use_declarations_of(
                 f"The former files lack {', '.join(added)}, which will get no more changes. Their rows stay. "
                 "To keep them running, decline the plan, and take only the mistake out of your files."
             )
-        tell("Services on other machines need these files too, before the plan is carried out.")
+        if any(path.suffix == ".py" for path in contents):
+            tell("Workers on other machines need the Python files too, before the plan is carried out.")
         try:
             yield former
         except BaseException:
             with suppress(FluvialError):
-                if read_deployment(settings).rebuilds != rebuilds:  # the workers now need the former files
+                if read_deployment(settings).rebuilds != rebuilds:  # the next `apply` must continue with them
                     rollback.pop_all()
             raise
         rollback.pop_all()
@@ -106,9 +114,15 @@ def match_files(paths: Sequence[Path], former_names: Collection[str]) -> dict[Pa
 
 
 def load_and_compare(settings: Settings, snapshot: Snapshot) -> tuple[Catalog | None, str]:
-    """Return the present declarations if they are valid, and why they do not include those of the snapshot."""
+    """Return the present declarations if they are valid, and why they do not include those of the snapshot.
+
+    A machine without SQL files takes those of the snapshot.
+    """
     try:
-        catalog = load_catalog(settings)
+        catalog = load_proposed_catalog(settings)
+        sources = list_sql_sources(snapshot.declarations) if any(list_other_declarations(snapshot, catalog)) else ()
+        if sources and (files := read_files(settings)).has_only_functions:
+            catalog = plan_declarations(settings, with_sql(files, sources))
     except (SettingsError, PipelineError, SchemaError) as error:
         return None, error.message
     differences = ", ".join(list_other_declarations(snapshot, catalog))
@@ -116,13 +130,9 @@ def load_and_compare(settings: Settings, snapshot: Snapshot) -> tuple[Catalog | 
         return catalog, ""
     # After an upgrade, the same texts may have other digests.
     texts = sorted(snapshot.declarations.values())
-    if not texts or texts != sorted(read_declaration_files(settings).values()):
+    if not texts or texts != sorted(describe_declarations(settings, catalog).files.values()):
         return catalog, f"it has another declaration of {differences}"
-    log.warning(
-        "workers had another version of %s than the snapshot's files, as after an edit without `fluvial apply`; "
-        "check the plan",
-        differences,
-    )
+    log.warning("workers had another version of %s than the snapshot's files; check the plan", differences)
     return catalog, ""
 
 
@@ -197,4 +207,4 @@ def _export_declarations(texts: Mapping[str, str], folder: Path) -> str:
     except OSError as error:
         return f"change to a writable directory, because its files cannot be written to {folder} ({error.strerror})"
     paths = ",".join(str(folder / name) for name in names)
-    return f"give its files to the services and to this command, as with worker.declarations={paths}"
+    return f"give its files to this command, as with worker.declarations={paths}"

@@ -13,13 +13,13 @@ from fluvial.base.transport.deployment import encode_deployment, read_deployment
 from fluvial.deployment.snapshots.folder import format_id
 from fluvial.deployment.snapshots.keeper import SnapshotKeeper, open_keeper
 from fluvial.deployment.snapshots.model import RecordedWrite, Snapshot, SnapshotSummary, WriteKind
-from fluvial.deployment.snapshots.records import read_applied_declarations
 from fluvial.deployment.snapshots.writes import WriteFolder
 from fluvial.errors import FluvialError, StorageError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.plan.applied import read_applied_files
 
 # Writes share a snapshot for this part of the time that it can be restored. One for each would be slow, and fill the storage.
 SHARED_LIFETIME = 1 / 7
@@ -108,7 +108,7 @@ def _leads_to_present(settings: Settings, snapshot: Snapshot) -> bool:
     """Return whether only records have changed the tables since, and Kafka has them. An undo then reverts nothing else."""
     if encode_deployment(snapshot.deployment) != encode_deployment(read_deployment(settings)):
         return False
-    if snapshot.declarations != read_applied_declarations(settings):
+    if snapshot.declarations != read_applied_files(settings):
         return False
     logs = read_logs(settings, sorted({one.topic for one in snapshot.tables.values()}))
     return all(_is_continued(one, logs.get(one.topic, Log())) for one in snapshot.tables.values())

@@ -25,7 +25,7 @@ from fluvial.stream_apps.checkpoints.reading import CheckpointFollower, read_all
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
-from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 from fluvial.stream_apps.views.tables.history import TableHistory
 
 log = logging.getLogger(__name__)
@@ -208,7 +208,7 @@ class TableProgress:
 def _list_declared_topics(settings: Settings) -> dict[str, str]:
     """Return the topics by table. Only the declarations know a table of which nothing could be stored yet."""
     try:
-        tables = load_catalog(settings).select_tables(settings.worker.pipelines)
+        tables = load_applied_catalog(settings).select_tables(settings.worker.pipelines)
     except FluvialError as error:  # a mistake in them must not prevent a backup
         log.warning("cannot check for tables that were never stored: %s", error.message)
         return {}

@@ -5,7 +5,6 @@ Late events are published like others. The workers then repair their windows.
 
 import asyncio
 import os
-import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -16,7 +15,7 @@ from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.sql_types import IGNORES_CONFLICTS
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.transport.admin import partition_counts
-from fluvial.base.transport.connection import bootstrap_servers
+from fluvial.base.transport.connection import accepts_connections
 from fluvial.base.transport.outgoing import Headers
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
@@ -58,8 +57,6 @@ from fluvial.stream_apps.views.messages.write_headers import build_write_headers
 
 # For the events of a dry run, which are not published.
 NO_SCHEMA_ID = 0
-
-CONNECT_SECONDS = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,17 +283,9 @@ def _sorting(into: EventTopic, in_order: SharedTimes | None) -> AbstractContextM
 def _dry_run_clock(kafka: KafkaSettings, topic: str) -> Callable[[], int]:
     """Return Kafka's clock, or that of this machine if Kafka does not answer. Blocking."""
     with suppress(FluvialError):
-        if _accepts_connections(kafka):
+        if accepts_connections(kafka):
             return clock_from(read_newest_timestamp(kafka, partition_counts(kafka, {topic})))
     return clock_from(0)
-
-
-def _accepts_connections(kafka: KafkaSettings) -> bool:
-    """Whether a broker accepts connections. A Kafka client would retry for half a minute."""
-    for host, _, port in (b.rpartition(":") for b in bootstrap_servers(kafka)):
-        with suppress(OSError, ValueError), socket.create_connection((host.strip("[]"), int(port)), CONNECT_SECONDS):
-            return True
-    return False
 
 
 def build_horizon_check(
@@ -304,7 +293,7 @@ def build_horizon_check(
 ) -> HorizonCheck | None:
     """Return None if no events of the topic expire, or for a dry run without Kafka. Blocking."""
     table = next((table for table in catalog.tables.values() if table.topic == topic), None)
-    if table is None or not _accepts_connections(settings.kafka) or not may_have_horizon(settings, table):
+    if table is None or not accepts_connections(settings.kafka) or not may_have_horizon(settings, table):
         return None
     return HorizonCheck(
         catalog, table, worker_check, lambda: read_current_horizons(settings, table), settings.clients.now_ms

@@ -129,8 +129,8 @@ class Services:
                 absent_until = self._settings.clients.clock() + START_SECONDS
                 if backlog.is_outdated and outdated.seconds(backlog.operator, backlog.done) >= patience_seconds:
                     raise UnfinishedError(
-                        f"workers with other declarations leave {backlog.name} out",
-                        hint=f"start all workers and sinks with the current declarations; {_AGAIN}",
+                        f"workers leave {backlog.name} out",
+                        hint=f"their logs say why. If they lack its Python files, restart them with these; {_AGAIN}",
                     )
             elif self._settings.clients.clock() >= absent_until:
                 if self._had_workers:
@@ -146,7 +146,7 @@ class Services:
                     return
             activity = f"{backlog.repairs:,} repairs to go" if backlog.done == backlog.total else "records"
             if backlog.is_outdated:
-                activity = "waiting for workers with the current declarations"
+                activity = "waiting for workers that run it"
             elif backlog.pause:
                 activity = f"paused: {backlog.pause}"
             self._report(ProgressUpdate(title, f"{backlog.name}: {activity}", backlog.done, backlog.total))
@@ -185,7 +185,7 @@ class Services:
             if self._had_sinks:
                 log.warning(
                     "the sinks have written nothing for %.0f s, so this command does their work. Check their logs: they "
-                    "may have other declarations, or lack a permission that `fluvial init --rights create` grants",
+                    "may lack a permission that `fluvial init --rights create` grants",
                     START_SECONDS,
                 )
             self._had_sinks = False
@@ -226,7 +226,7 @@ class Services:
                 raise UnfinishedError(
                     f"the workers make no progress with {backlog.name}"
                     + (f": {backlog.pause}" if backlog.pause else ""),
-                    hint=f"check their logs and declarations; {_AGAIN}",
+                    hint=f"check their logs; {_AGAIN}",
                 )
             else:
                 break

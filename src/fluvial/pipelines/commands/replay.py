@@ -90,7 +90,7 @@ def replay(
     from fluvial.pipelines.replay.plan import ReplayRequest
     from fluvial.pipelines.replay.run import ReplayRun
     from fluvial.stream_apps.log.replays import ReplayError
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     if start is None and not resume:
         raise ReplayError("--from is missing", hint=f"for example `fluvial replay {pipeline} --from -1d --dry-run`")
@@ -116,7 +116,7 @@ def replay(
     )  # fmt: skip
     with progress() as report:
         steps = ProgressMetrics(report)
-        run = ReplayRun(settings, load_catalog(settings), request, report=steps, on_plan=_show_plan)
+        run = ReplayRun(settings, load_applied_catalog(settings), request, report=steps, on_plan=_show_plan)
 
         async def watched_run() -> "ReplaySummary":
             async with monitored(settings.watch, "replay", lambda: None, steps.collect):

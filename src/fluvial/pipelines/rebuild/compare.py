@@ -4,7 +4,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime
-from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, PipelineRebuild, Rebuild
+from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.compare import (
     describe_changes,
     find_rebuild_failures,
@@ -13,7 +14,7 @@ from fluvial.deployment.changes.compare import (
     missed_records,
 )
 from fluvial.deployment.changes.deployed import Deployed
-from fluvial.deployment.changes.mismatches import compare_digests, describe_unavailable
+from fluvial.deployment.changes.services import describe_unavailable
 from fluvial.errors import PipelineError
 from fluvial.pipelines.aggregates.named import NamedAggregates
 from fluvial.pipelines.declare.alert_rules import AlertRule
@@ -145,4 +146,11 @@ def _mismatch(unit: RebuildUnit, catalog: Catalog, rebuild: Rebuild) -> str:
     }
     declared = unit.declared
     digest = declaration_digest(declared) if isinstance(declared, PlannedPipeline) else digest_of(declared)
-    return compare_digests(unit.name, digest, rules, rebuild)
+    deployed_rules = rebuild.rules if isinstance(rebuild, PipelineRebuild) else {}
+    differing = {own for rule, own in rules.items() if deployed_rules.get(rule, own) != own}
+    differing |= {digest} - {rebuild.digest}
+    if not differing and (deployed_rules.keys() <= rules.keys() or not rebuild.is_unfinished):
+        return ""
+    if rebuild.is_unfinished or differing <= set(rebuild.earlier_digests):
+        return "another declaration of it is deployed"
+    raise ChangeError(f"{unit.name} has changed since the last `fluvial apply`", hint=APPLY_HINT)

@@ -45,7 +45,7 @@ from fluvial.serving.sql.views.lookup_text import Dialect, parse_lookup
 from fluvial.serving.sql.views.saved_readers import list_view_readers
 from fluvial.serving.sql.zones import default_zone, duckdb_zone, likely_zone, name_offset
 from fluvial.settings import Settings
-from fluvial.stream_apps.declare.sql.functions import Function
+from fluvial.stream_apps.declare.sql.functions import Function, MissingFunction
 from fluvial.stream_apps.plan.graph import Catalog
 
 log = logging.getLogger(__name__)
@@ -160,6 +160,7 @@ class Database:
         self._saved_schemas: dict[tuple[str, tuple[pa.Schema, ...]], pa.Schema] = {}
         self._deployment = (settings, catalog)
         self._tables: tuple[float, Mapping[str, QueryableTable]] = (-math.inf, {})
+        functions = [function for function in functions if not isinstance(function, MissingFunction)]
         self._sandboxes = SandboxPool(settings.sql.memory_mb, settings.sql.concurrency, functions)
         self._session = None if store else session
         self._key_lookups: dict[bool, KeyLookups] = {}
@@ -505,14 +506,14 @@ class _Reader:
 def connect(
     settings: Settings, catalog: Catalog | None = None, declared_views: Collection[str] = ()
 ) -> Iterator[Database]:
-    """Connect to Cassandra for a ``with`` block. ``catalog`` defaults to the declarations that the settings name.
+    """Connect to Cassandra for a ``with`` block. ``catalog`` defaults to the applied declarations.
 
     Raises:
         FluvialError: Cassandra does not answer, or the declarations cannot be loaded.
     """
-    from fluvial.stream_apps.plan.loading import load_catalog
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
-    catalog = catalog or load_catalog(settings)
+    catalog = catalog or load_applied_catalog(settings)
     with (
         connected(settings.cassandra, "read") as session,
         Database(session, settings, catalog, functions=catalog.functions, declared_views=declared_views) as database,

@@ -7,7 +7,7 @@ import pyarrow as pa
 
 from fluvial.errors import ViewMemoryError
 from fluvial.serving.sql.errors import LimitError, StatementError
-from fluvial.stream_apps.declare.sql.functions import Function
+from fluvial.stream_apps.declare.sql.functions import Function, MissingFunction
 
 
 def answer_call(function: Function[..., Any], arguments: pa.Table) -> pa.Array | str:
@@ -36,6 +36,8 @@ def refuse_calls(names: Collection[str], missing: Collection[Function[..., Any]]
     """Raise a `StatementError` if one of some names in lower case is a function that the sandbox has not got."""
     for function in missing:
         if function.name.lower() in names:
+            if isinstance(function, MissingFunction):
+                raise StatementError(function.problem, hint="call it in a materialized view, or use the applied files")
             raise StatementError(
                 f"{function.name} is a Python function, which the API cannot run within its limits of time and memory",
                 hint="call it in a materialized view and read that, or run the statement with `fluvial sql`",

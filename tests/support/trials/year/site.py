@@ -19,8 +19,8 @@ from fluvial.operations.backups.restore import open_own_storage
 from fluvial.serving.freshness import wait_for_views
 from fluvial.stream_apps.checkpoints.table_lists import read_list
 from fluvial.stream_apps.log.bounds import read_logs
+from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_running_catalog
 from support.forked import Process
 from support.lifecycle.real_site import RealSite
@@ -157,7 +157,7 @@ class ServiceSite(RealSite):
         return {view.name: record.raised_by(view.name) for view in views if view.id_key is None}
 
     def _read_catalog(self) -> Catalog:
-        return read_running_catalog(self.settings, load_catalog(self.settings))
+        return read_running_catalog(self.settings, load_applied_catalog(self.settings))
 
     def wait_for_views(self, find_differences: Callable[[], Iterable[str]]) -> None:
         """They must be equal as soon as they claim to have all acknowledged events."""
@@ -170,7 +170,7 @@ class ServiceSite(RealSite):
         self._troubles.stopped_services.end()
 
     def _wait_until_fresh(self) -> None:
-        catalog = self._read_patiently(partial(load_catalog, self.settings))
+        catalog = self._read_patiently(partial(load_applied_catalog, self.settings))
         wait_for_views(self.settings, catalog, [view.name for view in catalog.views], self.COMMAND_SECONDS)
 
     def wait_for_servers(self) -> None:
@@ -205,6 +205,10 @@ class ServiceSite(RealSite):
             if service.stopped:
                 self._processes.start(name)
         self.fault_lock.release()
+
+    def restart(self, kinds: Collection[str]) -> None:
+        self.stop_services()
+        self.start_services()
 
     def count_tasks(self) -> int:
         return self._read_patiently(super().count_tasks)

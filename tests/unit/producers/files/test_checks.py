@@ -156,7 +156,7 @@ async def test_authors_are_pseudonyms_in_keys_values_and_ticks(tmp_path: Path) -
 @pytest.fixture
 def newest_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return files of two hours with a reading per minute: the second hour first, and each file newest first."""
-    monkeypatch.setattr(importing, "_accepts_connections", lambda _: False)
+    monkeypatch.setattr(importing, "accepts_connections", lambda _: False)
     monkeypatch.chdir(tmp_path)
     names = []
     for hour in (9, 8):

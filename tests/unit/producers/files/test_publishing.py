@@ -188,7 +188,7 @@ OPTIONS = ["--map", "sensor_id=site", "--map", "event_time=date_time", "--melt",
 
 @pytest.fixture
 def no_servers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(importing, "_accepts_connections", lambda _: False)
+    monkeypatch.setattr(importing, "accepts_connections", lambda _: False)
     monkeypatch.chdir(tmp_path)
 
 

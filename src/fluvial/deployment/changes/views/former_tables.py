@@ -211,7 +211,7 @@ class FormerTable:
         if self.restored is None or self.restored.rebuild is None:
             return last
         edits = (*self.restored.rebuild.edits, *self.undone_renames.edits)
-        return replace(self.restored.rebuild, earlier_digests=(*last.earlier_digests, last.digest), edits=edits)
+        return replace(self.restored.rebuild, edits=edits)
 
     @cached_property
     def undone_renames(self) -> UndoneRenames:

@@ -12,6 +12,7 @@ from fluvial.deployment.snapshots.model import RestoredTable
 from fluvial.operations.apply.executor import PlanAgain, Step
 from fluvial.operations.apply.planning.copies import CopyChange
 from fluvial.operations.apply.views.view_history import ViewHistories
+from fluvial.stream_apps.plan.applied import AppliedDeclarations
 from fluvial.stream_apps.views.saved.folder import SavedView
 
 if TYPE_CHECKING:
@@ -211,6 +212,7 @@ class ChangePlan:
         incomplete_tables: what each stored table lacks afterwards, if anything.
         left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
         deployment: the record with the rebuilds, in the current revision. It lacks their offsets until the seeds are made.
+        new_declarations: what services will run, unless they do already.
     """
 
     changes: tuple[Change, ...] = ()
@@ -219,6 +221,7 @@ class ChangePlan:
     incomplete_tables: Mapping[str, list[str]] = field(default_factory=dict)
     left_out_tables: Mapping[str, int] = field(default_factory=dict)
     deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
+    new_declarations: AppliedDeclarations | None = None
     seeds: SeedPlan = field(default_factory=SeedPlan)
     alterations: Alterations = field(default_factory=Alterations)
     rows: KeptRows = field(default_factory=KeptRows)

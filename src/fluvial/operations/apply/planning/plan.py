@@ -12,6 +12,7 @@ from fluvial.base.transport.deployment import Rebuild, Status, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.compare import missed_records, removed_pipelines, rule_notes
+from fluvial.deployment.changes.services import require_runnable
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.plan_versions import list_fault_notes
 from fluvial.deployment.changes.views.removals import (
@@ -27,7 +28,6 @@ from fluvial.operations.apply.engine import ApplyFacet
 from fluvial.operations.apply.loading.snapshots import load_own_snapshot
 from fluvial.operations.apply.planning.changes import Alterations, ChangePlan, KeptRows, PlanOptions, SeedPlan
 from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_losses
-from fluvial.operations.apply.planning.prepared_steps import plan_prepared_steps
 from fluvial.operations.apply.planning.reasons import Findings
 from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts
 from fluvial.operations.apply.resize.planning import ResizePlanner
@@ -46,6 +46,7 @@ from fluvial.operations.apply.views.unchanged_views import PresentStates, add_sh
 from fluvial.operations.apply.views.view_history import ViewHistories
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
+from fluvial.stream_apps.plan.applied import describe_declarations, read_applied
 from fluvial.stream_apps.plan.copy_names import letter_topic
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import SHUFFLE_SUFFIX
@@ -66,6 +67,7 @@ def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | No
         FluvialError: a server or the archive does not answer.
     """
     options = options or PlanOptions()
+    require_runnable(catalog.unavailable)
     require_writable_generation(settings.cassandra, settings.worker.generation, "worker.generation")
     if not catalog.select_tables(settings.worker.pipelines) and not read_deployment(settings).is_sealed:
         return _plan_rebuilds(settings, catalog, options)
@@ -98,7 +100,9 @@ def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -
     new_rows = [change for change in plan.changes if change.name in catalog.results]
     if highest := max(new_rows, key=lambda change: change.generation, default=None):
         require_writable_generation(settings.cassandra, highest.generation, highest.name)
-    plan = replace(plan, changes=(*plan.changes, *resolutions))
+    applied, declarations = read_applied(settings), describe_declarations(settings, catalog)
+    is_stored = applied.is_followed and applied.has_same_content(declarations) if applied else not declarations.sql
+    plan = replace(plan, changes=(*plan.changes, *resolutions), new_declarations=None if is_stored else declarations)
     return replace(plan, steps=list_steps(settings, catalog, plan, options))
 
 
@@ -228,7 +232,6 @@ class _ChangePlanner:
         required_columns = dict(self._deployment.required_columns)
         required_columns |= {name: table.list_required_columns() for name, table in tables.items()}
         changes += self._describer.describe_required_columns(required_columns, changes)
-        changes += plan_prepared_steps(self._settings, self._catalog, {change.name for change in changes})
         changed = {change.name for change in changes}
         abandoned_topics = find_abandoned_topics(self._catalog, self._deployed, changed)
         if not self._options.drop_removed:

@@ -23,6 +23,7 @@ from fluvial.operations.running.preloading import WorkerPreloader
 from fluvial.operations.running.waiting import Services
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
+from fluvial.stream_apps.plan.applied import AppliedDeclarations, encode_applied
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.outlines import PipelineOutline, UnitOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -69,6 +70,7 @@ class Run:
 
     Attributes:
         deployment: the planned record. Steps change it, and `record` stores it.
+        unstored_declarations: `record` stores them with it, so that services get both at once.
         can_reload: whether services can follow the next revisions without a restart.
         restarting_members: the services that have been told to restart.
         views_without_old_rows: those whose tables were empty when their continued rows were published.
@@ -86,6 +88,7 @@ class Run:
         live_former_views = list_live_former_views(plan, self.catalog) if self.can_reload else ()
         self.deployment = replace(plan.deployment, live_former_views=live_former_views)
         self.plan = replace(plan, deployment=self.deployment)
+        self.unstored_declarations: AppliedDeclarations | None = None
         self.journal = Journal(settings)
         self.admin = admin_client(settings.kafka, {"log_level": 4})
         self.services = Services(settings, catalog.with_division(plan.deployment.division), report)
@@ -110,7 +113,8 @@ class Run:
         """Store the deployment record."""
         reloads = self.deployment.reloads + revisions if self.can_reload else 0
         self.deployment = replace(self.deployment, revision=self.deployment.revision + revisions, reloads=reloads)
-        store_deployment(self.settings, self.deployment)
+        declarations, self.unstored_declarations = self.unstored_declarations, None
+        store_deployment(self.settings, self.deployment, encode_applied(declarations) if declarations else None)
 
     def announce(self) -> None:
         """Store the record as a new revision, which services follow."""
@@ -121,7 +125,7 @@ class Run:
         members = self.services.members()
         self.announce()
         if self.can_reload:
-            self.services.wait_until_reloaded(members, self.deployment.revision)
+            self.services.wait_until_reloaded(self.services.members(), self.deployment.revision)
         else:
             self.services.wait_until_gone(members)
 

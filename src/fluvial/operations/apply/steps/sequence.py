@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 
 from fluvial.base.transport.deployment import Status
 from fluvial.deployment.journal import Journal
-from fluvial.deployment.snapshots.records import read_declaration_files
 from fluvial.operations.apply.executor import Step
 from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.steps import altering, finishing, read_blocks, starting
@@ -19,7 +18,7 @@ Steps = Iterator[Step[Run]]
 
 
 def list_steps(settings: Settings, catalog: Catalog, plan: ChangePlan, options: PlanOptions) -> tuple[Step[Run], ...]:
-    """Return the steps in their order. Blocking: it reads the files of the declarations, and the journal."""
+    """Return the steps in their order. Blocking: it reads the journal."""
     sequence = _Sequence(settings, adopt_plans(catalog, plan.deployment), plan, options)
     return (*sequence.start(), *(sequence.finish() if options.waits else ()))
 
@@ -60,7 +59,7 @@ class _Sequence:
         if plan.seeds.continuations:
             yield starting.PublishContinuedRows()
         has_news = plan.notes or any(change.is_edit or change.action == "skip" for change in plan.changes)
-        if pauses or waiting.names or has_news or self._deployment.is_altering:
+        if pauses or waiting.names or has_news or plan.new_declarations or self._deployment.is_altering:
             yield starting.InstructServices(waiting.names)
         if inexact_refills := [refill for refill in plan.rows.refills if not refill.is_exact]:
             yield starting.ConfirmRefills(inexact_refills)
@@ -75,7 +74,7 @@ class _Sequence:
         if bucketed_names := [view.name for view in views if view.layout.bucket and view.name in plan.unchanged]:
             yield starting.IndexBuckets(bucketed_names)
         unchanged_views = () if self._options.restored else plan.unchanged
-        yield starting.RecordDeclarations(read_declaration_files(self._settings), unchanged_views)
+        yield starting.RecordDeclarations(unchanged_views)
 
     def finish(self) -> Steps:
         """Yield the steps that ``--no-wait`` leaves to the next run."""

@@ -8,7 +8,6 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.transport.deployment import deployment_topic, read_deployment
 from fluvial.deployment.provision.topics import create_missing_topics, topic_specs
 from fluvial.deployment.snapshots.erasures import spread_erasure_number
-from fluvial.deployment.snapshots.records import record_declarations
 from fluvial.deployment.snapshots.schema_ids import record_schemas
 from fluvial.deployment.upgrade.bucket_indexes import complete_bucket_indexes
 from fluvial.operations.apply.continuing import ContinuedViews
@@ -23,6 +22,7 @@ from fluvial.operations.backups.restore import Survey
 from fluvial.operations.backups.undo import is_shorter
 from fluvial.stream_apps.checkpoints.opening import lease_files
 from fluvial.stream_apps.log.bounds import read_logs
+from fluvial.stream_apps.plan.applied import read_applied, store_applied
 
 
 @dataclass(frozen=True)
@@ -126,7 +126,9 @@ class InstructServices(Step[Run]):
     def run(self, run: Run) -> None:
         run.set_status(self.names, "log")
         run.deployment = replace(run.deployment, is_altering=False)
-        # As soon as the command has ended, producers may use a new column, and the user may edit the files again.
+        if (declarations := run.plan.new_declarations) is not None:
+            applied = read_applied(run.settings)
+            run.unstored_declarations = replace(declarations, is_followed=False, replaced=applied and applied.followed)
         if run.can_reload:
             run.announce_and_wait()
         else:
@@ -164,13 +166,14 @@ class IndexBuckets(Step[Run]):
 
 @dataclass(frozen=True)
 class RecordDeclarations(Step[Run]):
-    """Stores the applied files and the schemas, for snapshots. From here on, the operation needs no options."""
+    """Lets gateways follow the declarations, and stores the schemas for snapshots. From here on, no options are needed."""
 
-    files: Mapping[str, str]
     unchanged_views: Collection[str]
 
     def run(self, run: Run) -> None:
+        if (declarations := run.plan.new_declarations) is not None:
+            run.services.wait_until_gone(run.restarting_members)
+            store_applied(run.settings, declarations)
         if run.catalog.tables:
-            record_declarations(run.settings, self.files)
             record_schemas(run.settings, run.catalog.newest, self.unchanged_views)
         run.journal.hand_over()

@@ -10,7 +10,6 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import AcceptedLoss, Rebuild, RebuildInput
 from fluvial.deployment.changes import ChangeError, HarmlessLoss
 from fluvial.deployment.changes.compare import describe_changes
-from fluvial.deployment.changes.rebuilds import EARLIER_DIGESTS
 from fluvial.deployment.changes.views.edits.counts import EditCounts
 from fluvial.deployment.changes.views.edits.declarations import rename_columns
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerTable
@@ -235,23 +234,14 @@ class TablePlanner:
             return None
         last = self._last
         generation = self._deployment.generation(self.step.name)
-        components = self._former.own_components
-        digests = dict.fromkeys(
-            filter(None, [*last.earlier_digests, last.digest, *(one["fingerprint"] for one in components)])
-        )
-        rebuild = replace(
-            last,
-            digest=self.step.digest,
-            inputs=(self.plan_input(),),
-            earlier_digests=tuple(digests)[-EARLIER_DIGESTS:],
-        )
+        rebuild = replace(last, digest=self.step.digest, inputs=(self.plan_input(),))
         if not self.reasons:
             reason = "the workers have no checkpoint of it in this generation"
             status = last.status if last.is_unfinished else "log"
             return replace(rebuild, status=status), Change(
                 self.step.name, "rebuild", generation, (reason,), ("keep its rows",)
             )
-        generation = 1 + max([generation, *(one["generation"] for one in components)])
+        generation = 1 + max([generation, *(one["generation"] for one in self._former.own_components)])
         has_lost_log = self._keeps_rows and self.has_rows and (self._fate != "same" or last.keeps_below)
         rebuild = replace(
             rebuild,

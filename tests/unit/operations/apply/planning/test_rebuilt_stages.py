@@ -19,7 +19,7 @@ from fluvial.base.transport.deployment import (
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.compare import lost_checkpoints, removed_pipelines, rule_notes
 from fluvial.deployment.changes.deployed import Deployed
-from fluvial.deployment.changes.services import deployed_settings, left_out
+from fluvial.deployment.changes.services import left_out, settings_without
 from fluvial.errors import CheckpointError, TransportError
 from fluvial.pipelines.plan.descriptions import declaration_digest
 from fluvial.pipelines.rebuild.compare import keeps_its_columns, pipeline_changes
@@ -264,7 +264,7 @@ def test_services_leave_out_what_is_paused_or_outdated_and_refuse_what_was_not_a
     applied, paused = (DeploymentRecord(0, {"fine": replace(done, status=status)}) for status in ("done", "paused"))
     assert left_out(Settings(), new, applied) == {}
     assert list(left_out(Settings(), new, paused)) == list(left_out(Settings(), old, applied)) == ["fine", "hours"]
-    assert deployed_settings(Settings(), old, applied).worker.pipelines == "other"
+    assert settings_without(Settings(), old, left_out(Settings(), old, applied)).worker.pipelines == "other"
     with pytest.raises(ChangeError, match="fine has changed since the last `fluvial apply`"):
         left_out(Settings(), unapplied, applied)
     assert left_out(Settings(), unapplied, replace(applied, worker_generation=1)) == {}

@@ -175,7 +175,7 @@ def test_an_inferred_table_fits_its_sample(cleanup_policy, primary_key):
 def test_the_table_that_an_import_suggests_takes_the_file(changed, tmp_path, monkeypatch):
     app = build_app()
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("fluvial.operations.imports.importing._accepts_connections", lambda _: False)
+    monkeypatch.setattr("fluvial.operations.imports.importing.accepts_connections", lambda _: False)
     (tmp_path / "a.csv").write_text(f"id,changed,zip,unit price\n1,{changed},01234,19.90\n2,{changed},12345,\n")
     hint = CliRunner().invoke(app, ["import", "sales", "a.csv", "--dry-run"]).exception.hint
     assert "zip VARCHAR,\n    unit_price DECIMAL(18,2)" in hint

@@ -1,0 +1,104 @@
+"""Finds the declarations that services run, also in a deployment that has not stored any. The functions block.
+
+That is a new deployment, one of a release up to 0.6, or one that has lost its deployment topic. Its files may have been edited
+without `fluvial apply`, and the record of 0.6 lacks what was deployed without it. So both are compared with the servers.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+from fluvial.base.formats.avro.schema import RegistryUnavailableError
+from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
+from fluvial.base.transport.registry import open_registry
+from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.provision.table_subjects import read_table_schemas
+from fluvial.errors import PipelineError, SchemaError, SettingsError, TransportError
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.declaration import parse_sql
+from fluvial.stream_apps.plan.applied import read_applied, read_applied_files
+from fluvial.stream_apps.plan.applied_loading import combine_with_files, read_legacy_declarations
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import load_catalog, plan_declarations
+from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
+from fluvial.stream_apps.views.deployment.deployed_plans import list_recorded_views, read_recorded_digests
+
+_MISTAKES = (PipelineError, SchemaError, SettingsError)
+
+
+class MissedChangeError(ChangeError):
+    """A worker would drop the values of a column that producers may send already."""
+
+
+def require_applied_columns(settings: Settings, catalog: Catalog) -> None:
+    """Raise a `MissedChangeError` if a worker lacks a column that gateways accept.
+
+    `fluvial apply` only waits for the members of the group. One that was starting or suspended then must not process records.
+    """
+    with suppress(TransportError):  # it cannot fetch any records either
+        applied = read_applied(settings)
+        own_texts = [one.sql.lines for one in catalog.declarations if one.sql]
+        sources = [one for one in applied.sql if one.lines not in own_texts] if applied and applied.is_followed else []
+        for table in (
+            table for source in sources for table in parse_sql(source).tables if table.name in catalog.tables
+        ):
+            own_names = {name for column in catalog.tables[table.name].columns for name in column.names}
+            for column in (column for column in table.columns if column.name not in own_names):
+                raise MissedChangeError(
+                    f"table {table.name} has got the column {column.name}", hint="restart this worker"
+                )
+
+
+def load_service_catalog(settings: Settings) -> Catalog:
+    """Return the graph of what is deployed, or of the files if nothing is.
+
+    Raises:
+        ChangeError: see `choose_matching`.
+        FluvialError: Kafka does not answer, or the declarations that are needed cannot be loaded.
+    """
+    if (applied := read_applied(settings)) is not None:
+        return plan_declarations(settings, combine_with_files(settings, applied))
+    if not read_applied_files(settings):
+        return choose_matching(settings, load_catalog(settings))
+    candidates = []
+    with suppress(*_MISTAKES):
+        candidates.append(plan_declarations(settings, read_legacy_declarations(settings)))
+    with suppress(*_MISTAKES if candidates else ()):
+        candidates.append(load_catalog(settings))
+    return choose_matching(settings, *candidates)
+
+
+def choose_matching(settings: Settings, *candidates: Catalog) -> Catalog:
+    """Return the first catalog among those that have the most of the deployed tables and views, and none in another version.
+
+    Raises:
+        ChangeError: there is none.
+    """
+    comparisons = {catalog: dict(_compare(settings, catalog)) for catalog in candidates}
+    if matching := [catalog for catalog in candidates if all(comparisons[catalog].values())]:
+        return max(matching, key=lambda catalog: len(comparisons[catalog]))
+    edited = min(name for name, is_equal in comparisons[candidates[-1]].items() if not is_equal)
+    raise ChangeError(
+        f"the deployment has not stored its declarations yet, and {edited} differs from the deployed one",
+        hint=f"run `fluvial init` with the files that were last applied, or {APPLY_HINT}",
+    )
+
+
+def _compare(settings: Settings, catalog: Catalog) -> Iterator[tuple[str, bool]]:
+    """Yield for each table and view that is known to be deployed whether it is declared in that version."""
+    if not catalog.tables:
+        return
+    with suppress(RegistryUnavailableError), open_registry(settings.registry) as registry:  # it may refuse this user
+        for table in catalog.tables.values():
+            declared = TableRules.of(catalog.schema_of(table.topic))
+            if declared and (latest := TableRules.of(next(read_table_schemas(registry, f"{table.topic}-value"), {}))):
+                yield (
+                    f"table {table.name}",
+                    (latest.types, set(latest.not_null)) == (declared.types, set(declared.not_null)),
+                )
+    deployment = read_deployment(settings)
+    views = [view for view in catalog.views if not deployment.is_removed(view.name)]
+    digests = read_recorded_digests(settings, views, deployment)
+    recorded_names = digests.keys() | list_recorded_views(settings)
+    for view in (view for view in views if view.name in recorded_names):
+        yield f"view {view.name}", view.can_continue(with_installed_duckdb(digests.get(view.name, "")))

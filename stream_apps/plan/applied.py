@@ -1,0 +1,156 @@
+"""The declarations that `fluvial apply` has stored in the deployment topic. Services run these, whatever their files say.
+
+SQL is stored as text. Python stays in files, so only its digests are stored, with what the planner needs to know of functions.
+"""
+
+import json
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, replace
+from itertools import batched
+from typing import Any, Self
+
+from fluvial.base.formats.versions import DECLARATIONS
+from fluvial.base.transport.deployment import DeploymentRecord, open_worker_records, read_deployment_topic
+from fluvial.errors import TransportError
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.declaration import SqlSource, needs_python
+from fluvial.stream_apps.declare.sql.functions import FunctionOutline
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.loading import decode_sql, list_own_declarations, list_python_files
+from fluvial.stream_apps.plan.views.step import TableStep
+
+# The compressed text is split into parts below Kafka's usual limit for a record. One transaction writes them all.
+PART_CHARACTERS = 500_000
+_PART_KEY = "declarations|{}"
+# Releases up to 0.6 recorded the applied files under this key, if they had a storage for snapshots.
+_LEGACY_KEY = "declarations"
+
+
+@dataclass(frozen=True, slots=True)
+class AppliedDeclarations:
+    """What a deployment runs.
+
+    Attributes:
+        sql: the texts of its SQL files, and those that Python has passed to `Declaration.from_sql`.
+        python_tables: the digests of the tables that Python declares in another way, such as the topics of pipelines.
+        needs_python: whether services cannot even plan it without the Python files.
+        python_files: their texts by name. Only snapshots need them, so a deployment without a storage has none.
+        is_followed: whether `fluvial apply` has seen all running workers follow them.
+        replaced: until then, the declarations that gateways go on using. A worker would drop the values of a new column.
+    """
+
+    sql: tuple[SqlSource, ...] = ()
+    functions: tuple[FunctionOutline, ...] = ()
+    python_tables: Mapping[str, str] = field(default_factory=dict)
+    needs_python: bool = False
+    python_files: Mapping[str, str] = field(default_factory=dict)
+    is_followed: bool = True
+    replaced: Self | None = None
+
+    @property
+    def files(self) -> dict[str, str]:
+        """The texts that a snapshot keeps, by the names of their files."""
+        return {source.file: source.text for source in self.sql if source.is_file} | dict(self.python_files)
+
+    @property
+    def followed(self) -> Self | None:
+        """The newest declarations that no running worker lacks."""
+        return self if self.is_followed else self.replaced
+
+    def has_same_content(self, other: Self) -> bool:
+        """Compare them without the names of their files, which differ between machines."""
+        return self._summarize() == other._summarize()
+
+    def _summarize(self) -> tuple[object, ...]:
+        texts = sorted(source.lines for source in self.sql)
+        return texts, set(self.functions), self.python_tables, self.needs_python, sorted(self.python_files.values())
+
+
+def describe_declarations(settings: Settings, catalog: Catalog) -> AppliedDeclarations:
+    """Return what is stored for a catalog. It reads the Python files."""
+    declarations = list_own_declarations(catalog)
+    sql_tables = {table.name for one in declarations if one.sql for table in one.tables}
+    paths = list_python_files(settings) if settings.storage.url else []
+    return AppliedDeclarations(
+        sql=tuple(one.sql for one in declarations if one.sql),
+        functions=tuple(function.outline for function in catalog.functions),
+        python_tables={
+            name: TableStep(table).declaration_digest
+            for name, table in catalog.tables.items()
+            if name not in sql_tables
+        },
+        needs_python=any(map(needs_python, declarations)),
+        python_files={
+            str(path): path.read_bytes().decode(errors="surrogateescape") for path in paths if path.is_file()
+        },
+    )
+
+
+def list_sql_sources(files: Mapping[str, str]) -> tuple[SqlSource, ...]:
+    """Return the SQL among the files of a snapshot or of an earlier release, which kept their bytes undecoded."""
+    return tuple(
+        SqlSource(name, decode_sql(text.encode(errors="surrogateescape"), name), is_file=True)
+        for name, text in files.items()
+        if name.lower().endswith(".sql")
+    )
+
+
+def read_revision(settings: Settings) -> tuple[DeploymentRecord, AppliedDeclarations | None]:
+    """Return the deployment record, and the declarations that belong to it. Blocking; raises like `read_deployment`.
+
+    There are none before the first `fluvial init` or `apply` of this release, and after the loss of the topic.
+    """
+    deployment, values = read_deployment_topic(settings)
+    first = DECLARATIONS.parse(values.get(_PART_KEY.format(0), "null"), "the deployment topic")
+    if first is None:
+        return deployment, None
+    try:
+        document = _unpack(
+            "".join(json.loads(values[_PART_KEY.format(part)])["text"] for part in range(first["parts"]))
+        )
+    except KeyError, ValueError, zlib.error:  # compaction has removed a part while the topic was read
+        raise TransportError("the declarations were replaced while they were read", hint="try again") from None
+    return deployment, _decode(document)
+
+
+def read_applied(settings: Settings) -> AppliedDeclarations | None:
+    """Return only the declarations of `read_revision`."""
+    return read_revision(settings)[1]
+
+
+def read_applied_files(settings: Settings) -> dict[str, str]:
+    """Return the texts of the applied files by name, also if an earlier release has recorded them. Blocking."""
+    if (applied := read_applied(settings)) is not None:
+        return applied.files
+    record = open_worker_records(settings).read_newest(_LEGACY_KEY)
+    return dict(_unpack(record["files"])) if record else {}
+
+
+def store_applied(settings: Settings, applied: AppliedDeclarations) -> None:
+    """Store declarations without a revision, for the holder of the lease. Blocking; raises like `store_deployment`."""
+    open_worker_records(settings).write_fenced(encode_applied(applied))
+
+
+def encode_applied(applied: AppliedDeclarations) -> dict[str, Any]:
+    """Return the JSON values that the deployment topic gets, by key."""
+    packed = b64encode(zlib.compress(json.dumps(asdict(applied)).encode())).decode()
+    texts = list(map("".join, batched(packed, PART_CHARACTERS, strict=False)))
+    header = {DECLARATIONS.field: DECLARATIONS.newest, "parts": len(texts)}
+    return {_PART_KEY.format(part): header | {"text": text} for part, text in enumerate(texts)} | {_LEGACY_KEY: None}
+
+
+def _unpack(packed: str) -> Any:
+    return json.loads(zlib.decompress(b64decode(packed)))
+
+
+def _decode(document: Mapping[str, Any]) -> AppliedDeclarations:
+    return replace(
+        AppliedDeclarations(**document),
+        sql=tuple(SqlSource(**source) for source in document["sql"]),
+        functions=tuple(
+            FunctionOutline(**one | {"parameters": tuple(one["parameters"])}) for one in document["functions"]
+        ),
+        replaced=document["replaced"] and _decode(document["replaced"]),
+    )
