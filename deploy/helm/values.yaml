@@ -5,7 +5,7 @@ imagePullSecret: ""
 # Your declarations, their schemas and the modules that they import, as texts by file name:
 #   --set-file 'declarations.energy\.py=energy.py'
 # They are mounted in /declarations. SQL files, and Python files that assign DECLARATION, are loaded unless
-# settings.worker.declarations is set.
+# settings.worker.declarations is set. Only jobs get the SQL files: services run what was applied.
 declarations: {}
 
 # Where tables and views keep their files (docs/reference/storage.md). One of both is required: it also has the snapshots
@@ -58,7 +58,7 @@ secrets:
   files: fluvial-files
 
 # `fluvial init` before each installation and upgrade. A service may have its own Secret with `variables`, for its own user.
-# To change declarations that are deployed, use `args: [apply, --no-wait]`. It stops at a plan that loses anything.
+# To change pipelines that are deployed, use `args: [apply, --no-wait]`. It stops at a plan that loses anything.
 # Accept that with `--set` for one upgrade, never in this file (docs/reference/deployment.md#kubernetes).
 init:
   enabled: true

@@ -13,10 +13,11 @@ httpGet: {path: {{ index . 0 }}, port: http, scheme: {{ empty $server.tls_cert |
 {{- $name := index . 1 }}{{ $own := index . 2 }}{{ $values := (index . 0).Values }}{{ $release := (index . 0).Release.Name }}
 {{- $stores := include "fluvial.stores" . | fromJson }}
 {{- $claim := and (include "fluvial.usesFiles" .) ($values.storage | default dict).claim }}
+{{- $files := include "fluvial.files" . | fromJson }}
 {{- $settings := include "fluvial.settings" . | fromJson -}}
 metadata:
   labels: {{- include "fluvial.labels" . | nindent 4 }}
-  {{- with $values.declarations }}
+  {{- with $files }}
   annotations:
     fluvial/declarations: {{ toJson . | sha256sum | quote }} # a change replaces the pods
   {{- end }}
@@ -65,7 +66,7 @@ spec:
         {{- end }}
       env:
         - {name: TMPDIR, value: /home/fluvial} # the root is read-only
-        {{- if $values.declarations }}
+        {{- if $files }}
         - {name: PYTHONPATH, value: /declarations}
         {{- end }}
         {{- range $section, $entries := $settings }}
@@ -114,7 +115,7 @@ spec:
         {{- if $values.secrets.files }}
         - {name: files, mountPath: /etc/fluvial, readOnly: true}
         {{- end }}
-        {{- if $values.declarations }}
+        {{- if $files }}
         - {name: declarations, mountPath: /declarations, readOnly: true}
         {{- end }}
   volumes:
@@ -138,7 +139,10 @@ spec:
     {{- with $values.secrets.files }}
     - {name: files, secret: {secretName: {{ . }}, defaultMode: 0440}}
     {{- end }}
-    {{- if $values.declarations }}
-    - {name: declarations, configMap: {name: {{ $release }}{{ if eq $name "init" }}-init{{ end }}-declarations}}
+    {{- if $files }}
+    - name: declarations
+      configMap:
+        name: {{ $release }}{{ if eq $name "init" }}-init{{ end }}-declarations
+        items: [{{ range $file, $_ := $files }}{key: {{ quote $file }}, path: {{ quote $file }}}, {{ end }}]
     {{- end }}
 {{- end }}

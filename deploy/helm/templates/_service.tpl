@@ -6,11 +6,21 @@ app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
 app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
 
+{{- /* The files of the declarations that it gets, as JSON. Services run the SQL that is deployed, so only jobs need SQL files,
+unless a Python file names one. */}}
+{{- define "fluvial.files" -}}
+{{- $all := (index . 0).Values.declarations | default dict }}{{ $others := dict }}
+{{- range $file, $text := $all }}
+{{- if not (hasSuffix ".sql" $file) }}{{ $_ := set $others $file $text }}{{ end }}
+{{- end }}
+{{- or (index . 2).isJob (values $others | toJson | contains ".sql") | ternary $all $others | toJson }}
+{{- end }}
+
 {{- /* Its settings as JSON: the common ones, then its own. Without worker.declarations, all files with one are loaded. */}}
 {{- define "fluvial.settings" -}}
 {{- $values := (index . 0).Values }}
 {{- $modules := list }}
-{{- range $file, $text := $values.declarations }}
+{{- range $file, $text := include "fluvial.files" . | fromJson }}
 {{- if or (hasSuffix ".sql" $file) (and (hasSuffix ".py" $file) (regexMatch "(?m)^DECLARATION\\b" $text)) }}
 {{- $modules = append $modules (printf "/declarations/%s" $file) }}
 {{- end }}
@@ -75,7 +85,8 @@ app.kubernetes.io/component: {{ index . 1 }}
 
 {{- /* How many of its pods can have work, and what they share, as JSON. Pipelines are divided by partitions. */}}
 {{- define "fluvial.limit" -}}
-{{- $settings := include "fluvial.settings" . | fromJson }}{{ $worker := $settings.worker | default dict }}
+{{- $asJob := list (index . 0) (index . 1) (merge (dict "isJob" true) (deepCopy (index . 2))) }}
+{{- $settings := include "fluvial.settings" $asJob | fromJson }}{{ $worker := $settings.worker | default dict }}
 {{- $tasks := has (first (index . 2).args) (list "worker" "run") | ternary (int $worker.parallelism) 0 }}
 {{- $isOnlySql := regexMatch "^([^,]+\\.sql,?)+$" ($worker.declarations | default "") }}
 {{- $hasPipelines := or (not $isOnlySql) (eq (toString $worker.shipped) "true") }}

@@ -211,9 +211,18 @@ def test_declarations_reach_all_pods_and_a_change_replaces_them(tmp_path: Path) 
     assert "escape the dots" in render(tmp_path, {"declarations": {"a": {"py": ""}}}, code=1)
 
 
-def test_chart_loads_sql_files(tmp_path: Path) -> None:
-    pod = pod_of(render(tmp_path, {"declarations": {"views.sql": "CREATE TABLE t (k INT PRIMARY KEY);"}}), "worker")
-    assert settings_in(variables(pod)).worker.declarations == "/declarations/views.sql"
+def test_only_jobs_get_sql_files_and_an_edit_replaces_no_service(tmp_path: Path) -> None:
+    files = {"views.sql": "CREATE TABLE t (k INT PRIMARY KEY);", "a.py": "DECLARATION = 1"}
+    objects = render(tmp_path, {"declarations": files})
+    changed = render(tmp_path, {"declarations": files | {"views.sql": "edited", "more.sql": ""}})
+    job = pod_of(objects, "init")
+    assert settings_in(variables(job)).worker.declarations == "/declarations/a.py,/declarations/views.sql"
+    for name in ("worker", "sink", "gateway", "api"):
+        pod = pod_of(objects, name)
+        assert pod["spec"]["volumes"][-1]["configMap"]["items"] == [{"key": "a.py", "path": "a.py"}]
+        assert pod == pod_of(changed, name)
+    reading = render(tmp_path, {"declarations": files | {"a.py": "DECLARATION = read('views.sql')"}})
+    assert len(pod_of(reading, "worker")["spec"]["volumes"][-1]["configMap"]["items"]) == 2
 
 
 @pytest.mark.parametrize(("storage_class", "source"), [("", "emptyDir"), ("ssd", "ephemeral")])
