@@ -109,11 +109,7 @@ def test_guide_gives_the_rows_of_sql_beside_live_traffic(cluster_settings, tmp_p
             with commands.started("run") as service:
                 follow(*steps(Section(GUIDE, "Backfill from files")))
                 follow(*steps(Section(GUIDE, "Take back an import")))
-                apply, insert = declare("Backfill from another topic")
-                follow(apply)
-                stop(service)
-            with commands.started("run") as service:
-                follow(insert)
+                follow(*declare("Backfill from another topic"))
                 follow(*steps(Section(GUIDE, "Backfill from an archive")))
                 follow(*declare("Replay beside live traffic"))
                 stop(service)

@@ -110,7 +110,7 @@ def test_the_inferred_table_of_a_compacted_topic_has_its_last_values(cluster_set
         table = views.commands.run("infer", source.name, "--sql").out.partition("CREATE MATERIALIZED")[0]
         view = f"CREATE MATERIALIZED VIEW levels AS SELECT level, count(*) AS n FROM {table.split()[2]} GROUP BY ALL;"
         (tmp_path / "views.sql").write_text(table + view)
-        views.commands.run("init")
+        views.commands.run("apply", "--yes")
         views.catch_up()
         assert views.read("levels").to_pylist() == [{"level": 2, "n": 60}]
 

@@ -1,4 +1,4 @@
-"""Lets running workers and sinks follow `fluvial apply`: in place if only views and columns have changed, and otherwise with a restart."""
+"""Lets running workers and sinks follow `fluvial apply`: in place for views and columns, and otherwise with a restart."""
 
 import asyncio
 import logging

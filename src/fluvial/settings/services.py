@@ -27,7 +27,9 @@ class WorkerSettings(Section):
     pipelines: CommaSeparated = Field(
         "", description="the tables, views and pipelines to run, as with --only; empty: all"
     )
-    declarations: CommaSeparated = Field("", description="SQL files, Python files or modules with declarations; services only use the Python ones")
+    declarations: CommaSeparated = Field(
+        "", description="SQL files, Python files or modules with declarations; services only use the Python ones"
+    )
     shipped: bool | Literal["auto"] = Field(
         "auto",
         description="declare the shipped pipelines. auto: yes, but beside SQL files alone only if a view or a setting "

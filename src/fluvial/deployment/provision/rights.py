@@ -136,7 +136,6 @@ def _list_lease_acls(settings: Settings) -> dict[str, tuple[Acl, ...]]:
 
 def _list_division_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple[Acl, ...]]:
     """Return what each service needs for all routed divisions, so that a resize changes no permissions."""
-    kafka = settings.kafka
     table_topics = [table.topic for table in catalog.tables.values()]
     tasks = tuple(sorted(topic + TASK_INFIX for topic in table_topics))
     own_shuffles = (view.shuffle_topic for view in catalog.original.views if SHUFFLE in view.topics)
