@@ -419,7 +419,7 @@ def test_running_services_follow_a_change_and_outdated_ones_continue_with_the_re
         site.close_windows(62)
         until(lambda: has_hours("other", 1) and site.plan() == {}, 120)
         site.declare(minutes=15, more=ADDED)
-        assert "workers with other declarations" in site.run("apply", code=3).err
+        assert "workers leave" in site.run("apply", code=3).err
         site.produce(range(62, 120))
         site.close_windows(122)
         until(lambda: has_hours("other", 2), 60)

@@ -78,7 +78,7 @@ def test_a_view_over_deleted_records_is_audited_and_added(views):
     run("init")
 
     declare(views, SQL + TOTAL)
-    assert "run `fluvial apply`" in run("init", code=1).err
+    assert "not applied" in run("init").err
     run("apply")
     assert views.read("total").to_pylist() == [{"n": 12}]
     assert list_incomplete(views) == set()

@@ -240,7 +240,8 @@ def test_services_follow_a_rebuild_with_their_permissions(secured: Secured) -> N
 def test_other_permissions_are_denied(secured: Secured) -> None:
     ticker = secured.settings("ticker", "certificate").kafka
     admin = AdminClient(librdkafka_config(ticker))
-    assert set(admin.list_topics(timeout=30).topics) == {READINGS, f"{PREFIX}social.posts"}
+    visible_topics = {READINGS, f"{PREFIX}social.posts", f"{PREFIX}fluvial-worker.deployment"}
+    assert set(admin.list_topics(timeout=30).topics) == visible_topics
     other = f"{PREFIX}fluvial.sensor_hour"
     with pytest.raises(ProvisioningError, match=f"lacks the permission Describe for topic {other}"):
         partition_counts(ticker, {other})

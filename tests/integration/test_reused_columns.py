@@ -44,8 +44,8 @@ def test_values_of_a_dropped_column_only_return_by_an_undo(cluster_settings, tmp
         declare("")
         [snapshot] = re.findall(r"--snapshot (\S+)", run("apply", "--yes").out)
         declare("note VARCHAR DEFAULT 'none'")
-        assert "with an edit of note" in run("init", code=1).out
-        assert "note is a dropped column" in run("run", "--until-caught-up", code=1).err
+        assert "not applied" in run("init").err
+        views.catch_up()
         assert "column note has the name of a dropped one" in run("apply", "--yes").out
         views.publish("items", [{"id": 2, "note": "new"}])
         views.catch_up()

@@ -7,6 +7,7 @@ import pytest
 
 from fluvial.base.transport.admin import admin_client, count_partitions
 from fluvial.base.transport.deployment import deployment_topic
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.deployment.snapshots.capture import capture_snapshot
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -66,7 +67,9 @@ def test_an_archive_fills_a_gap_and_edits_keep_each_event_once(views):
 
     # Workers refuse this record. Only the task topic can replace some of the stored rows.
     declare(views, SQL)
-    views.commands.run("init")
+    topic = views.catalog.tables["sales"].topic
+    with open_registry(views.settings.registry) as registry:
+        registry.register(f"{topic}-value", load_catalog(views.settings).schema_of(topic))
     views.publish("sales", [*SALES, {"buyer": "a", "pieces": 10}])
     declare(views, SQL.replace("INTEGER NOT NULL", "INTEGER NOT NULL CHECK (pieces < 9)"))
     views.catch_up()
@@ -77,8 +80,8 @@ def test_an_archive_fills_a_gap_and_edits_keep_each_event_once(views):
     assert views.differences() == {}
 
     declare(views, SQL)
-    refusal = views.commands.run("run", "--until-caught-up", "--only", "sales", code=1)
-    assert "the record key of table sales has changed" in refusal.err
+    views.catch_up()
+    assert views.differences() == {}
 
 
 @pytest.mark.trial

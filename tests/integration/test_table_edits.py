@@ -85,7 +85,7 @@ def test_losses_are_counted_and_need_consent_while_other_edits_keep_all_values(c
 
         editor.replace("INTEGER, cents BIGINT", "INTEGER CHECK (balance >= 0), cents FLOAT, vat INTEGER DEFAULT 19")
         editor.replace("degrees", "celsius")
-        assert "with an edit of degrees" in editor.run("init", code=1).out
+        assert "not applied" in editor.run("init").err
         refusal = editor.run("apply", code=1)
         assert "1 of its 2 stored rows, for breaking CHECK (balance >= 0)" in refusal.out
         assert "the exact value of cents in 1 of its 2 stored rows" in refusal.out
@@ -209,7 +209,7 @@ def test_no_null_outlasts_a_new_not_null_beside_a_worker_with_the_former_declara
         assert {row["id"]: row["cents"] for row in editor.read("t")} == {1: 5, 2: 7, 4: None}
 
 
-def test_workers_refuse_only_the_unapplied_edits_that_lose_values(cluster_settings, tmp_path):
+def test_an_unapplied_edit_loses_no_values(cluster_settings, tmp_path):
     sql = "CREATE TABLE t (id INT NOT NULL, note TEXT, unused TEXT, large BIGINT, small BIGINT);"
     with deployed_views(cluster_settings, tmp_path, sql) as views:
         editor = Editor(views)
@@ -219,16 +219,10 @@ def test_workers_refuse_only_the_unapplied_edits_that_lose_values(cluster_settin
         editor.publish(t=[{"id": 2, "note": "b"}])
 
         editor.path.write_text(sql.replace("note TEXT, ", "").replace("BIGINT", "DOUBLE"))
-        refusal = editor.run("run", "--until-caught-up", code=1).err
-        assert "the exact value of large in 1 of its 2 stored rows" in refusal
-        assert "the values of column note in 2 of its 2 stored rows" in refusal
-
-        editor.path.write_text(sql.replace("unused", "added").replace("small BIGINT", "small DOUBLE"))
         views.catch_up()
-        assert [(row["note"], row["large"]) for row in editor.read("t")] == [("a", 2**53 + 1), ("b", None)]
 
-        editor.replace("note TEXT, ", "")
-        assert "the values of column note" in editor.run("run", "--until-caught-up", code=1).err
+        editor.path.write_text(sql)
+        assert [(row["note"], row["large"]) for row in editor.read("t")] == [("a", 2**53 + 1), ("b", None)]
 
 
 @pytest.mark.trial

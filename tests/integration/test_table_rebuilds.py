@@ -100,7 +100,7 @@ def test_rows_follow_their_keys_into_added_partitions_and_outlive_their_topics(s
     assert shop.views.differences() == {}
     shop.sell()
     shop.declare(SQL + TOTAL)
-    assert "run `fluvial apply`" in shop.run("init", 1)
+    assert "not applied" in shop.run("init")
     shop.run("apply")
     assert shop.read_total() == shop.sales
     assert shop.views.differences() == {}

@@ -49,13 +49,13 @@ def wait_for_workers(clock, poll, *, restarts_them=False):
 def test_new_workers_get_time_to_replace_the_checkpoints_of_outdated_ones(clock):
     steps = wait_for_workers(clock, lambda: LEFT_OUT if clock.seconds < 30 else None)
 
-    assert "waiting for workers with the current declarations" in str(steps[0])
+    assert "waiting for workers that run it" in str(steps[0])
     assert "the workers have caught up" in str(steps[-1])
 
 
 @pytest.mark.parametrize(("restarts_them", "most_seconds"), [(False, 60), (True, 0)])
 def test_workers_that_stay_outdated_are_reported(clock, restarts_them, most_seconds):
-    with pytest.raises(UnfinishedError, match="workers with other declarations leave hours out"):
+    with pytest.raises(UnfinishedError, match="workers leave hours out"):
         wait_for_workers(clock, lambda: LEFT_OUT, restarts_them=restarts_them)
 
     assert clock.seconds <= most_seconds
