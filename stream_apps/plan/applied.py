@@ -24,7 +24,7 @@ from fluvial.stream_apps.plan.views.step import TableStep
 # The compressed text is split into parts below Kafka's usual limit for a record. One transaction writes them all.
 PART_CHARACTERS = 500_000
 _PART_KEY = "declarations|{}"
-# Releases up to 0.6 recorded the applied files under this key, if they had a storage for snapshots.
+# A deployment without stored declarations may have the applied files under this key, if it has a storage for snapshots.
 _LEGACY_KEY = "declarations"
 
 

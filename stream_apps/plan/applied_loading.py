@@ -55,7 +55,7 @@ def read_applied_declarations(settings: Settings) -> Declared:
 
 
 def read_legacy_declarations(settings: Settings) -> Declared:
-    """Return the SQL files that a release up to 0.6 has recorded, if any, with the Python files of this machine."""
+    """Return the SQL files that were only recorded for snapshots, if any, with the Python files of this machine."""
     return with_sql(
         read_files(settings, names=_list_python_names(settings)), list_sql_sources(read_applied_files(settings))
     )

@@ -1,7 +1,7 @@
 """Finds the declarations that services run, also in a deployment that has not stored any. The functions block.
 
-That is a new deployment, one of a release up to 0.6, or one that has lost its deployment topic. Its files may have been edited
-without `fluvial apply`, and the record of 0.6 lacks what was deployed without it. So both are compared with the servers.
+That is a new deployment, an upgraded one, or one that has lost its deployment topic. Its files may have been edited
+without `fluvial apply`, and those that it has recorded for snapshots may be outdated. So both are compared with the servers.
 """
 
 from collections.abc import Iterator
