@@ -1,7 +1,7 @@
 """Does the work of `fluvial storage restore`. The registry and the stores come first, because the plan reads them."""
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NoReturn
@@ -9,6 +9,7 @@ from typing import NoReturn
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.journal import Journal, Operation, RestoreRequest
 from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
+from fluvial.errors import PipelineError, SchemaError, SettingsError
 from fluvial.operations.apply.executor import Step, execute
 from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.planning.restoring import Restore, open_sources
@@ -90,11 +91,19 @@ def restore_deployment(settings: Settings, request: RestoreRequest, dialog: Rest
 
 
 def _load_recovered_catalog(settings: Settings) -> Catalog:
-    """An edit of the files is no part of a recovery, unless an interrupted `fluvial apply` or undo has begun to make it."""
+    """An edit of the files is no part of a recovery, unless it is half applied, or declares a dropped table again."""
     unfinished = Journal(settings).operation
     is_recovering = unfinished and unfinished.restore and not unfinished.restore.snapshot
-    is_editing = read_deployment(settings).is_altering and not is_recovering
-    return load_proposed_catalog(settings) if is_editing else load_applied_catalog(settings)
+    if read_deployment(settings).is_altering and not is_recovering:
+        return load_proposed_catalog(settings)
+    applied = load_applied_catalog(settings)
+    with suppress(PipelineError, SchemaError, SettingsError):
+        if (
+            applied.unapplied_files
+            and (proposed := load_proposed_catalog(settings)).tables.keys() - applied.tables.keys()
+        ):
+            return proposed
+    return applied
 
 
 def _show_or_leave(
