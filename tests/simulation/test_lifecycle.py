@@ -21,7 +21,7 @@ pytestmark = pytest.mark.extended
 FIXED_SEEDS = (1,)
 SEED_COST = 1_000
 # The first two have all operations. The others are an undo after a resize, and a restore after an erasure.
-CI_SEQUENCES = (0, 1, 47, 71)
+CI_SEQUENCES = (0, 1, 42, 66)
 # In the notation of `support.lifecycle.steps`. Each begins after an expiry and a backup.
 GIVEN_STEPS = [
     "routed redrive:early",

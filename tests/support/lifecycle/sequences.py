@@ -9,7 +9,7 @@ from support.lifecycle.operations import LOSSES, OPERATIONS, VARIANTS
 from support.lifecycle.sites import Kill
 from support.lifecycle.steps import Step, StepSequence
 
-PAIRS_PER_SEQUENCE = 8
+PAIRS_PER_SEQUENCE = 9
 KILLED_SHARE = 0.35
 OVERLAPPED_SHARE = 0.15
 BEGINNINGS = (
