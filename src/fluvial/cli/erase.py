@@ -11,7 +11,7 @@ import typer
 from fluvial.cli.change import EXIT_UNFINISHED, show_progress
 from fluvial.cli.console import columns, confirm, print_error, progress
 from fluvial.cli.options import YesOption, existing_archive, existing_file
-from fluvial.cli.settings import settings_and_catalog
+from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
     from fluvial.operations.erase.id_files import IdFile
@@ -89,11 +89,13 @@ def erase(
     """
     from fluvial.deployment.provision.lease import hold_command_lease
     from fluvial.operations.erase.snapshots import KeptSnapshotErasure, SnapshotErasure
+    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     request = _read_request(author, sensor, key, ids)
-    settings, catalog = settings_and_catalog()
+    settings = settings_for({})
     # Others see the command's name, and must not see the id.
     with nullcontext() if dry_run else hold_command_lease(settings, "fluvial erase"):
+        catalog = load_applied_catalog(settings)  # the former holder of the lease may have changed them
         snapshots = (KeptSnapshotErasure if keep_snapshots else SnapshotErasure)(settings, catalog, request.field)
         _find_and_erase(settings, catalog, request, snapshots, archive or (), dry_run=dry_run, yes=yes)
 

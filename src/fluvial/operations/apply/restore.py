@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NoReturn
 
-from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.journal import Journal, Operation, RestoreRequest
 from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
 from fluvial.errors import PipelineError, SchemaError, SettingsError
@@ -18,6 +17,7 @@ from fluvial.operations.backups.former_files import use_declarations_of
 from fluvial.operations.backups.lost_registry import LostRegistry
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files
+from fluvial.stream_apps.plan.applied import read_revision
 from fluvial.stream_apps.plan.applied_loading import load_applied_catalog, load_proposed_catalog
 from fluvial.stream_apps.plan.graph import Catalog
 
@@ -94,14 +94,13 @@ def _load_recovered_catalog(settings: Settings) -> Catalog:
     """An edit of the files is no part of a recovery, unless it is half applied, or declares a dropped table again."""
     unfinished = Journal(settings).operation
     is_recovering = unfinished and unfinished.restore and not unfinished.restore.snapshot
-    if read_deployment(settings).is_altering and not is_recovering:
+    deployment, stored = read_revision(settings)
+    if stored is None or (deployment.is_altering and not is_recovering):
         return load_proposed_catalog(settings)
     applied = load_applied_catalog(settings)
     with suppress(PipelineError, SchemaError, SettingsError):
-        if (
-            applied.unapplied_files
-            and (proposed := load_proposed_catalog(settings)).tables.keys() - applied.tables.keys()
-        ):
+        proposed = load_proposed_catalog(settings)
+        if proposed.tables.keys() - applied.tables.keys():
             return proposed
     return applied
 

@@ -13,7 +13,6 @@ import pyarrow as pa
 
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, partition_counts
-from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.erased import AnnouncedDeletion, DeletionPlace, announce_deletions
 from fluvial.base.transport.publisher import ProducerRecord, open_publisher
 from fluvial.deployment.provision.lease import hold_command_lease
@@ -23,6 +22,8 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.plan.applied import read_revision
+from fluvial.stream_apps.plan.applied_loading import adopt_applied
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader, TablePartition
@@ -71,7 +72,13 @@ class EventDeletion:
 
     def _delete(self, select_events: SelectEvents) -> DeletionResult:
         name = self._table.name
-        deployment = read_deployment(self._settings)
+        deployment, applied = read_revision(self._settings)
+        # The former holder of the lease may have changed the declarations.
+        self._catalog = adopt_applied(self._settings, self._catalog, applied)
+        if self._catalog.tables.get(name) != self._table:
+            raise DeletionError(
+                f"table {name} was changed meanwhile, so nothing was deleted", hint="repeat the statement"
+            )
         if deployment.is_sealed:  # it would drop the marks that follow its seals
             raise DeletionError(
                 "a resize is not finished, so nothing was deleted",
