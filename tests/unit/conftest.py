@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 import structlog
@@ -13,6 +14,13 @@ from fluvial.secret_texts import FOUND_SECRETS
 def servers_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let commands begin although no server runs; tests replace what would use one. Redefine it to have the check."""
     monkeypatch.setattr("fluvial.deployment.monitoring.servers.unreachable", lambda *_: [])
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_deployed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let commands use their files, even if a developer's cluster runs at the default address."""
+    refusing = Mock(create_connection=Mock(side_effect=ConnectionRefusedError))
+    monkeypatch.setattr("fluvial.base.transport.connection.socket", refusing)
 
 
 @pytest.fixture(autouse=True)

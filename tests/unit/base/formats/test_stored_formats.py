@@ -6,9 +6,9 @@ import re
 import sqlite3
 import subprocess
 import zlib
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import numpy as np
 import pyarrow as pa
@@ -45,6 +45,7 @@ from fluvial.stream_apps.checkpoints.format import Manifest, StoredArray, decode
 from fluvial.stream_apps.checkpoints.index import StoredRecord
 from fluvial.stream_apps.checkpoints.registration import require_same_storage
 from fluvial.stream_apps.checkpoints.table_lists import select_listed
+from fluvial.stream_apps.plan import applied
 from fluvial.stream_apps.plan.views.versions import NEWEST_VERSION
 from fluvial.stream_apps.views.freshness.positions import decode_positions, decode_table_digest
 from fluvial.stream_apps.views.messages.bundles import route_bundles
@@ -119,6 +120,11 @@ def read_manifest(values, arrays):
     decode_manifest(encode_manifest(Manifest(0, values, arrays)))
 
 
+def read_newer_declarations():
+    with patch.object(applied, "read_deployment_topic", return_value=(None, {"declarations|0": NEWER})):
+        applied.read_applied(Settings())
+
+
 READERS = [
     ("checkpoint", lambda: read_manifest({"format": 99}, {})),
     ("checkpoint", lambda: read_manifest({}, {"view": {"sums": StoredArray("<f2", (0,), False, ())}})),
@@ -128,6 +134,7 @@ READERS = [
     ),
     ("deployment record", lambda: decode_deployment(NEWER, 0)),
     ("deployment record", lambda: open_worker_records(Settings()).decode(NEWER)),
+    ("text of the declarations", read_newer_declarations),
     ("command lease", lambda: decode_lease(NEWER, "workers.lease")),
     ("erasure entry", lambda: erased_list(KafkaSettings()).decode(NEWER)),
     ("dead letter mark", lambda: parse_resolution(NEWER)),
@@ -176,7 +183,9 @@ def test_file_of_a_newer_format_is_not_rewritten(name, content, update, tmp_path
 
 def test_running_service_does_not_ignore_a_newer_deployment_record(monkeypatch):
     monkeypatch.setattr(services.KafkaAdmin, "connect", Mock(return_value=AsyncMock()))
-    monkeypatch.setattr(services, "_follow_revisions", lambda *_: decode_deployment(NEWER, 0))
+    reader = Mock(bounds=AsyncMock(side_effect=lambda places: dict.fromkeys(places, (0, 0))))
+    monkeypatch.setattr(services, "open_log_reader", lambda *_, **__: nullcontext(reader))
+    monkeypatch.setattr(services, "read_revision", lambda _: decode_deployment(NEWER, 0))
     with pytest.raises(UnknownFormatError):
         asyncio.run(asyncio.wait_for(services.wait_for_revision(Settings(), 0), 30))
 
