@@ -45,7 +45,7 @@ def read_applied_declarations(settings: Settings) -> Declared:
             raise TransportError("Kafka does not answer")
         applied = read_applied(settings)
     except TransportError as error:
-        if list_names(settings):
+        if list_sql_files(settings):
             log.warning("using the files instead of the deployed declarations: %s", error.message)
         return read_files(settings)
     if applied is not None:

@@ -9,6 +9,7 @@ from confluent_kafka import KafkaError, KafkaException
 from fluvial.cli import SECTIONS, build_app, main
 from fluvial.cli.console import columns
 from fluvial.errors import FluvialError
+from fluvial.stream_apps.plan.loading import load_catalog
 
 
 def _commands() -> list[str]:
@@ -132,6 +133,7 @@ def test_bounded_run_has_the_options_of_a_run_and_fails_if_interrupted(
 
     monkeypatch.setattr("fluvial.stream_apps.log.replays.check_generation", lambda *_: None)
     monkeypatch.setattr("fluvial.services.together.run_until_caught_up", run)
+    monkeypatch.setattr("fluvial.deployment.changes.declarations.load_service_catalog", load_catalog)
     with pytest.raises(SystemExit) as e:
         main(["run", "--until-caught-up", "--from-available", "t:3@5", "--http-port", "9"])
     assert e.value.code == code

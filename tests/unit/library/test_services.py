@@ -10,6 +10,7 @@ from fluvial import Fluvial
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.errors import FluvialError, TransportError
 from fluvial.library import services
+from fluvial.services import reloading
 from fluvial.services.lifecycle import stop_on_signal
 from support.rooms import ROOMS
 
@@ -21,12 +22,13 @@ class FakeServices:
         self.history: list[str] = []
         self.fail, self.change = threading.Event(), threading.Event()
 
-    async def run(self, settings, catalog, started) -> None:
+    async def run(self, settings, catalog, started, follow) -> None:
         self.history.append("start")
         try:
             with stop_on_signal():
-                started()
-                await wait_for(self.fail.is_set)
+                async with follow(settings, []):
+                    started()
+                    await wait_for(self.fail.is_set)
             raise TransportError("Kafka is gone")
         finally:
             await asyncio.sleep(0.01)
@@ -48,8 +50,10 @@ async def wait_for(condition) -> None:
 def fake(monkeypatch) -> FakeServices:
     fake = FakeServices()
     monkeypatch.setattr(services, "run_together", fake.run)
-    monkeypatch.setattr(services, "wait_for_revision", fake.wait_for_revision)
-    monkeypatch.setattr(services, "read_deployment", lambda settings: DeploymentRecord(0))
+    monkeypatch.setattr(reloading, "wait_for_revision", fake.wait_for_revision)
+    monkeypatch.setattr(
+        reloading, "read_revision", lambda settings: (DeploymentRecord(revision=len(fake.history)), None)
+    )
     return fake
 
 
@@ -74,7 +78,7 @@ async def test_the_block_does_not_begin_if_services_cannot_start(fake, monkeypat
     def refuse(settings):
         raise TransportError("no broker")
 
-    monkeypatch.setattr(services, "read_deployment", refuse)
+    monkeypatch.setattr(reloading, "read_revision", refuse)
     with pytest.raises(TransportError, match="no broker"):
         async with Fluvial(ROOMS).running():
             pytest.fail("the block began")

@@ -107,11 +107,11 @@ def test_read_may_only_fail_while_a_server_is_away():
     assert read_once(lambda request: httpx.Response(503), troubles) == []
 
 
-def test_operator_starts_no_servers_when_one_is_slow():
+def test_operator_starts_no_servers_when_one_is_slow(tmp_path):
     failure = Outcome(
         1, "Error: cannot reach the schema registry\n  Try: `fluvial up` to start servers on this machine"
     )
-    site = mock.Mock(**{"run_fluvial.side_effect": [failure, Outcome(0, "")]})
+    site = mock.Mock(folder=tmp_path, **{"run_fluvial.side_effect": [failure, Outcome(0, "")]})
 
     Operator(site, lambda: None).run("plan")
 

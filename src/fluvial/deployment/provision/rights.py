@@ -92,7 +92,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     """
     first_rights = _list_first_rights(settings, catalog)
     further_acls = (
-        _list_declaration_acls(settings, [one.service for one in first_rights]),
+        _list_declaration_acls(settings, first_rights),
         _list_lease_acls(settings),
         _list_division_acls(settings, catalog) if catalog.tables else {},
         _list_fingerprint_acls(settings, catalog),
@@ -103,12 +103,17 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     )
 
 
-def _list_declaration_acls(settings: Settings, services: Iterable[str]) -> dict[str, tuple[Acl, ...]]:
+def _list_declaration_acls(settings: Settings, first_rights: Iterable[ServiceRights]) -> dict[str, tuple[Acl, ...]]:
     """Return what all services need to read the applied declarations, and `fluvial init` to store the first ones."""
     kafka = settings.kafka
     topic = kafka.topic(deployment_topic(settings.worker.group))
     reading = (_topics([topic], "Read"), _groups([kafka.id(READER_GROUPS["topics"])], "Describe"))
-    return dict.fromkeys(services, reading) | {"init": (*reading, _topics([topic], "Write"))}
+    lacking = [
+        one.service
+        for one in first_rights
+        if not any(topic in acl.names and "Read" in acl.operations for acl in one.acls)
+    ]
+    return dict.fromkeys(lacking, reading) | {"init": (*reading, _topics([topic], "Write"))}
 
 
 def _list_fingerprint_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple[Acl, ...]]:

@@ -13,6 +13,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from fluvial.base.transport.bulk import BulkPublisher
+from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.producers.ticks import clock_from
 from fluvial.services import gateway as service
 from fluvial.settings import GatewaySettings, KafkaSettings, Settings
@@ -50,6 +51,7 @@ async def gateway(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
     monkeypatch.setattr(service, "stop_on_signal", asked_to_stop)
     monkeypatch.setattr(service, "event_validators", lambda *_: {READINGS: event_validator()})
     monkeypatch.setattr(service, "partition_counts", lambda *_: {READINGS: 1})
+    monkeypatch.setattr(service, "read_revision", lambda _: (DeploymentRecord(), None))
     monkeypatch.setattr(service, "event_clock", lambda *_: clock_from(0))
     ours = GatewaySettings(
         auth="none", http_url=f"http://127.0.0.1:{PORTS.pick()}", grpc_target=f"127.0.0.1:{PORTS.pick()}",

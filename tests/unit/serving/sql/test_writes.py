@@ -21,7 +21,7 @@ from fluvial.serving.api.app import api_app
 from fluvial.serving.sql import Database
 from fluvial.serving.sql.views.tables import StoredTableSource
 from fluvial.settings import Settings, WorkerSettings
-from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.loading import load_catalog, read_files
 from fluvial.stream_apps.views.deployment.table_reader import PendingRead, TablePartition
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.completeness import TableLacks
@@ -145,6 +145,7 @@ def commands(kafka, database, settings, catalog, tmp_path, monkeypatch):
     monkeypatch.setattr("fluvial.serving.sql.connect", lambda *_: nullcontext(database))
     # That database has its sandbox, so another one would only be started and killed.
     monkeypatch.setattr("fluvial.serving.sandbox_start.starting_sandbox_early", nullcontext)
+    monkeypatch.setattr("fluvial.cli.sql_catalog.read_applied_declarations", read_files)
     monkeypatch.setattr("fluvial.cli.sql_catalog.plan_declarations", lambda *_: catalog)
     return Commands(environment(settings), tmp_path)
 
