@@ -59,8 +59,12 @@ class InterruptedEdit(SequenceRun):
 
         interrupt_edit()
         refuse_order()
-        operator.run("dead-letters redrive orders")
-        assert "is being rebuilt" in operator.output
+        # The relaxed check is not deployed yet, so nothing is sent that the rebuild would take in a second time.
+        assert (
+            "0 can be sent again"
+            in site.run_fluvial(["dead-letters", "redrive", "orders"], None, producer.send_traffic).output
+        )
+        operator.run("apply")
         assert count_open_letters() == 0
         model.declare(relaxed)
         model.mark(model.select(Status.DEAD_LETTER), Status.COUNTED)

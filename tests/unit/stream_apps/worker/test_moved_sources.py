@@ -33,7 +33,7 @@ async def assign_refunds(places, record):
     settings = WorkerSettings(generation=record.worker_generation)
     factory = StageFactory(settings, deployment.plans, {"refunds": mock.Mock()}, {"refunds": 2}, record)
     context = mock.Mock(states={}, stages={}, app=mock.Mock(should_stop=False), factory=factory, clients=writer.clients)
-    assignment = Assignment(context, writer, None)
+    assignment = Assignment(context, writer, None, None)
     await assignment.update(frozenset([TP("refunds", 0)]))
     return assignment.context.states
 

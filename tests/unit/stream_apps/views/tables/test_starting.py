@@ -60,7 +60,7 @@ async def test_a_restore_outlasts_the_time_limit_of_a_rebalance():
     )
     app = mock.Mock(should_stop=False)
     context = mock.Mock(states={}, stages={}, app=app, factory=factory, clients=writer.clients)
-    assignment = Assignment(context, writer, None)
+    assignment = Assignment(context, writer, None, None)
     partitions = frozenset([TP("sales", 0)])
 
     update = asyncio.create_task(assignment.update(partitions))
