@@ -1,6 +1,7 @@
 """Writes the ``CREATE MATERIALIZED VIEW`` of a first view."""
 
 import re
+from collections.abc import Sequence
 
 from fluvial.base.formats.quoting import quote_text
 from fluvial.producers.inference.measures import Measure, MeasureKind
@@ -8,7 +9,6 @@ from fluvial.producers.inference.proposals import FirstView
 from fluvial.producers.table_text import format_name
 
 _OFFSET = re.compile(r"(?P<sign>[-+])(?P<hours>\d\d):(?P<minutes>\d\d)")
-_PREVIOUS = "previous_reading"
 
 
 def name_view(view: FirstView, prefix: str) -> str:
@@ -19,16 +19,20 @@ def name_view(view: FirstView, prefix: str) -> str:
 def format_view(view: FirstView, prefix: str, table_name: str) -> str:
     """Return the statement that declares a view, whose name begins with ``prefix``."""
     columns = list(map(format_name, view.groups))
-    if view.time:
-        columns.append(f"{_format_bucket(view, view.time)} AS window_start")
-    columns.append("count(*) AS row_count")
-    if view.measure:
-        columns += _format_aggregates(view.measure)
+    source = format_name(table_name)
+    if view.time and view.measure and view.measure.kind is MeasureKind.CUMULATIVE:
+        window, source = _format_steps(
+            view, f"{source}, {_format_key(columns)}, {format_name(view.time)}, {format_name(view.measure.name)}"
+        )
+        columns += [window, f"sum(increase) AS increase_{view.measure.name}"]
+    else:
+        columns += [f"{_format_bucket(view, view.time)} AS window_start"] if view.time else []
+        columns += ["count(*) AS row_count", *(_format_aggregates(view.measure) if view.measure else ())]
     options = " WITH (order = 'window_start DESC')" if view.time else ""
     return (
         f"CREATE MATERIALIZED VIEW {name_view(view, prefix)}{options} AS\n"
         f"SELECT {', '.join(columns)}\n"
-        f"FROM {_format_source(view, table_name)} GROUP BY ALL;\n"
+        f"FROM {source} GROUP BY ALL;\n"
     )
 
 
@@ -55,25 +59,20 @@ def _format_aggregates(measure: Measure) -> list[str]:
         return [f"avg({column}) AS avg_{name}"]
     if measure.kind is MeasureKind.UNCLEAR:
         return [f"min({column}) AS min_{name}", f"max({column}) AS max_{name}"]
-    if measure.kind is MeasureKind.CUMULATIVE:
-        # A meter that was reset has counted from 0. A lesser fall is a correction, which cancels an earlier step.
-        step = f"CASE WHEN {column} < {_PREVIOUS} / 10 THEN {column} ELSE {column} - {_PREVIOUS} END"
-        return [f"sum({step}) AS increase_{name}"]
     aggregates = [f"sum({column}) AS total_{name}"]
     if measure.unit_price:
         aggregates.append(f"sum({column} * {format_name(measure.unit_price)}) AS total_amount")
     return aggregates
 
 
-def _format_source(view: FirstView, table_name: str) -> str:
-    """The greatest minus the least reading of a bucket would lack the step from the previous bucket."""
-    table = format_name(table_name)
-    if view.time is None or view.measure is None or view.measure.kind is not MeasureKind.CUMULATIVE:
-        return table
-    reading = format_name(view.measure.name)
-    time = format_name(view.time)
-    groups = list(map(format_name, view.groups))
-    partition = f"PARTITION BY {', '.join(groups)} " if groups else ""
-    previous = f"lag({reading}) OVER ({partition}ORDER BY {time}) AS {_PREVIOUS}"
-    selection = f"SELECT {', '.join([*groups, time, reading, previous])}"
-    return f"(\n    {selection}\n    FROM {table} WHERE {reading} IS NOT NULL\n)"
+def _format_key(columns: Sequence[str]) -> str:
+    return f"({', '.join(columns)})" if len(columns) > 1 else "".join(columns) or "1"
+
+
+def _format_steps(view: FirstView, arguments: str) -> tuple[str, str]:
+    """Return the window and the source of a counter's view. `increase` takes the name of a zone, but no offset."""
+    zone = view.zone if view.has_calendar_grain else None
+    if zone and _OFFSET.fullmatch(zone):
+        return f"{_format_bucket(view, 'window_start')} AS window_start", f"increase({arguments}, INTERVAL 15 MINUTE)"
+    option = f", zone := {quote_text(zone)}" if zone else ""
+    return "window_start", f"increase({arguments}, INTERVAL 1 {view.grain.upper()}{option})"

@@ -11,7 +11,7 @@ from functools import cached_property
 
 from fluvial.errors import FluvialError
 from fluvial.operations.writing.scripts import Insert, ScriptQuery, read_script
-from fluvial.serving.sql.statements import FILL_GAPS, check_text
+from fluvial.serving.sql.statements import FILL_GAPS, SERIES_FUNCTIONS, check_text
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.grammar import serialize_syntax
 from fluvial.stream_apps.declare.topics import POSTS, SHIPPED_TOPICS
@@ -85,6 +85,8 @@ class SqlCatalogs:
         parts = list(walk(tree))
         macros = {macro.name.lower() for one in self._declarations for macro in one.macros}
         # These can read tables that the query does not name after FROM.
-        calls_macro = any(part.get("function_name", "").lower() in {FILL_GAPS, *macros} for part in parts)
+        calls_macro = any(
+            part.get("function_name", "").lower() in {FILL_GAPS, *SERIES_FUNCTIONS, *macros} for part in parts
+        )
         lists_tables = any(part.get("type") == "SHOW_REF" and not part.get("query") for part in parts)
         return not calls_macro and not lists_tables and list_read_names(tree) <= names

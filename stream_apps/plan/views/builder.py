@@ -185,6 +185,9 @@ class Builder:
         traits = replace(
             node.traits, not_null=node.traits.not_null | not_null, is_unique=node.traits.is_unique and not multiplies
         )
+        # The windows of `time_series` tell the rows of a reading apart.
+        if traits.key and (windows := [column for column, text in computed.items() if text.startswith("_ts_within(")]):
+            traits = replace(traits, key=(*traits.key, *windows))
         columns = (*node.columns, *computed)
         if isinstance(node, Map) and not node.multiplies and not columns_in(*new) & node.computed.keys():
             node = replace(

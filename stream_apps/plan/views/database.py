@@ -5,6 +5,7 @@ from typing import Any
 from fluvial.base.formats.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.plan.views.function_registry import install_functions
 from fluvial.stream_apps.plan.views.memory_meter import install_meter
+from fluvial.stream_apps.plan.views.series_macros import NEIGHBOUR_MACROS, SERIES_MACROS
 
 # These definitions are the meaning of windows. `tumble` replaces the bounds of earlier ones, so that it can roll them up.
 WINDOW_MACROS = """
@@ -30,11 +31,12 @@ FROM (
     )
 );
 """
+WINDOW_MACROS += SERIES_MACROS
 MACRO_PARAMETERS = {
     "tumble": ("events", "time_column", "size"),
     "hop": ("events", "time_column", "size", "step"),
     "session": ("events", "session_key", "time_column", "gap"),
-}
+} | {name: macro.parameters for name, macro in NEIGHBOUR_MACROS.items()}
 
 
 def open_database(memory_bytes: int, spill_folder: str = "") -> Any:

@@ -18,6 +18,7 @@ from fluvial.stream_apps.plan.views.names import Field, Namespace, Relation, fin
 from fluvial.stream_apps.plan.views.nodes import Node
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.stream_apps.plan.views.row_by_row import as_single_row, describe_lateral, multiply_rows, plan_row_by_row
+from fluvial.stream_apps.plan.views.series_macros import NEIGHBOUR_MACROS
 from fluvial.stream_apps.plan.views.subquery_joins import join_subquery
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
@@ -32,7 +33,7 @@ from fluvial.stream_apps.plan.views.syntax import (
     print_expression,
     walk,
 )
-from fluvial.stream_apps.plan.views.windows import plan_sessions
+from fluvial.stream_apps.plan.views.windows import plan_neighbours, plan_sessions
 
 WINDOW_BOUNDS = ("window_start", "window_end")
 
@@ -151,10 +152,13 @@ def _plan_macro(environment: Environment, call: Tree) -> Relation:
     events = environment.plan_table(tables_in(call)[0])
     namespace = Namespace(events.fields)
     arguments = {name: namespace.resolve(tree) for name, tree in macro_arguments(call).items() if name != "events"}
+    if macro := NEIGHBOUR_MACROS.get(function_of(call)):
+        node = plan_neighbours(builder, events.node, function_of(call), _list_parts(arguments["series_key"]), arguments)
+        return Relation(node, (*events.fields, *map(Field, macro.columns, node.columns[-2:], strict=True)))
     if function_of(call) == "session":
-        key = arguments["session_key"]
-        parts = arguments_of(key) if function_of(key) == "row" else [key]
-        node = plan_sessions(builder, events.node, parts, arguments["time_column"], arguments["gap"])
+        node = plan_sessions(
+            builder, events.node, _list_parts(arguments["session_key"]), arguments["time_column"], arguments["gap"]
+        )
     else:
         source = (
             f"hop(__input0, {', '.join(print_expression(arguments[name]) for name in MACRO_PARAMETERS['hop'][1:])})"
@@ -163,6 +167,10 @@ def _plan_macro(environment: Environment, call: Tree) -> Relation:
         node = multiply_rows(events.node, source, bounds)
         node = replace(node, traits=replace(node.traits, not_null=node.traits.not_null | set(bounds)))
     return Relation(node, (*events.fields, *map(Field, WINDOW_BOUNDS, node.columns[-2:], strict=True)))
+
+
+def _list_parts(key: Tree) -> list[Tree]:
+    return arguments_of(key) if function_of(key) == "row" else [key]
 
 
 def take_conditions(builder: Builder, fields: Sequence[Field], conditions: list[Tree]) -> list[Tree]:

@@ -5,13 +5,17 @@ FROM large(orders) with large(t) AS TABLE FROM query_table(t) …     becomes   
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from typing import Any, NoReturn
 
+import duckdb
+
 from fluvial.base.formats.quoting import quote_name
 from fluvial.stream_apps.declare.sql.definitions import Macro, MacroForm, MacroParameter, View
 from fluvial.stream_apps.declare.sql.grammar import list_built_ins
+from fluvial.stream_apps.declare.sql.tokens import tokenize
 from fluvial.stream_apps.plan.views.hidden_columns import find_hidden_column, has_own_names, qualify_columns
 from fluvial.stream_apps.plan.views.origins import Origins, copy_tree, without_origins
 from fluvial.stream_apps.plan.views.references import split_table_name
@@ -24,6 +28,7 @@ from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     arguments_of,
     column_of,
+    fetch_value,
     find,
     function_of,
     integer_of,
@@ -31,9 +36,11 @@ from fluvial.stream_apps.plan.views.syntax import (
     move_receiver,
     parse_expression,
     parse_query,
+    print_expression,
     rewrite,
     walk,
 )
+from fluvial.stream_apps.plan.views.time_series import SERIES_FUNCTIONS, SeriesCall, print_series, read_call
 
 MAX_EXPANDED_TERMS = 20_000
 # DuckDB's own macros over an aggregate that needs an order. They accept no ORDER BY.
@@ -42,11 +49,15 @@ _UNORDERED_MACROS = ("json_group_array", "json_group_object", "json_group_struct
 
 def calls_macro(tree: Tree, macros: Mapping[str, Macro]) -> bool:
     """Return whether `MacroExpander` would change a tree."""
-    return any(_name_call(part) in macros or _is_unordered_macro(part) for part in walk(tree))
+    return any(_name_call(part) in macros or _is_unordered_macro(part) or _is_series(part) for part in walk(tree))
 
 
 def _name_call(part: Tree) -> str:
     return str(part.get("function_name", "")).lower()
+
+
+def _is_series(part: Tree) -> bool:
+    return part.get("type") == "TABLE_FUNCTION" and _name_call(part["function"]) in SERIES_FUNCTIONS
 
 
 def _is_unordered_macro(part: Tree) -> bool:
@@ -73,7 +84,7 @@ class MacroExpander(ScopedRewriter):
         is_table = part.get("type") == "TABLE_FUNCTION"
         call = part["function"] if is_table else part
         if (macro := self._find_macro(call)) is None:
-            return None
+            return self._expand_series(part, scope) if _is_series(part) else None
         self.used_macros[macro.name] = macro
         if macro.is_table != is_table:
             hint = "call it in FROM" if macro.is_table else "call it in an expression, or declare it AS TABLE"
@@ -99,6 +110,40 @@ class MacroExpander(ScopedRewriter):
 
     def _find_macro(self, call: Tree) -> Macro | None:
         return _describe_built_in(_name_call(call)) if _is_unordered_macro(call) else self._macros.get(_name_call(call))
+
+    def _expand_series(self, table: Tree, scope: Scope) -> Tree:
+        location = self._origins.locate(table, self._view.location)
+        tokens = tokenize(print_expression(self.rewrite(table["function"], scope)), location)[:-1]
+        call = read_call([replace(token, location=location) for token in tokens])
+        self._require_valid_constants(call, table)
+        subquery = without_origins(parse_query(f"FROM ({print_series(call)})"))["from_table"]
+        for part in walk(subquery):
+            if "query_location" in part:  # errors belong to the call
+                part["query_location"] = table["function"]["query_location"]
+        own_parts = {key: table[key] for key in ("sample", "column_name_alias")}
+        return dict(subquery | own_parts | {"alias": table["alias"] or call.function})
+
+    def _require_valid_constants(self, call: SeriesCall, table: Tree) -> None:
+        """Otherwise, each reading would become a dead letter."""
+        checks = {
+            "size": (
+                "{0}::INTERVAL > INTERVAL 0 DAY AND time_bucket({0}::INTERVAL, now()) <= now()",
+                "INTERVAL 1 HOUR",
+            ),
+            "max_gap": ("{}::INTERVAL > INTERVAL 0 DAY", "INTERVAL 2 DAY"),
+            "max_rate": ("{}::DOUBLE > 0", "3000, for the greatest increase per hour"),
+            "zone": ("timezone({}::VARCHAR, now()) IS NOT NULL", "'Europe/Madrid'"),
+        }
+        for name in (name for name in checks if name in call.arguments):
+            condition, example = checks[name]
+            with suppress(duckdb.Error):
+                if fetch_value(condition.format(call.print(name))):
+                    continue
+            self._refuse(
+                table,
+                f"{call.function}() cannot have the {name} {call.print(name)}",
+                f"give a constant such as {example}",
+            )
 
     def _expand_table(self, macro: Macro, table: Tree, scope: Scope) -> Tree:
         form, arguments = self._bind_arguments(macro, table["function"], table)

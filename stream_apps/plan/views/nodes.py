@@ -273,6 +273,7 @@ class Recompute(Node):
         top_rank: the ``rank()`` in the order of these rows.
         has_dense_ranks: whether rows that tie count as one of ``top_rows``.
         qualify: the condition in ``clauses``, if it is a window that filters its output.
+        lookahead_us: if not 0, a later row only changes the output of an earlier one within this distance.
     """
 
     kind: Kind
@@ -295,6 +296,7 @@ class Recompute(Node):
     top_rank: str = field(default="", repr=False)
     has_dense_ranks: bool = field(default=False, repr=False)
     qualify: str = field(default="", repr=False)
+    lookahead_us: int = field(default=0, repr=False)
 
     stores_input: ClassVar[bool] = True
     stores_output: ClassVar[bool] = True

@@ -12,11 +12,13 @@ from fluvial.stream_apps.plan.views.from_clause import macro_arguments
 from fluvial.stream_apps.plan.views.references import locate, split_table_name
 from fluvial.stream_apps.plan.views.single_rows import find_single_row_queries
 from fluvial.stream_apps.plan.views.syntax import Tree, arguments_of, function_of, parse_query, walk
+from fluvial.stream_apps.plan.views.time_series import SERIES_FUNCTIONS
 
 # The part of a query, what is wrong with it, and the way out.
 _Refusal = tuple[Tree, str, str]
 
 _TABLE_FUNCTIONS = (*MACRO_PARAMETERS, "unnest", "range", "generate_series", "repeat", "json_each", "json_tree")
+_PUBLIC_TABLE_FUNCTIONS = (*(name for name in _TABLE_FUNCTIONS if not name.startswith("_")), *SERIES_FUNCTIONS)
 _READERS_TABLE_FUNCTIONS = ("fill_gaps", "pg_timezone_names")
 _DATABASE = "the database that runs it"
 _LISTS = ("list", "array_agg")
@@ -98,7 +100,7 @@ def _check_source(part: Tree) -> Iterator[_Refusal]:
     elif function == "fill_gaps":
         yield part, "fill_gaps() is only for readers", "call it when you read, or in a saved query: CREATE VIEW"
     elif function not in _TABLE_FUNCTIONS:
-        hint = f"{IMPORT_HINT}, or use one of {', '.join(_TABLE_FUNCTIONS)}"
+        hint = f"{IMPORT_HINT}, or use one of {', '.join(_PUBLIC_TABLE_FUNCTIONS)}"
         yield part, f"{function}() cannot be read by a view", hint
     elif parameters := MACRO_PARAMETERS.get(function):
         arguments = macro_arguments(part["function"])

@@ -6,6 +6,7 @@ query that reads such a table is bound when it is read.
 
 import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, NoReturn
 
 import duckdb
@@ -25,6 +26,7 @@ from fluvial.stream_apps.plan.views.refusals import check_readable
 from fluvial.stream_apps.plan.views.refused_views import RefusedViews
 from fluvial.stream_apps.plan.views.resolving import ViewResolver, refuse_cycle
 from fluvial.stream_apps.plan.views.syntax import open_cursor
+from fluvial.stream_apps.plan.views.time_series import expand_series
 
 _READERS_TABLE = re.compile(r"alerts|series|(archived_|events_|raw:).+")
 
@@ -84,19 +86,21 @@ class _SavedChecker:
         table_macros = [name for name, macro in macros.items() if macro.is_table]
         for name, macro in macros.items():
             is_created = []
+            parameters = {parameter.name.lower() for form in macro.forms for parameter in form.parameters}
+            expand = partial(expand_series, own_names=macros, table_parameters=parameters)
             for form in macro.forms:
-                body = View(macro.name, form.select, location=form.location)
+                body = View(macro.name, expand(form.select, start=form.location), location=form.location)
                 parameters = {parameter.name.lower() for parameter in form.parameters}
                 with refusing_oversized(body):
                     check_readable(body, f"macro {macro.name}", (*table_macros, "query_table"))
-                    table_parameters = parameters - list_plain_tables(form.select)
+                    table_parameters = parameters - list_plain_tables(body.select)
                     references = [one for one in find_references(body) if one.name.lower() not in table_parameters]
                 is_created += [self._create_source(reference, ()) for reference in references]
             if not all(is_created) or self._unbound_functions & find_called_names(macro.selects):
                 self._unbound_functions.add(name)
                 continue
             try:
-                self._cursor.execute(f"CREATE TEMP MACRO {quote_name(macro.name)}{macro.definition}").fetchall()
+                self._cursor.execute(f"CREATE TEMP MACRO {quote_name(macro.name)}{expand(macro.definition)}").fetchall()
             except duckdb.Error as error:
                 texts = [(form.select, form.location) for form in macro.forms]
                 _refuse(f"macro {macro.name}", error, texts, macro.location)

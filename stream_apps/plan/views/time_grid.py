@@ -108,6 +108,8 @@ class _Tracer:
             has_zone = len(arguments) == 3 and self._find_type(arguments[2]) == "VARCHAR"
             zone = fetch_value(print_expression(arguments[2])) if has_zone else None
             return _Rounding(print_expression(arguments[0]), self._print_sample(expression), zone)
+        if function == "_ts_within" and not column_of(arguments[1]):  # the start of a window of `time_series`
+            return self._follow(arguments[1], visited)
         if function in ("date_trunc", "datetrunc"):
             return _Rounding(f"'1 ' || {print_expression(arguments[0])}", self._print_sample(expression))
         if expression["class"] == "CAST":

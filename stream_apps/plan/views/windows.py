@@ -5,7 +5,7 @@ sum(x) OVER (PARTITION BY k ORDER BY t)           scope k, position t, all rows 
 rank() OVER (PARTITION BY k ORDER BY x) <= 3      scope k, position x, the first three rows
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import reduce
 from operator import or_
@@ -25,10 +25,12 @@ from fluvial.stream_apps.plan.views.nodes import (
     is_number,
     is_time,
 )
+from fluvial.stream_apps.plan.views.series_macros import NEIGHBOUR_MACROS
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     arguments_of,
     column_of,
+    fetch_value,
     integer_of,
     print_expression,
     print_order,
@@ -213,3 +215,25 @@ def plan_sessions(builder: Builder, node: Node, key: Sequence[Tree], time: Tree,
     results = builder.new_columns([node], ["window_start", "window_end"], clauses)
     sessions = _extend_rows(node, "session", results, clauses, access)
     return replace(sessions, traits=replace(sessions.traits, not_null=sessions.traits.not_null | set(results)))
+
+
+def plan_neighbours(
+    builder: Builder, node: Node, name: str, key: Sequence[Tree], arguments: Mapping[str, Tree]
+) -> Recompute:
+    """Return a node that also has the columns of one of the `NEIGHBOUR_MACROS`."""
+    macro = NEIGHBOUR_MACROS[name]
+    node, (time, value, *key_columns) = builder.compute(
+        node, [arguments["time_column"], arguments["value_column"], *key]
+    )
+    access = builder.choose_access(key_columns)
+    if set(access.scope) == set(key_columns):
+        access = replace(access, position=time, before=Reach(rows=macro.earlier_rows), after=Reach(rows=1))
+    gap = print_expression(arguments["gap"])
+    last = ID if "tie" in arguments else print_expression(arguments["max_rate"])
+    clauses = f"FROM {name}(__input0, ({', '.join(key_columns)}), {time}, {value}, {gap}, {last})"
+    node = gather(node, access.scope)
+    results = builder.new_columns([node], macro.columns, clauses)
+    longest_gap_us = fetch_value(
+        f"ceil(epoch_us({gap}) * if(year({gap}) = 0 AND month({gap}) = 0, 1, 31 / 30))::BIGINT"
+    )
+    return replace(_extend_rows(node, "window", results, clauses, access), lookahead_us=longest_gap_us)

@@ -37,7 +37,14 @@ from fluvial.serving.sql.gaps import FilledResultTable
 from fluvial.serving.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
 from fluvial.serving.sql.saved import Parse, SavedDefinitions
 from fluvial.serving.sql.sources import Permissions, Source, TableScan, WholeTable
-from fluvial.serving.sql.statements import References, check_text, find_position, find_references, nested_too_deeply
+from fluvial.serving.sql.statements import (
+    References,
+    check_text,
+    expand_series_calls,
+    find_position,
+    find_references,
+    nested_too_deeply,
+)
 from fluvial.serving.sql.store import CassandraStore, Store
 from fluvial.serving.sql.tables import QueryableTable, StoredTables, find_tables
 from fluvial.serving.sql.views.key_lookups import look_up_statement
@@ -259,6 +266,7 @@ class Database:
     def list_results(self, statement: str, options: Options) -> list[str]:
         """Return what a statement would read that can be behind: results, and external tables as ``raw:NAME``."""
         check_text(statement)
+        statement = expand_series_calls(statement, self._saved.own_names)
         with self._sandboxes.borrow() as sandbox:
             _, demands, _ = self._plan(sandbox, statement, options, Deadline(self.settings.timeout_seconds, None))
         stored = {
@@ -317,6 +325,7 @@ class Database:
 
             wait_for_views(*self._deployment, self.list_results(statement, options), options.wait_seconds)
         check_text(statement)
+        statement = expand_series_calls(statement, self._saved.own_names)
         deadline = Deadline(min(self.settings.timeout_seconds, options.timeout_seconds), options.cancelled)
         with self._sandboxes.borrow() as sandbox, ExitStack() as leases:
             sources, demands, zone = self._plan(sandbox, statement, options, deadline)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from fluvial.base.formats.quoting import quote_name
-from fluvial.serving.sql.statements import Node, References, find_references
+from fluvial.serving.sql.statements import Node, References, expand_series_calls, find_references
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.references import list_plain_tables
 
@@ -37,6 +37,7 @@ class SavedDefinitions:
         self._macros = catalog.macros
         self._definitions: dict[_Key, _Definition] = {}
         self.view_names = frozenset(self._views)
+        self.own_names = {*self._macros, *(function.name.lower() for function in catalog.functions)}
         self.table_macros = frozenset(name for name, macro in self._macros.items() if macro.is_table)
 
     def list_tables(self, view_name: str, parse: Parse) -> set[str]:
@@ -105,11 +106,14 @@ class SavedDefinitions:
     def _define_macro(self, name: str, parse: Parse) -> _Definition:
         macro = self._macros[name]
         table_functions = {*self.table_macros, "query_table"}
-        references = _merge(find_references(select, parse(select), table_functions) for select in macro.selects)
         parameters = {parameter.name.lower() for form in macro.forms for parameter in form.parameters}
-        parameters -= {name for select in macro.selects for name in list_plain_tables(select)}
+        definition, *selects = (
+            expand_series_calls(text, self.own_names, parameters) for text in (macro.definition, *macro.selects)
+        )
+        references = _merge(find_references(select, parse(select), table_functions) for select in selects)
+        parameters -= {name for select in selects for name in list_plain_tables(select)}
         references = replace(references, own_tables=references.own_tables | (references.tables & parameters))
-        return _Definition(f"CREATE MACRO {quote_name(name)}{macro.definition}", references)
+        return _Definition(f"CREATE MACRO {quote_name(name)}{definition}", references)
 
 
 def _merge(references: Iterable[References]) -> References:

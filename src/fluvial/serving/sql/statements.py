@@ -4,16 +4,20 @@ The syntax tree is DuckDB's own, so that what is checked is what runs. This is t
 useful messages: `fluvial.serving.sql.demands` checks the plan, and the sandbox has no access to anything.
 """
 
+import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from fluvial.base.formats.duckdb_extensions import explain_missing_extension
+from fluvial.errors import PipelineError
 from fluvial.serving.sql.errors import NotUnderstoodError, StatementError
 
 MAX_LENGTH = 200_000
 FILL_GAPS = "fill_gaps"
-WINDOW_FUNCTIONS = frozenset({"tumble", "hop", "session"})
+WINDOW_FUNCTIONS = frozenset({"tumble", "hop", "session", "_ts_next_readings", "_ts_counter_steps"})
+SERIES_FUNCTIONS = ("hold", "increase", "resample")
+_SERIES_CALL = re.compile(rf'\b({"|".join(SERIES_FUNCTIONS)})"?\s*\(', re.IGNORECASE)
 TABLE_FUNCTIONS = frozenset({"range", "generate_series", "unnest", "json_each", "json_tree", "pg_timezone_names"})
 _REFUSED_FUNCTIONS = frozenset(
     {"current_setting", "getvariable", "write_log", "sleep_ms", "pg_sleep", "json_serialize_plan", "get_block_size"}
@@ -79,6 +83,20 @@ def check_text(statement: str) -> None:
         )
     if "\0" in statement or statement.encode(errors="ignore").decode() != statement:
         raise StatementError("the statement contains a NUL or is not valid UTF-8", hint="remove the character")
+
+
+def expand_series_calls(text: str, own_names: Collection[str], table_parameters: Collection[str] = ()) -> str:
+    """Return what `expand_series` does, but raise a `StatementError`."""
+    if not _SERIES_CALL.search(text):
+        return text
+    from fluvial.stream_apps.plan.views.time_series import expand_series  # loads DuckDB
+
+    try:
+        expanded = expand_series(text, own_names, table_parameters)
+    except PipelineError as error:
+        raise StatementError(error.message, hint=error.hint) from None
+    check_text(expanded)
+    return expanded
 
 
 def find_references(statement: str, parsed: Node, table_macros: Collection[str] = ()) -> References:
@@ -193,9 +211,10 @@ def nested_too_deeply(position: int | None = None) -> StatementError:
 
 def refused_function(name: str) -> StatementError:
     """Return the error of a function that reaches beyond the tables."""
+    allowed = {*TABLE_FUNCTIONS, *WINDOW_FUNCTIONS, *SERIES_FUNCTIONS, FILL_GAPS}
     return StatementError(
         f"the function {name[:100]} is not allowed: statements have no access to files, network, extensions or settings",
-        hint=f"read tables, or use {', '.join(sorted({*TABLE_FUNCTIONS, *WINDOW_FUNCTIONS, FILL_GAPS}))}",
+        hint=f"read tables, or use {', '.join(sorted(name for name in allowed if name[0] != '_'))}",
     )
 
 

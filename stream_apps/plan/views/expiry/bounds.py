@@ -85,6 +85,10 @@ def move_bound(expression: str, bounds: Bounds, types: Mapping[str, str], move: 
     """Return the bound of an expression; None unless it keeps the order of a bounded column."""
     if expression in bounds:
         return bounds[expression]
+    if expression.startswith("_ts_within("):
+        _, earliest, latest = map(print_expression, arguments_of(parse_expression(expression)))
+        limits = {find_least_value: earliest, find_next_value: latest}
+        return move_bound(limits[move], bounds, types, move) if move in limits else None
     for column, bound in bounds.items():
         if column in expression and _keeps_order(parse_expression(expression), column, types[column]):
             return move(expression, column, types[column], bound)

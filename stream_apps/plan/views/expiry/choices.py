@@ -29,6 +29,7 @@ _REASONS = {
 }
 _AGGREGATE_REASON = "its aggregates{by} are computed from single events of any age"
 _CLOCK_REASON = "its comparison with the current time lets older events pass"
+_SERIES_OFFER = "for a counter or a time-weighted value, read from increase(…) or hold(…), which need no option"
 
 
 def choose_plan(view: PlannedView, replan: Replan, list_readers: Callable[[], Sequence[str]]) -> PlannedView:
@@ -49,7 +50,17 @@ def choose_plan(view: PlannedView, replan: Replan, list_readers: Callable[[], Se
     offers = [] if freezing is None else [_offer_freeze(view.declared)]
     if view.declared.on_expiry and find_suitable_plan(replan(None)) is not None:
         offers.append("remove on_expiry: the view needs no option to stay exact")
+    if _compares_neighbours(view):
+        offers.append(_SERIES_OFFER)
     raise _build_refusal(view, [*offers, _offer_keep(view.declared, replan("keep"))], readers)
+
+
+def _compares_neighbours(view: PlannedView) -> bool:
+    """Return whether it has a window function such as ``lag``, as queries have that do by hand what `time_series` does."""
+    windows = (
+        node for node in view.nodes if isinstance(node, Recompute) and node.kind == "window" and not node.lookahead_us
+    )
+    return any(access.before.rows or access.after.rows for node in windows for access in node.accesses)
 
 
 def describe_unused_option(view: PlannedView) -> Iterator[str]:

@@ -113,8 +113,9 @@ class Frontiers:
             times.append(bounds[column] - side.after.distance)
         time = min(times)
         self.cutoffs.setdefault(node, _choose_cutoffs(node, link, time))
-        if link.sides[0].after.rows:  # the last row of a scope changes with the next one, however old it is
-            return {}
+        if link.sides[0].after.rows and not node.lookahead_us:
+            return {}  # the last row of a scope changes with the next one, however old it is
+        time -= node.lookahead_us
         outputs = list_output_times(node, link)
         return {column: time - earlier.distance for column, earlier, _ in outputs if earlier.distance < UNLIMITED}
 

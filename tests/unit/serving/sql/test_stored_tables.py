@@ -22,6 +22,7 @@ from fluvial.serving.sql.views.tables import StoredTableSource
 from fluvial.settings import Settings, SqlSettings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.database import open_database
+from fluvial.stream_apps.plan.views.time_series import expand_series
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.storage.runs import Page
 from fluvial.stream_apps.views.tables import events
@@ -39,6 +40,8 @@ CREATE VIEW doubled (meter, seen, twice) AS SELECT device, seen, scaled(power) F
 CREATE VIEW old AS SELECT meter, max(seen) < now() AS is_old, sum(1) AS n FROM doubled GROUP BY ALL;
 CREATE MACRO price_of(wanted) AS (SELECT max(price) FROM parts WHERE number = wanted);
 CREATE MACRO halves(source) AS TABLE FROM tumble(source, seen, INTERVAL 30 MINUTE);
+CREATE MACRO lines(source) AS TABLE FROM resample(source, meter, seen, twice, INTERVAL 1 HOUR, method := 'linear');
+CREATE VIEW rises AS FROM increase(doubled, meter, seen, twice, INTERVAL 1 HOUR);
 CREATE MACRO of_meter(wanted) AS TABLE FROM doubled WHERE meter = wanted;
 CREATE MACRO part(parts) AS TABLE SELECT parts.price FROM parts WHERE parts.number = parts;
 CREATE MACRO first_of(source) AS TABLE FROM query_table(source) ORDER BY ALL LIMIT 1;
@@ -92,7 +95,7 @@ def reference():
     reference = open_database(1 << 28)
     reference.register("readings", pa.Table.from_pylist(READINGS))
     reference.register("parts", pa.Table.from_pylist(PARTS[:3]))
-    reference.execute(SAVED)
+    reference.execute(expand_series(SAVED, table_parameters=["source"]))
     return reference
 
 
@@ -143,6 +146,12 @@ def opened_files(tables, monkeypatch):
         ("SELECT twice FROM of_meter('a/1')", HOURS),
         ("SELECT count(DISTINCT window_start) FROM halves(doubled)", PARTITIONS * HOURS),
         ("SELECT price FROM first_of('parts')", 1),
+        ("SELECT count(*), max(twice) FROM lines(doubled)", PARTITIONS * HOURS),
+        ("SELECT meter, sum(seconds)::BIGINT FROM rises WHERE meter = 'a/1' GROUP BY ALL", HOURS),
+        (
+            "SELECT sum(seconds)::BIGINT FROM parts, hold(readings, device, seen, INTERVAL 1 DAY) WHERE device = 'a/1'",
+            HOURS + 1,
+        ),
         ("SELECT count(price) FROM part(1)", 1),
         (
             "WITH readings AS (SELECT 1), old AS (SELECT 7 AS n) SELECT sum(twice * n) FROM doubled, old",
@@ -155,7 +164,11 @@ def opened_files(tables, monkeypatch):
 )
 def test_results_equal_duckdb_and_skip_files(database, reference, opened_files, statement, max_files):
     statement += " ORDER BY ALL"
-    assert database.query(statement).to_pylist() == reference.sql(statement).to_arrow_table().to_pylist() != []
+    assert (
+        database.query(statement).to_pylist()
+        == reference.sql(expand_series(statement)).to_arrow_table().to_pylist()
+        != []
+    )
     assert len(opened_files) <= max_files
 
 
