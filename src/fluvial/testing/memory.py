@@ -283,7 +283,8 @@ class MemoryWorker:
         )
 
     def _needs_clock(self) -> bool:
-        return any(view.has_clock for view in self._deployment.catalog.views)
+        catalog = self._deployment.catalog
+        return any(view.has_clock for view in catalog.views) or any(one.arrival_time for one in catalog.tables.values())
 
     def _new_stage(self, topic: str, partition: int) -> PartitionStage:
         plan = self._deployment.plans[topic]

@@ -138,7 +138,7 @@ class TableResolver:
     def _describe_unused_default(self, table: SqlTable, column: SqlColumn) -> Iterator[TableWarning]:
         draft = self._draft.find_column(column.name)
         assert draft is not None
-        if table.takes_time_of_receipt and column.name == table.time:
+        if column.is_arrival_time or (table.takes_time_of_receipt and column.name == table.time):
             return
         consequence = "gets null" if column.is_nullable and column.name != table.time else "is rejected"
         outcome = f"a record without {table.name}.{column.name} {consequence}"

@@ -101,6 +101,7 @@ class SqlColumn:
 
     ``per_second`` is the unit in which a topic that is declared in Python stores a time. Times are rounded to
     ``time_digits`` after the second. Records and stored rows may have it under one of its ``former_names``.
+    If it ``is_arrival_time``, its value is the broker's timestamp of the record, whatever the sender has written.
     """
 
     name: str
@@ -111,6 +112,7 @@ class SqlColumn:
     default: ColumnDefault | None = field(default=None, repr=False, kw_only=True)
     time_digits: int | None = field(default=None, repr=False, kw_only=True)
     former_names: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
+    is_arrival_time: bool = field(default=False, repr=False, kw_only=True)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -184,6 +186,16 @@ class SqlTable:
     def has_external_changes(self) -> bool:
         """Whether it is a changing table that a copier fills, in any format."""
         return self.source is not None and bool(self.primary_key)
+
+    @property
+    def arrival_time(self) -> str | None:
+        """The column with the time at which Kafka has received an event."""
+        return next((column.name for column in self.columns if column.is_arrival_time), None)
+
+    @property
+    def sent_columns(self) -> tuple[SqlColumn, ...]:
+        """The columns whose values come from the sender. Only these tell a repetition from a conflict."""
+        return tuple(column for column in self.columns if not column.is_arrival_time)
 
     @property
     def new_names(self) -> dict[str, str]:

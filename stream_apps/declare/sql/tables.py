@@ -6,10 +6,11 @@ from contextlib import contextmanager
 from dataclasses import fields, replace
 from typing import Any
 
-from fluvial.base.formats.avro.sql_types import TIMESTAMPS
+from fluvial.base.formats.avro.sql_types import TIMESTAMPS, TIMESTAMPTZ
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.declare.external import TIMESTAMP, External
 from fluvial.stream_apps.declare.sql import mysql
+from fluvial.stream_apps.declare.sql.arrival_times import ARRIVAL_TIME, check_arrival_time, mark_arrival_time
 from fluvial.stream_apps.declare.sql.column_types import NamedTypes
 from fluvial.stream_apps.declare.sql.columns import read_columns
 from fluvial.stream_apps.declare.sql.constraints import TableResolver
@@ -34,6 +35,7 @@ _COLUMN_OPTIONS = {
     "identity": (_SCALAR_TYPES, _SINGLE_VALUE),
     "version": (_ORDERED_TYPES, "a single value, such as a time or a number"),
     "deleted": ("BOOLEAN", "a BOOLEAN"),
+    ARRIVAL_TIME: (TIMESTAMPTZ, "a TIMESTAMPTZ"),
 }
 _PLAIN_OPTIONS = ("retention", "unknown_fields", "missing_time", "on_conflict")
 _SOURCE_OPTIONS = tuple(field.name for field in fields(External) if field.name != "topic")
@@ -74,6 +76,8 @@ def finish_table(cursor: Cursor, draft: TableDraft, named_types: NamedTypes) -> 
         for location, problem, hint in conflicts:
             with cursor.problems.collect():
                 location.refuse(problem, hint)
+        with cursor.problems.collect():
+            check_arrival_time(table, draft.options)
     if cursor.problems:
         return table
     if table.key is None:
@@ -103,6 +107,8 @@ def _apply_option(table: SqlTable, option: Option, draft: TableDraft) -> SqlTabl
     names = _resolve_columns(table, option)
     if option.name not in ("identity", "version") and len(names) != 1:
         option.location.refuse(f"{option.name} names {len(names)} columns", "name one")
+    if option.name == ARRIVAL_TIME:
+        return mark_arrival_time(table, names[0])
     value: Any = names if option.name in ("identity", "version") else names[0]
     return replace(table, **{option.name: value})
 

@@ -69,9 +69,10 @@ def _describe_rules(table: SqlTable) -> dict[str, str | None]:
 
 
 def describe_constraints(table: SqlTable) -> dict[str, str]:
-    """Return the checks, defaults and precisions of a table. They decide how records are read, so a change rebuilds it."""
+    """Return what decides how the records of a table are read, such as checks and defaults. A change of that rebuilds it."""
     parts = {f"default of {column.name}": column.default.text for column in table.columns if column.default}
     parts |= {f"precision of {one.name}": str(one.time_digits) for one in table.columns if one.time_digits is not None}
+    parts |= {"arrival_time": table.arrival_time} if table.arrival_time else {}
     return parts | {str(check): "enforced" for check in table.checks}
 
 

@@ -68,6 +68,8 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
         rules["checks"] = [{"condition": check.condition, "columns": list(check.columns)} for check in table.checks]
     if digits := {column.name: column.time_digits for column in table.columns if column.time_digits is not None}:
         rules["time_digits"] = digits
+    if table.arrival_time:
+        rules["arrival_time"] = table.arrival_time
     schema = {"type": "record", "name": table.name, "namespace": NAMESPACE, "fields": fields, SQL_TABLE: rules}
     options = {
         IGNORES_UNKNOWN_FIELDS: table.ignores_unknown_fields,
@@ -173,9 +175,9 @@ def list_record_key_columns(table: SqlTable) -> list[str]:
     if table.time:
         return [table.time]
     # Any column is right for these rows. Texts may be too long for a key, and flags would leave partitions empty.
-    types = {column.name: _parse_type(column) for column in table.columns}
+    types = {column.name: _parse_type(column) for column in table.sent_columns}
     short_names = (name for name, one in types.items() if one.logical or one.bounds)
-    return [next(short_names, table.columns[0].name)]
+    return [next(short_names, table.sent_columns[0].name)]
 
 
 def _parse_type(column: SqlColumn) -> SqlType:

@@ -59,7 +59,8 @@ def find_lacks(
             _find_end(history.periods[number:])
             for history in histories
             for number, period in enumerate(history.periods)
-            if column.name not in period.columns and not _was_null(fields[column.name], period, schemas)
+            if column.name not in period.columns
+            and (column.is_arrival_time or not _was_null(fields[column.name], period, schemas))
         ]
         if ends:
             complete_after[column.name] = None if None in ends else max(end or 0 for end in ends)

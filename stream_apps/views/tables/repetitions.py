@@ -106,9 +106,9 @@ def find_retries(table: SqlTable, events: pa.Table, stored: pa.Table) -> Retries
 def _choose_originals(table: SqlTable, rows: pa.Table, groups: I64, is_stated: Mask) -> tuple[I64, Mask]:
     """Return for each event the row that it repeats or extends, or else its own; and whether it extends that row.
 
-    The events are the last rows. ``is_stated`` has a line for each, and a column for each column of the table.
+    The events are the last rows. ``is_stated`` has a line for each, and a column for each sent column of the table.
     """
-    names = [column.name for column in table.columns]
+    names = [column.name for column in table.sent_columns]
     values = np.column_stack([fingerprint_rows(rows, [name]) for name in names])
     is_null = ~np.column_stack([find_valid(as_array(rows[name])) for name in names])
     first_event = len(rows) - len(is_stated)

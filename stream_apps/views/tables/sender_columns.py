@@ -22,15 +22,15 @@ RESETS_VERSION = "__resets_version"
 
 
 def find_unstated(records: pa.Table, table: SqlTable) -> Mapping[str, Mask]:
-    """Return for each declared column which records do not state it."""
-    is_unstated = {column.name: np.zeros(len(records), np.bool_) for column in table.columns}
+    """Return for each of its `SqlTable.sent_columns` which records do not state it."""
+    is_unstated = {column.name: np.zeros(len(records), np.bool_) for column in table.sent_columns}
     if UNSTATED not in records.schema.names:
         return is_unstated
     encoded = as_array(records[UNSTATED]).fill_null("").dictionary_encode()
     lists = [text.split(",") for text in encoded.dictionary.to_pylist()]
     numbers = encoded.indices.to_numpy()
     lacks_nulls = np.array([names == [ALL_NULLS] for names in lists], np.bool_)[numbers]
-    for column in table.columns:
+    for column in table.sent_columns:
         is_listed = [any(name in names for name in column.names) for names in lists]
         is_null = records[column.name].is_null().to_numpy()
         is_unstated[column.name] = np.array(is_listed, np.bool_)[numbers] | (lacks_nulls & is_null)

@@ -60,6 +60,10 @@ class RequiredRetention:
 # instead of its greatest version, and would remove the marks of views.
 _UNLIMITED = {"cleanup.policy": "delete", "retention.ms": "-1", SIZE_RETENTION: "-1"}
 KEEP_RECORDS = RequiredRetention(_UNLIMITED, "Kafka also deletes records that no worker has stored")
+KEEP_RECORDS_AND_TIMES = RequiredRetention(
+    {**_UNLIMITED, "message.timestamp.type": "LogAppendTime"},
+    f"{KEEP_RECORDS.risk}, or producers can choose their arrival_time",
+)
 KEEP_DEAD_LETTERS = RequiredRetention(_UNLIMITED, "Kafka also deletes open dead letters")
 # The key of a segment is never written again, so only its tombstone removes it from a replica.
 KEEP_TOMBSTONES = RequiredRetention(
@@ -167,6 +171,7 @@ def _list_sql_topics(catalog: Catalog) -> set[str]:
 def required_retentions(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> dict[str, RequiredRetention]:
     """Return what some topics must keep whatever the settings say, by topic."""
     retentions = dict.fromkeys([*sorted(catalog.table_topics), *catalog.routed_tables], KEEP_RECORDS)
+    retentions |= {table.topic: KEEP_RECORDS_AND_TIMES for table in catalog.tables.values() if table.arrival_time}
     for plan in catalog.plans_with(()).values():
         retentions |= dict.fromkeys(sorted(plan.kept_dead_letter_topics), KEEP_DEAD_LETTERS)
     if catalog.tables:

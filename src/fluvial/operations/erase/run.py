@@ -34,7 +34,12 @@ from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.provision.key_fingerprints import require_pseudonym_keys
-from fluvial.deployment.provision.topics import KEEP_DEAD_LETTERS, KEEP_RECORDS, required_retentions
+from fluvial.deployment.provision.topics import (
+    KEEP_DEAD_LETTERS,
+    KEEP_RECORDS,
+    KEEP_RECORDS_AND_TIMES,
+    required_retentions,
+)
 from fluvial.deployment.snapshots.kept_erasures import ErasureScope
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
 from fluvial.operations.erase.engine import EraseFacet
@@ -318,7 +323,8 @@ class Erasure:
         trimmed_topics = required_retentions(self._catalog, kafka, self._settings.worker.group)
         return [
             replace(one, until=describe_trimming(kafka, one.place, published_ms.get(one.place, now_ms)))
-            if trimmed_topics.get(remove_division_number(one.place)) in (KEEP_RECORDS, KEEP_DEAD_LETTERS)
+            if trimmed_topics.get(remove_division_number(one.place))
+            in (KEEP_RECORDS, KEEP_RECORDS_AND_TIMES, KEEP_DEAD_LETTERS)
             else one
             for one in places
         ]

@@ -60,6 +60,8 @@ class TableBatch:
 
     def finish(self) -> EventColumns:
         """Return the events, with the further column `RECORD_TIME`. Those that break a rule have an error."""
+        if self._rules.arrival_time:
+            self._columns[self._rules.arrival_time] = longs(1_000 * self._records.timestamp, self._is_ok)
         if self._rules.primary_key and not self._is_ok.all():
             self._read_tombstones()
         if np.count_nonzero(self._is_ok):  # an unchanged table gets only marks

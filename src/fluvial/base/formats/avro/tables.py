@@ -50,6 +50,7 @@ class TableRules:
     time_digits: Mapping[str, int] = field(default_factory=dict)
     defaults: Mapping[str, Any] = field(default_factory=dict)
     new_names: Mapping[str, str] = field(default_factory=dict)
+    arrival_time: str | None = None
 
     @classmethod
     def of(cls, schema: Mapping[str, Any]) -> Self | None:

@@ -78,6 +78,7 @@ class TablePlanner:
         self._edit = self._former.edit
         self._is_named = not {step.name, step.table.name}.isdisjoint(options.rebuild)
         self._require_own_division()
+        self._require_same_arrival_time()
         self._fate = self._find_fate()
         regroupings = list(self._find_regroupings())
         self.regroups_keys = bool(regroupings)
@@ -327,6 +328,14 @@ class TablePlanner:
             raise ChangeError(
                 f"table {self._table.name} is stored in {former.partition_count} tasks, which the deployment does not have",
                 hint="stop the workers, and run `fluvial storage restore`",
+            )
+
+    def _require_same_arrival_time(self) -> None:
+        """Otherwise, the value of an event would depend on whether it comes from the stored rows or from the log."""
+        if self._has_input and self._restored is None and (names := self._edit.switched_arrival_names):
+            raise ChangeError(
+                f"column {names[0]} of table {self._table.name} would have both sent values and times of arrival",
+                hint="add or remove the option arrival_time only together with its column",
             )
 
     def _find_other_tasks(self) -> Iterator[str]:

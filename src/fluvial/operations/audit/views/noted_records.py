@@ -31,7 +31,7 @@ def select_retries_of(table: SqlTable, log: str, condition: str) -> str:
 
 def _is_retry(table: SqlTable, new: str, old: str) -> str:
     repeats, extends = [], []
-    for column in table.columns:
+    for column in table.sent_columns:
         name = quote_name(column.name)
         is_equal = f"{new}.{name} IS NOT DISTINCT FROM {old}.{name}"
         repeats.append(f"({is_equal} OR NOT {_is_stated(column, f'{new}.')})")

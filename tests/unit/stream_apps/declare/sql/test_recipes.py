@@ -28,11 +28,22 @@ def test_recipes_have_the_documented_rows(section: str) -> None:
     documented_rows = dict(re.findall(r"CREATE MATERIALIZED VIEW (\w+).*?```text\n(.*?)```", section, re.S))
     assert len(documented_rows) == section.count("\n### ")
 
-    result = testing.run(declaration, samples, until="2026-03-02T00:00:00Z")
+    result = testing.run(declaration, schedule_arrivals(declaration, samples), until="2026-03-02T00:00:00Z")
 
     assert {view: format_sorted(rows) for view, rows in result.tables.items()} == documented_rows
     assert result.dead_letters == []
     assert Catalog([declaration]).notices == (), "a recipe should not get a warning about its cost"
+
+
+def schedule_arrivals(declaration, samples):
+    """If a table has an arrival time, its sample says when each event is sent."""
+    timeline = [
+        testing.At(row.pop(table.arrival_time), {table.name: [row]})
+        for table in declaration.tables
+        if table.arrival_time
+        for row in samples[table.name]
+    ]
+    return timeline or samples
 
 
 def format_sorted(rows: list[dict[str, object]]) -> str:

@@ -91,6 +91,15 @@ class TableEdit:
         }
 
     @property
+    def switched_arrival_names(self) -> list[str]:
+        """The columns that keep their stored values, but are the arrival time only before or only afterwards."""
+        return [
+            new.name
+            for old, new in self.column_pairs
+            if old.is_arrival_time != new.is_arrival_time and self._list_own_names(new)
+        ]
+
+    @property
     def newly_required_names(self) -> set[str]:
         """The columns that only the new declaration has as NOT NULL."""
         was_required = {column.name for column in self._renamed.columns if not column.is_nullable}
@@ -300,6 +309,7 @@ def _read_field(field: Mapping[str, Any], rules: TableRules) -> SqlColumn:
         default=default,
         time_digits=rules.time_digits.get(name),
         former_names=tuple(field.get("aliases", ())),
+        is_arrival_time=name == rules.arrival_time,
     )
 
 
@@ -309,7 +319,9 @@ def _read_histories(declared: SqlTable, histories: Sequence[TableHistory], descr
         return declared
     types = {name: sql_type for history in histories for name, sql_type in history.types.items()}
     table = _undo_renames(declared, types)
-    former_columns = [column for column in table.columns if column.name in types or not column.default]
+    former_columns = [
+        column for column in table.columns if column.name in types or not (column.default or column.is_arrival_time)
+    ]
     columns = {one.name: replace(one, type=types.get(one.name, one.type)) for one in former_columns}
     for name in filter(None, description.get("primary key", "").split(", ")):
         columns.setdefault(name, SqlColumn(name, types[name]))

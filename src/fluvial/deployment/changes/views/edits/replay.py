@@ -65,7 +65,7 @@ def _undo_edit(table: SqlTable, edit: RecordedEdit, later_names: Mapping[str, tu
     for column in table.columns:
         names = trace_names(later_names[column.name], edit)
         former = find_definition(later_names[column.name], edit)
-        definition = _redefine(column, former) if names else replace(column, is_nullable=True)
+        definition = _redefine(column, former) if names else replace(column, is_nullable=True, is_arrival_time=False)
         columns.append(replace(definition, former_names=tuple(name for name in names if name != column.name)))
         checked_names.update(names)
     checks = [TableCheck(condition, tuple(read_names)) for condition, read_names in edit.checks.items()]
