@@ -32,7 +32,8 @@ class EventNotes:
 
     def __init__(self, plan: ImportPlan, identities: Sequence[EventIdentity]) -> None:
         # `ConflictFinder` compares readings.
-        self._finders = [] if identity_fields(plan) else [_DuplicateFinder(identity) for identity in identities]
+        finder = _CorrectionFinder if plan.replaces else _DuplicateFinder
+        self._finders = [] if identity_fields(plan) else [finder(identity) for identity in identities]
         if plan.table is not None and plan.table.primary_key:
             self._finders = [_ReplacementFinder(plan.table)]
         self._column_notes = ColumnNotes(plan)
@@ -75,7 +76,7 @@ class EventNotes:
     @property
     def conflicts(self) -> int:
         """After `finish`: how many events were seen with the identity of an earlier one, but other values."""
-        return sum(finder.conflicts for finder in self._finders if type(finder) is _DuplicateFinder)
+        return sum(finder.conflicts for finder in self._finders if not isinstance(finder, _ReplacementFinder))
 
     def finish(self) -> list[str]:
         """Return the notes. Lines that are duplicates by several identities are reported once."""
@@ -145,6 +146,15 @@ class _DuplicateFinder:
             f"({count}). If they are separate events, fill {self._identity.choices[0]} from "
             "columns that tell them apart, with --map or --hash"
         )
+
+
+class _CorrectionFinder(_DuplicateFinder):
+    """Finds the events of an import with ``--replace`` that replace each other."""
+
+    def _explain(self, kind: str, count: str) -> str:
+        if kind == "equal":
+            return super()._explain(kind, count)
+        return f"different events have the same identity, so only one stays ({count}). Import only the right ones again"
 
 
 class _ReplacementFinder(_DuplicateFinder):

@@ -65,6 +65,7 @@ class ImportPlan:
     what is omitted. ``joined`` has the fields whose texts are in several columns, such as date and time. ``units``
     are those of the measures by metric, or that of the field value. ``labels`` are further text fields by which events are
     grouped or identified. ``table`` has the rules of a SQL table, ``symbols`` the currency or percent signs of its numbers.
+    If it ``replaces``, each event takes the place of the stored one with its identity.
     """
 
     fields: tuple[EventField, ...]
@@ -85,6 +86,7 @@ class ImportPlan:
     labels: frozenset[str] = frozenset()
     table: TableRules | None = None
     symbols: Mapping[str, str] = field(default_factory=dict)
+    replaces: bool = False
 
     def with_labels(self, labels: frozenset[str]) -> "ImportPlan":
         """Return the plan with its ``labels``. All other texts are content, which is empty where a line has none."""

@@ -108,6 +108,7 @@ def test_guide_gives_the_rows_of_sql_beside_live_traffic(cluster_settings, tmp_p
         with live_traffic(views):
             with commands.started("run") as service:
                 follow(*steps(Section(GUIDE, "Backfill from files")))
+                follow(*steps(Section(GUIDE, "Correct events")))
                 follow(*steps(Section(GUIDE, "Take back an import")))
                 follow(*declare("Backfill from another topic"))
                 follow(*steps(Section(GUIDE, "Backfill from an archive")))

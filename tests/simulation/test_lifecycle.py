@@ -48,6 +48,9 @@ GIVEN_STEPS = [
         "files routed identity delete_events rebuild:orders rename:table lose:storage",
         "files routed delete_events undo erase resize_down lose:storage",
         "routed delete_events resize_up delete_events undo:first",
+        "files identity import_rows:replace rebuild:orders undo:first lose:storage",
+        "files routed identity import_rows:replace resize_up import_rows:replace undo lose:storage rebuild:orders",
+        "identity import_rows:replace delete_events rename:table resize_up undo:first",
         "import_rows delete_rows undo:first undo:first rebuild:customers",
         "routed import_rows resize_up delete_rows undo undo:first lose:storage",
         "routed outage:stop rebuild:views redrive",  # an accepted gap needs no further consent

@@ -1,5 +1,6 @@
 """``fluvial import``: publish events from files."""
 
+import dataclasses
 from collections.abc import Sequence
 from datetime import tzinfo
 from functools import partial
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from fluvial.base.diagnostics.counts import count_of
+from fluvial.cli.consent import AcceptDataLossOption, Consent
 from fluvial.cli.console import file_progress, progress
 from fluvial.cli.file_options import (
     DecimalOption,
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
     from fluvial.producers.files.input_files import InputFile
     from fluvial.producers.files.source_files import ImportFileError, SourceFile
     from fluvial.settings import Settings
+    from fluvial.stream_apps.declare.sql.definitions import SqlTable
     from fluvial.stream_apps.plan.graph import Catalog
 
 PREVIEWED_FILES = 5
@@ -68,6 +71,10 @@ def import_(
     show: Annotated[
         str | None, typer.Option(metavar="VIEW", help=f"Like --wait, then print {SHOWN_ROWS} rows of this view.")
     ] = None,
+    replace: Annotated[
+        bool, typer.Option("--replace", help="Correct stored events: each line replaces the one with its identity.")
+    ] = False,
+    accept_data_loss: AcceptDataLossOption = False,
     maps: Annotated[
         list[str] | None,
         typer.Option(
@@ -163,7 +170,8 @@ def import_(
     name, or their default. Lines that cannot be converted are
     written to <file>.rejected.ndjson with the reason, and the others are imported. The exit code is then 3, as for a
     damaged file, and 1 if no event was imported. A dry run has the same exit code.
-    With storage.url, it prints the command that takes an import into a table back.
+    With storage.url, it prints the command that takes an import into a table back. Without such an undo, --replace
+    needs your consent.
 
     Example: fluvial import readings readings.csv --wait
 
@@ -181,6 +189,7 @@ def import_(
     from fluvial.operations.imports.archives.finding import find_archive, names_archive
     from fluvial.operations.imports.importing import adapt_file_options, import_files, import_plan
     from fluvial.operations.imports.importing import dry_run as try_out
+    from fluvial.operations.imports.replacing import find_replaced_table
     from fluvial.producers.convert.time_formats import check_format
     from fluvial.producers.convert.times import TimeRules
     from fluvial.producers.convert.values import DEFAULT_NULLS
@@ -258,8 +267,11 @@ def import_(
     options = adapt_file_options(options, into, request)
     sources = open_sources(inputs, options)
     print_findings(sources)
+    replaced_table = find_replaced_table(catalog, into.topic, sources) if replace else None
+    if not replace:
+        warn_without_effect({"--accept-data-loss": accept_data_loss}, "without --replace")
     try:
-        plan = import_plan(into, request, sources)
+        plan = dataclasses.replace(import_plan(into, request, sources), replaces=replace)
     except ImportFileError as e:
         if not (maps or constants or melt or hashes):
             command = ["fluvial", "import", topic, *files, *list_given_options(context, "--dry-run")]
@@ -277,6 +289,10 @@ def import_(
         _print_dry_run(summary, into, settings.gateway.pseudonym_keys)
         _exit_unless_complete(summary.events, summary.rejected)
         return
+    if replaced_table is not None:  # a question must precede the progress bar
+        protect = partial(
+            str, _protect_replacement(settings, replaced_table, Consent(accepts_data_loss=accept_data_loss))
+        )
     with file_progress() as report:
         summary = asyncio.run(
             import_files(
@@ -315,6 +331,19 @@ def _protect_import(settings: "Settings", catalog: "Catalog", topic: str) -> str
         return ""
     protection = protect_write(settings, table.name, "import")
     typer.echo(protection.note, err=True)
+    return protection.statement
+
+
+def _protect_replacement(settings: "Settings", table: "SqlTable", consent: Consent) -> str:
+    """Like `_protect_import`. The former values are lost, so without a way back it ends the command unless the user agrees."""
+    from fluvial.operations.backups.protected_writes import protect_write
+
+    if table.arrival_time:
+        typer.echo(f"Note: a corrected event gets a new {table.arrival_time}, so even final rows can change", err=True)
+    protection = protect_write(settings, table.name, "import")
+    typer.echo(protection.note, err=True)
+    if protection.is_irreversible:
+        consent.ask_about_loss(f"Replace events of {table.name}?", protection)
     return protection.statement
 
 

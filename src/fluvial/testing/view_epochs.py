@@ -27,6 +27,7 @@ from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_mark
 from fluvial.stream_apps.views.messages.epoch_numbers import MAX_AHEAD_MS, time_of
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER, compute_horizon
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, REFRESH_HEADER
+from fluvial.stream_apps.views.messages.sender_headers import with_sender_columns
 from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions, find_by_record_key
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
@@ -65,7 +66,7 @@ class PrefixQuery:
         self._partition_counts = Counter(topic for topic, _ in logs)
         self._logs = {place: log for place, log in logs.items() if place[0] in topics}
         ends = {place: log[-1].offset + 1 if log else 0 for place, log in self._logs.items()}
-        records = {place: columns_of(*place, log, ends[place]) for place, log in self._logs.items()}
+        self._records = records = {place: columns_of(*place, log, ends[place]) for place, log in self._logs.items()}
         self._batches = {place: new_stage(*place).validate(records[place])[0] for place in records}
         self._deletions = {place: read_deletion_marks(records[place]) for place in records}
         # Events that expire later still count.
@@ -115,6 +116,7 @@ class PrefixQuery:
                         batch = self._batches[topic, partition]
                         records = events_to_arrow(table, batch.events, rows, schema)
                         records = records.append_column(OFFSET, [batch.offset[rows]])
+                        records = with_sender_columns(records, self._records[topic, partition], batch.offset[rows])
                         reference.add_records(table.name, records, partition)
                         for offset in deletions[topic, partition]:
                             mark = self._deletions[topic, partition][offset]

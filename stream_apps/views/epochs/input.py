@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
-from fluvial.stream_apps.plan.views.nodes import SHUFFLE, ViewScan
+from fluvial.stream_apps.plan.views.nodes import ID, SHUFFLE, ViewScan
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, list_ancestors
 from fluvial.stream_apps.views.dataflow.inbox import TABLE
@@ -105,6 +105,8 @@ class EpochInput:
         self._aligner = Aligner(workspace, senders, frozenset(self.view_scans))
         self._recent = RecentChanges(workspace, sorted(view.fields_of(place)) if dataflow.reads_table else [])
         self._collected: list[pa.Table] = []
+        # The removals of replaced events, until `pass_replacements`.
+        self._replaced: list[Segment] = []
         self.skipped_epoch = 0
         self.last_barrier: EpochMark | None = None
         self.has_purged = False
@@ -116,7 +118,7 @@ class EpochInput:
     @property
     def is_dirty(self) -> bool:
         """Whether any input is not processed yet, or not followed by its barrier."""
-        is_waiting = bool(self._collected or self._recent or self._aligner)
+        is_waiting = bool(self._collected or self._replaced or self._recent or self._aligner)
         return is_waiting or self.horizons.awaits_epoch or self._is_epoch_open or self._dataflow.is_dirty
 
     @property
@@ -234,6 +236,30 @@ class EpochInput:
         """Take the events that a mark with this broker time has deleted. No earlier epoch may include that."""
         self._receive_removals(removals, table)
         self._recent.note_bypassed(time_ms)
+
+    def receive_replaced(self, removals: pa.Table) -> None:
+        """Take the removals of the events that the last changes replace."""
+        names = [name for name in self._recent.names if name in removals.schema.names]
+        self._replaced.append(Segment(self._workspace, serialize_rows(removals.select(names)), is_brief=True))
+
+    def pass_replacements(self, table: StoredTable) -> None:
+        """Pass on those removals with all waiting changes. It must precede each refresh, erasure and expiry.
+
+        They wait until then because a fold needs the table to remove an event, at an offset that does not depend on how the
+        log was fetched. No epoch and no portion divides a message, so no row is published with only half of a replacement.
+        """
+        if not self._replaced:
+            return
+        removals = concat_rows([segment.open() for segment in self._replaced]).sort_by(ID)
+        self._replaced = []
+        self._queue_collected()
+        batches = self._recent.take_all()
+        if not self._dataflow.reads_table:
+            self._is_epoch_open = True
+            return
+        projection = self._dataflow.inbox.projection
+        inputs = [*(projection.project(one.changes) for one in batches), projection.project_erasure(removals, table)]
+        self.receive(_TABLE_SENDER, Changes(serialize_rows(concat_rows(inputs))))
 
     def _receive_removals(self, removals: pa.Table, table: StoredTable) -> None:
         self._queue_collected()
@@ -423,6 +449,7 @@ class EpochInput:
             **with_prefix("lanes", self._aligner.state()),
             **with_prefix("recent", self._recent.state()),
             **with_prefix("horizons", self.horizons.state()),
+            **{f"replaced.{number}": segment.state() for number, segment in enumerate(self._replaced)},
         }
 
     def restore(self, arrays: Arrays) -> None:
@@ -437,6 +464,7 @@ class EpochInput:
         self._aligner.restore(part_of("lanes", arrays))
         self._recent.restore(part_of("recent", arrays))
         self.horizons.restore(part_of("horizons", arrays))
+        self._replaced = [Segment.of_state(self._workspace, state) for state in part_of("replaced", arrays).values()]
 
 
 def _list_view_scans(view: PlannedView, place: str) -> dict[int, ViewScan]:

@@ -5,9 +5,15 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns, Spans
 from fluvial.base.formats.record_batches import header_values
-from fluvial.base.transport.row_headers import RESET_HEADER, RETRY_ID_HEADER, UNSTATED_HEADER, decode_retry_ids
+from fluvial.base.transport.row_headers import (
+    REPLACE_HEADER,
+    RESET_HEADER,
+    RETRY_ID_HEADER,
+    UNSTATED_HEADER,
+    decode_retry_ids,
+)
 from fluvial.stream_apps.views.storage.changes import with_columns
-from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, RESETS_VERSION, RETRY_ID, UNSTATED
+from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, REPLACES, RESETS_VERSION, RETRY_ID, UNSTATED
 
 
 def build_reset_headers(is_reset: Mask) -> dict[str, Spans] | None:
@@ -47,4 +53,5 @@ _HEADERS = (
     (RETRY_ID, RETRY_ID_HEADER, _read_retry_ids),
     (UNSTATED, UNSTATED_HEADER, _read_names),
     (RESETS_VERSION, RESET_HEADER, _read_flags),
+    (REPLACES, REPLACE_HEADER, _read_flags),
 )

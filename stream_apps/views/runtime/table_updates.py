@@ -71,6 +71,7 @@ class TableUpdate:
         refusals: its events behind the horizon, and its conflicts.
         store_changes: returns one segment with the changes for all views; None if each view should store its own columns.
         slots: if it has packs, those of their new records. All rows of events are then those of `Unpacked.batch`.
+        replaced: the removals of the events that some of the ``changes`` replace, if there are any.
     """
 
     records: BatchSlice
@@ -81,6 +82,7 @@ class TableUpdate:
     refusals: Sequence[Refusal]
     store_changes: Callable[[], Segment] | None = None
     slots: I64 | None = None
+    replaced: pa.Table | None = None
 
     def open_erased(self) -> pa.Table:
         """Return ``erased``, which must not be None."""
@@ -118,7 +120,9 @@ def apply_slices(
         if len(undone_offsets):
             rows = rows[~np.isin(events.batch.offset[rows], undone_offsets)]
         rows, expired = _divide_at_horizon(table, events, rows)
-        changes, conflicts = _apply_events(table, events, rows, read_events) if len(rows) else (None, [])
+        changes, conflicts, replaced = (
+            _apply_events(table, events, rows, read_events) if len(rows) else (None, [], None)
+        )
         erased = _remove_rows(table, flow, batch_slice)
         before_expiry = None
         if isinstance(table, EventTable) and _moves_horizon(table, flow.records, batch_slice):
@@ -126,7 +130,9 @@ def apply_slices(
             table.expire(batch_slice.horizon_ms)
         if fork is None or changes is not None or batch_slice.erasure is not None or before_expiry is not None:
             fork = table.fork()
-        yield TableUpdate(batch_slice, changes, erased, fork, before_expiry, expired + conflicts, slots=slots)
+        yield TableUpdate(
+            batch_slice, changes, erased, fork, before_expiry, expired + conflicts, slots=slots, replaced=replaced
+        )
         flow.report_progress()
 
 
@@ -222,10 +228,10 @@ def _divide_at_horizon(table: StoredTable, flow: Flow, rows: I64) -> tuple[I64, 
 
 def _apply_events(
     table: StoredTable, flow: Flow, rows: I64, read_events: ReadEvents
-) -> tuple[pa.Table | None, list[Refusal]]:
+) -> tuple[pa.Table | None, list[Refusal], pa.Table | None]:
     records, accepted_offsets = read_events(table, flow, rows)
     if not len(records):
-        return None, []
+        return None, [], None
     offsets = flow.batch.offset[rows]
     record_rows = rows if len(flow.batch) == len(flow.records) else flow.records.offset.searchsorted(offsets)
     declared = table.declared
@@ -244,13 +250,13 @@ def _apply_events(
         table.history = replace(table.history, imported_ms=int(imported_ms))
     records = with_sender_columns(records, flow.records, accepted_offsets)
     base = table.history.event_base
-    changes, conflicts = table.receive(records, accepted_offsets + base if base else accepted_offsets)
+    changes, conflicts, replaced = table.receive(records, accepted_offsets + base if base else accepted_offsets)
     if base:
         changes = with_columns(changes, {RECORD_OFFSET: numbers_of(changes, RECORD_OFFSET) - base})
     if declared.primary_key or len(changes) < len(rows):
         timestamps = timestamps[offsets.searchsorted(numbers_of(changes, RECORD_OFFSET))]
     refusals = [Refusal(offset_of_event(one.ids) - base, CONFLICT, one.reason) for one in conflicts]
-    return with_columns(changes, {RECORD_TIME: timestamps}), refusals
+    return with_columns(changes, {RECORD_TIME: timestamps}), refusals, replaced
 
 
 def _list_schema_ids(records: RecordColumns, rows: I64) -> set[int]:

@@ -316,7 +316,7 @@ class ViewOperator(Operator):
             events = len(records.event_rows) - sum(len(refusal.offsets) for refusal in update.refusals)
             aggregated = events if update.table.declared.primary_key else len(update.changes)
             self.counts.update(aggregated=aggregated, duplicates=events - aggregated)
-        if update.erased is not None:
+        if update.erased is not None or update.replaced is not None:
             self._differs_from = -1  # the erased rows may have been the difference
 
     def _count_shuffled(self, batch: StageBatch, outcomes: Mapping[str, RunnerOutput]) -> None:

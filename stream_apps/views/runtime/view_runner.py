@@ -348,6 +348,8 @@ class ViewRunner:
         unpublished = self._open_outbox()
         while copy._outbox:
             unpublished.hold(copy._outbox.release(None))
+        if table is not None:
+            copy.input.pass_replacements(table)
         for _ in copy.input.admit_everything():
             request = RefreshRequest(
                 is_backlog=False,
@@ -379,6 +381,11 @@ class ViewRunner:
             if update.changes is not None:
                 self._extend_lineage(records.checksum)
                 self.input.receive_rows(update.changes, update.store_changes)
+            if update.replaced is not None:
+                self.expiry.erase_frozen(None, update.replaced)
+                self.input.receive_replaced(update.replaced)
+            if update.erased is not None or update.before_expiry is not None:
+                self.input.pass_replacements(update.before_expiry or update.table)
             row = records.last_record
             if update.erased is not None and records.erasure is not None:
                 removals = update.open_erased()
@@ -394,6 +401,7 @@ class ViewRunner:
             trigger = RefreshCause.BARRIER if self._receive_scanned(scanned, row) else None
             self._note_dirty(flow, records.first_record, outcome)
             if cause := records.refreshes.get(self.schedule, trigger):
+                self.input.pass_replacements(update.table)
                 self._refresh_at(flow, row, cause, update.table, outcome)
         return outcome
 

@@ -1,4 +1,4 @@
-"""A table of events: rows are never updated, and repetitions are dropped.
+"""A table of events: repetitions are dropped, and a row is only updated by `replacements`, which give it a new id.
 
 An event's position is its time, and its id follows from its offset. Runs are only merged with their neighbours, so all ids of
 a run are below those of the next. If the identity includes the time, the scope is a hash of its other parts, and the rows are
@@ -38,6 +38,7 @@ from fluvial.stream_apps.views.storage.sections import Run
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.store import ALL_POSITIONS, KEY_COLUMNS, MergePolicy, Store
 from fluvial.stream_apps.views.tables.repetitions import Conflicts, Retries, find_conflicts, find_retries
+from fluvial.stream_apps.views.tables.replacements import asks_to_replace, find_replacements
 from fluvial.stream_apps.views.tables.sender_columns import RETRY_ID
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, RECORD_OFFSET, ROWS, Received, StoredTable, match_names
 
@@ -115,16 +116,46 @@ class EventTable(StoredTable):
         retries = self._find_retries(events) if RETRY_ID in records.schema.names else None
         identified = self._identify(take_rows(events, retries.is_new) if retries else events, self._identity_index)
         duplicates = identified.duplicates
-        if retries and duplicates and np.isin(retries.original_ids, numbers_of(duplicates, ID)).any():
+        may_replace = duplicates is not None and asks_to_replace(duplicates).any()
+        if retries and duplicates and (np.isin(retries.original_ids, numbers_of(duplicates, ID)) | may_replace).any():
             # Only a stored event can have retries. Otherwise, the rows would depend on where the batches end.
             middle = len(records) // 2
             first = self.receive(records[:middle], offsets[:middle])
             second = self.receive(records[middle:], offsets[middle:])
-            return Received(pa.concat_tables([first.changes, second.changes]), [*first.conflicts, *second.conflicts])
+            removals = [one.replaced for one in (first, second) if one.replaced is not None]
+            return Received(
+                pa.concat_tables([first.changes, second.changes]),
+                [*first.conflicts, *second.conflicts],
+                pa.concat_tables(removals) if removals else None,
+            )
         conflicts = retries.conflicts if retries and not self.declared.ignores_conflicts else []
+        if may_replace:
+            received = self._replace(identified)
+            return received._replace(conflicts=[*conflicts, *received.conflicts])
         conflicts = [*conflicts, *self._find_conflicts(identified)]
         self._write(identified)
         return Received(_with_offsets(identified.new), conflicts)
+
+    def _replace(self, identified: _Identified) -> Received:
+        """Store the new events, and the duplicates that replace their originals."""
+        assert identified.duplicates is not None
+        found = find_replacements(self.declared, identified.duplicates, self._read_originals(identified))
+        if not len(found.events):
+            self._write(identified)
+            return Received(_with_offsets(identified.new), found.conflicts)
+        added = pa.concat_tables([identified.new, found.events]).sort_by(ID)
+        replaced_ids = np.sort(numbers_of(found.replaced, ID))
+
+        def is_replaced(events: pa.Table) -> Mask:
+            return is_among_sorted(numbers_of(events, ID), replaced_ids)
+
+        times = self._find_times(found.replaced)
+        stored = self.erase(is_replaced, range(int(times.min()), int(times.max()) + 1))
+        unstored = match_names(with_sign(take_rows(added, is_replaced(added)), REMOVED), stored.schema)
+        self._write(self._identify(take_rows(added, ~is_replaced(added)), None))
+        least, last = offset_of_event(np.array([replaced_ids[0], numbers_of(found.events, ID)[-1]])).tolist()
+        self.history = self.history.with_replacement(self.offset_of(least), self.offset_of(last))
+        return Received(_with_offsets(added), found.conflicts, pa.concat_tables([stored, unstored]))
 
     def compare(self, records: pa.Table, offsets: I64) -> Received:
         """Return what `receive` would for records without retry ids, but store nothing."""

@@ -12,7 +12,7 @@ from fluvial.base.transport.deployment import DeploymentRecord
 
 # They are only stored unless they are 0.
 _EXPIRY_FIELDS = ("horizon_ms", "retention_ms", "imported_ms")
-_LOG_FIELDS = ("event_base", "origin_id", "repeated_before", "router_generation")
+_LOG_FIELDS = ("event_base", "origin_id", "repeated_before", "router_generation", "has_replacements")
 # The first offset of a `DeletionSpan` whose mark cannot be repeated, even with the whole log.
 BEFORE_LOG = -1
 # Beyond so many, the oldest spans are united.
@@ -62,6 +62,7 @@ class TableHistory:
         repeated_before: no pack from this offset on has had repetitions. Like 0, it needs no ``origin_offsets`` to begin at.
         router_generation: it ignores the packs of other routers.
         router_start: the origin offsets at which these have begun, if a rebuild has chosen them.
+        has_replacements: whether any event has replaced another. Then ``deletions`` covers that too.
     """
 
     types: Mapping[str, str] = field(default_factory=dict)
@@ -77,6 +78,7 @@ class TableHistory:
     repeated_before: int = 0
     router_generation: int = 0
     router_start: tuple[int, ...] = ()
+    has_replacements: bool = False
 
     def on_new_log(self, event_base: int, origin_offsets: Iterable[int] = ()) -> Self:
         """Return the history of a table that continues at offset 0 of another log, which lacks its deletion marks."""
@@ -117,6 +119,13 @@ class TableHistory:
         if len(spans) > MAX_DELETION_SPANS:
             spans[:2] = [DeletionSpan(spans[0].first_offset, spans[1].mark_offset)]
         return replace(self, deletions=tuple(spans))
+
+    def with_replacement(self, replaced_offset: int, offset: int) -> Self:
+        """Return the history after an event has replaced another, which is like a deletion of that.
+
+        The span begins with the log. Single spans would be united in a way that depends on where the batches end.
+        """
+        return replace(self, has_replacements=True).with_deletion(BEFORE_LOG if replaced_offset < 0 else 0, offset)
 
     @property
     def has_unrepeatable_deletion(self) -> bool:

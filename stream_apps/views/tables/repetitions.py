@@ -1,7 +1,7 @@
 """Compares events with earlier ones that have the same identity or retry id. Pure.
 
-An event with equal values is a *repetition*, and is dropped. One with other values is a *conflict*. A stored event never
-changes, so the table refuses a conflict, which is then kept as a dead letter.
+An event with equal values is a *repetition*, and is dropped. One with other values is a *conflict*. Only `replacements` change
+a stored event, so the table refuses a conflict, which is then kept as a dead letter.
 """
 
 from collections import defaultdict
@@ -51,8 +51,8 @@ def find_conflicts(table: SqlTable, events: pa.Table, originals: pa.Table) -> li
 def _explain_other_values(table: SqlTable, names: str) -> str:
     return (
         f"a stored event has the same identity ({', '.join(table.identity_columns)}), but other values in {names}. "
-        "To replace that event, DELETE it and redrive this record. If both are right, extend the identity; "
-        "if either will do, set on_conflict = 'ignore'"
+        "To replace that event, use `fluvial import --replace`, or DELETE it and redrive this record. "
+        "If both are right, extend the identity; if either will do, set on_conflict = 'ignore'"
     )
 
 

@@ -19,6 +19,8 @@ APPEND_TIME = "__append_time"
 UNSTATED = "__unstated"
 # Where it is true, a record replaces the row of its key, whichever has the greater version.
 RESETS_VERSION = "__resets_version"
+# Where it is true, an event replaces the stored one with its identity.
+REPLACES = "__replaces"
 
 
 def find_unstated(records: pa.Table, table: SqlTable) -> Mapping[str, Mask]:

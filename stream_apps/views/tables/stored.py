@@ -40,10 +40,14 @@ DOUBTS = "doubts"
 
 
 class Received(NamedTuple):
-    """The changes that some records cause, as `StoredTable.apply` returns them, and the events that are refused."""
+    """The changes that some records cause, as `StoredTable.apply` returns them, and the events that are refused.
+
+    ``replaced`` has the removals of the events whose place some of the added ones take, if there are any.
+    """
 
     changes: pa.Table
     conflicts: Sequence[Conflicts] = ()
+    replaced: pa.Table | None = None
 
 
 class StoredTable(ABC):

@@ -1,6 +1,7 @@
 """Compares the rows in Cassandra with the model."""
 
 from collections.abc import Iterator
+from datetime import date
 
 from fluvial.operations.audit.views.reference import compare_rows
 from support.lifecycle.application import LISTING_VIEW
@@ -11,15 +12,15 @@ from support.lifecycle.sites import Site
 def require_equal_views(site: Site, model: Model) -> None:
     """Wait until all views equal DuckDB. The possible orders that they show must count from now on."""
     site.wait_for_views(lambda: _find_differences(site, model))
-    model.mark(model.list_possible(_read_shown_ids(site)), Status.COUNTED)
+    model.mark(model.list_possible(_read_shown_days(site)), Status.COUNTED)
 
 
 def _find_differences(site: Site, model: Model) -> Iterator[str]:
-    shown_ids = _read_shown_ids(site)
+    shown_days = _read_shown_days(site)
     for view in model.declarations.write_selects():
-        if difference := compare_rows(model.compute_rows(view, shown_ids), site.read_rows(view)):
+        if difference := compare_rows(model.compute_rows(view, shown_days), site.read_rows(view)):
             yield f"{view} differs from SQL: {difference}"
 
 
-def _read_shown_ids(site: Site) -> set[int]:
-    return {int(order_id) for _, _, ids, *_ in site.read_rows(LISTING_VIEW) for order_id in ids.split()}
+def _read_shown_days(site: Site) -> dict[int, date]:
+    return {int(order_id): day for _, day, ids, *_ in site.read_rows(LISTING_VIEW) for order_id in ids.split()}

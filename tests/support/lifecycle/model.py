@@ -1,8 +1,8 @@
 """Says which orders and which rows of customers count. It knows nothing of tasks, snapshots or offsets."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import date, datetime
 from enum import Enum, auto
 
 from fluvial.operations.audit.views.reference import Row
@@ -43,11 +43,12 @@ class Move:
 
 @dataclass(frozen=True, eq=False)
 class Mistake:
-    """A statement or an import: the orders that it deletes, or the numbers of its moves."""
+    """A statement or an import: the orders that it deletes, the numbers of its moves, or the new times of orders by id."""
 
     is_deletion: bool
     orders: Collection[Order] = ()
     moves: Collection[int] = ()
+    corrections: Mapping[int, datetime] = field(default_factory=dict)
 
 
 @dataclass
@@ -65,6 +66,9 @@ class Model:
     mistakes: tuple[Mistake, ...] = ()
     #: The ids of the orders that no undo brings back.
     erased_ids: frozenset[int] = frozenset()
+    #: The ids of all orders that were ever corrected, and of those whose correction may have been lost.
+    corrected_ids: frozenset[int] = frozenset()
+    doubted_ids: frozenset[int] = frozenset()
 
     def copy(self) -> "Model":
         return replace(self, orders=list(self.orders), statuses=dict(self.statuses), moves=dict(self.moves))
@@ -133,6 +137,10 @@ class Model:
         kept = [one for one in later if one not in undone]
         self.mark((order for one in kept for order in one.orders), Status.GONE)
         self.mistakes = (*saved.mistakes, *kept)
+        # A correction adds a missing order, and a deletion that follows an undone one names the corrected time.
+        unclear = [one for one in self.select(Status.GONE) if one.id in self.corrected_ids]
+        self.mark(unclear, Status.POSSIBLE)
+        self.doubted_ids |= self.corrected_ids if self.has_gap_since(saved) else {one.id for one in unclear}
         undone_moves = {number for one in undone for number in one.moves}
         later_numbers = [number for number in self.moves if number >= saved.move_count and number not in undone_moves]
         self.moves = saved.moves | {number: self.moves[number] for number in later_numbers}
@@ -152,6 +160,7 @@ class Model:
     def lose_storage(self, backup: "Model") -> None:
         """Nothing changes if Kafka has all records since the backup."""
         if self.has_gap_since(backup):
+            self.doubted_ids |= self.corrected_ids
             unsaved = [
                 order for order in self.list_stored_orders() if backup.statuses.get(order.id) is not Status.COUNTED
             ]
@@ -165,6 +174,7 @@ class Model:
         """Only the backup is left. The present files apply to it."""
         self.statuses = dict.fromkeys(self.statuses, Status.GONE) | backup.statuses
         self.moves = dict(backup.moves)
+        self.doubted_ids |= self.corrected_ids
         self.lose_kafka()
         self.declare(self.declarations)
 
@@ -175,9 +185,17 @@ class Model:
         orders = self.select(Status.POSSIBLE, Status.DEAD_LETTER)
         return [order for order in orders if order.id in shown_ids and self.declarations.accepts(order.cents)]
 
-    def compute_rows(self, view: str, shown_ids: Collection[int]) -> list[Row]:
+    def find_time(self, order: Order, shown_days: Mapping[int, date]) -> datetime:
+        """Return the time of an order after its corrections. If that is in doubt, the day that the views show decides."""
+        if order.id in self.doubted_ids and order.id in shown_days:
+            return datetime.combine(shown_days[order.id], order.placed.timetz())
+        times = [one.corrections[order.id] for one in self.mistakes if order.id in one.corrections]
+        return times[-1] if times else order.placed
+
+    def compute_rows(self, view: str, shown_days: Mapping[int, date]) -> list[Row]:
         """Return what DuckDB returns for the text of a view."""
-        orders = self.select(Status.COUNTED) + self.list_possible(shown_ids)
+        orders = self.select(Status.COUNTED) + self.list_possible(shown_days)
+        orders = [replace(order, placed=self.find_time(order, shown_days)) for order in orders]
         if view == SHARED_VIEW:
             orders += self.select(Status.ANONYMOUS)
         cents = self.declarations.cents_names[-1]

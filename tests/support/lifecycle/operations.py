@@ -7,7 +7,7 @@ import random
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import combinations
 
 from support.lifecycle.advice import Consent, Operator
@@ -175,6 +175,9 @@ def delete_rows(life: Lifecycle, operator: Operator, _: str) -> None:
 
 
 def import_rows(life: Lifecycle, operator: Operator, variant: str) -> None:
+    if variant == "replace" and life.model.declarations.has_identity:
+        _replace_orders(life, operator)
+        return
     saved = life.model.copy()
     version = MISTYPED_YEAR if variant == "2062" else life.producer.choose_version()
     lines = ["customer,changed,region"]
@@ -190,6 +193,21 @@ def import_rows(life: Lifecycle, operator: Operator, variant: str) -> None:
         saved,
         Mistake(False, moves=range(saved.move_count, life.model.move_count)),
     )
+
+
+def _replace_orders(life: Lifecycle, operator: Operator) -> None:
+    """Move some orders to the day before. No check refuses them, and no overlapping erasure concerns them."""
+    model = life.model
+    saved = model.copy()
+    orders = [one for one in saved.list_stored_orders() if one.customer != ERASED_CUSTOMER and one.cents < SMALL_CENTS]
+    orders = [orders[0], *life.rng.sample(orders[1:-1], 1), orders[-1]] if len(orders) > 2 else orders
+    times = {order.id: saved.find_time(order, {}) - timedelta(days=1) for order in orders}
+    lines = [f"id,customer,placed,{model.declarations.cents_names[-1]}"]
+    lines += [f"{order.id},{order.customer},{times[order.id].isoformat()},{order.cents}" for order in orders]
+    path = life.site.folder / "corrected.csv"
+    path.write_text("\n".join(lines) + "\n")
+    model.corrected_ids |= set(times)
+    _run_mistake(life, operator, f"import orders {path} --replace", saved, Mistake(False, corrections=times))
 
 
 def erase(life: Lifecycle, operator: Operator, variant: str) -> None:
@@ -381,7 +399,7 @@ VARIANTS: dict[Operation, tuple[str, ...]] = {
     add_partitions: ("",),
     delete_events: ("",),
     delete_rows: ("",),
-    import_rows: ("2062", "today"),
+    import_rows: ("2062", "today", "replace"),
     erase: ("all", "keep"),
     backup: ("",),
     undo: ("last", "first"),

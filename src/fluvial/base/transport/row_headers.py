@@ -16,7 +16,9 @@ UNSTATED_HEADER = "fluvial-unstated"
 ALL_NULLS = "*"
 # The key of the record forgets its earlier versions, so that later records count whatever these were.
 RESET_HEADER = "fluvial-reset-version"
-ROW_HEADERS = (RETRY_ID_HEADER, UNSTATED_HEADER, RESET_HEADER)
+# The event takes the place of the stored one with its identity, instead of being a conflict.
+REPLACE_HEADER = "fluvial-replace"
+ROW_HEADERS = (RETRY_ID_HEADER, UNSTATED_HEADER, RESET_HEADER, REPLACE_HEADER)
 
 RETRY_ID_BYTES = 8
 

@@ -58,7 +58,7 @@ def predict_effects(
             rows = np.flatnonzero(numbers == number)
             records = events_to_arrow(table.declared, events, rows, table.schema)
             receive = table.compare if isinstance(table, EventTable) and not stores else table.receive
-            changes, conflicts = receive(records, first_offset + rows)
+            changes, conflicts, _ = receive(records, first_offset + rows)
             is_ignored[numbers_of(changes, RECORD_OFFSET) - first_offset] = False
             for one in conflicts:
                 reasons |= dict.fromkeys((offset_of_event(one.ids) - _FIRST_OFFSET + 1).tolist(), one.reason)
@@ -78,9 +78,11 @@ class ConflictCheck:
     """Compares the events of an import with those that its table had before. Enter it before the first is published. Blocking.
 
     Create it before the import writes any tick or mark, so that it can tell an empty table by its topic.
+    If the import ``replaces`` events, those that would be conflicts are its corrections.
     """
 
-    def __init__(self, settings: Settings, catalog: Catalog, topic: str) -> None:
+    def __init__(self, settings: Settings, catalog: Catalog, topic: str, *, replaces: bool = False) -> None:
+        self._replaces = replaces
         self._settings = settings
         self._catalog = catalog
         tables = (table for table in catalog.tables.values() if table.identity and not table.ignores_conflicts)
@@ -131,6 +133,9 @@ class ConflictCheck:
         notes = []
         if repetitions := len(ignored_rows) - len(conflicts):
             notes.append(f"{name} has {repetitions:,} of the events already, and counts them once")
+        if self._replaces:
+            notes.append(f"{len(conflicts):,} of the events replace one in {name} that has other values")
+            conflicts = {}
         if conflicts:
             notes.append(
                 f"{name} refuses {len(conflicts):,} of the events, and keeps them as dead letters "

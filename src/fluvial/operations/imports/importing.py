@@ -19,7 +19,7 @@ from fluvial.base.transport.connection import accepts_connections
 from fluvial.base.transport.outgoing import Headers
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
-from fluvial.base.transport.row_headers import ALL_NULLS, UNSTATED_HEADER
+from fluvial.base.transport.row_headers import ALL_NULLS, REPLACE_HEADER, UNSTATED_HEADER
 from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.errors import FluvialError
 from fluvial.operations.imports.conflicts import ConflictCheck
@@ -166,7 +166,7 @@ async def import_files(
     partitions = partition_counts(settings.kafka, {into.topic})[into.topic]
     with open_registry(settings.registry) as registry:
         encoder = Encoder(into.schema, into.schema_id(registry))
-    conflict_check = ConflictCheck(settings, catalog, into.topic)
+    conflict_check = ConflictCheck(settings, catalog, into.topic, replaces=plan.replaces)
     # Events after a lost one would advance the watermark. The lost one would then be late when the import is repeated.
     async with open_publisher(settings.kafka, gapless=True) as publisher:
         worker_check, clock = None, TopicClock()
@@ -178,7 +178,7 @@ async def import_files(
         preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
         in_order = await asyncio.to_thread(_check_if_ordered, into, plan, sources, completing)
         publisher.shared_headers = build_write_headers(await asyncio.to_thread(protect))
-        publisher.shared_headers += _describe_parts(plan, sources)
+        publisher.shared_headers += [(REPLACE_HEADER, b"1")] if plan.replaces else _describe_parts(plan, sources)
         with _sorting(into, in_order) as order, conflict_check:
             check = DataCheck(sources, plan) if in_order is None else None
             importer = Importer(

@@ -1,17 +1,14 @@
 """What a view publishes is a function of the log, bit by bit: batch boundaries and restores have no influence."""
 
 import random
-from itertools import pairwise
 
 import pytest
 
-from fluvial.base.transport.messages import columns_of
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.worker.encoding import encode_output
-from fluvial.stream_apps.worker.operators.protocol import EncodedColumns
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
 from support.dataflows import declare, random_records, use_tiny_thresholds
 from support.random_views import draw_view
+from support.replays import replay
 from support.seeds import split_seeds
 
 # SQL leaves the order of the terms, and that of ties, open.
@@ -41,25 +38,6 @@ FIXED_VIEWS = {
     11: (GLOBAL_VALUE, {}),
     12: (GROUP_TOTAL, {}),
 }
-
-
-def replay(worker, deployment, place, cuts):
-    """Return the records by topic that result from a log, if a new stage takes over at each cut."""
-    log = worker._logs[place]
-    published = {}
-    stage = worker._new_stage(*place)
-    for begin, end in pairwise([0, *cuts, len(log)]):
-        output = stage.process(columns_of(*place, log[begin:end], end))
-        output.marks.clear()  # when a worker asks for a refresh is its own choice; the log decides where it happens
-        partitions = dict.fromkeys(deployment.plans, worker._partitions)
-        for part in encode_output(output, stage.plan, deployment.writers, partitions):
-            published.setdefault(part.topic, []).extend(
-                part.values.tolist() if isinstance(part, EncodedColumns) else part.records
-            )
-        snapshot = stage.state()
-        stage = worker._new_stage(*place)
-        stage.restore(snapshot)
-    return published, stage.ledger()
 
 
 @pytest.mark.parametrize("tasks", [1, PARTITIONS])

@@ -213,7 +213,7 @@ class _TableReplay:
         self._operator.observe = self._keep_removal
 
     def _keep_removal(self, update: TableUpdate, offset: int) -> None:
-        if update.erased is not None or update.before_expiry is not None:
+        if update.erased is not None or update.replaced is not None or update.before_expiry is not None:
             self._removals.append((replace(update, changes=None, store_changes=None), offset))
 
     def finish(self, log: Log) -> ReplayedPartition:

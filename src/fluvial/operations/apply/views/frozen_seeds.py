@@ -82,6 +82,8 @@ class FrozenSeeds:
 
     def _apply_update(self, states: Iterable[FrozenState], first_offset: int, update: TableUpdate, offset: int) -> None:
         for state in states if offset >= first_offset else ():
+            if update.replaced is not None:
+                state.erase(None, update.replaced)
             if update.erased is not None and update.records.erasure is not None:
                 state.erase(update.records.erasure, update.open_erased())
             if update.before_expiry is not None:

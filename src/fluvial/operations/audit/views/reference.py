@@ -26,7 +26,7 @@ from fluvial.stream_apps.plan.views.memory_meter import MAX_RESULT_BYTES, Statem
 from fluvial.stream_apps.plan.views.metering import meter_query
 from fluvial.stream_apps.plan.views.planner import find_upstream
 from fluvial.stream_apps.plan.views.table_schemas import hidden_columns
-from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, RESETS_VERSION, RETRY_ID, UNSTATED
+from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, REPLACES, RESETS_VERSION, RETRY_ID, UNSTATED
 
 Row = Sequence[Any]
 
@@ -38,6 +38,7 @@ _LOG_TYPES = {
     PARTITION: "INTEGER",
     OFFSET: "BIGINT",
     RESETS_VERSION: "BOOLEAN",
+    REPLACES: "BOOLEAN",
     RETRY_ID: "BIGINT",
     APPEND_TIME: "BIGINT",
     UNSTATED: "VARCHAR",
@@ -256,7 +257,7 @@ def _chosen_rows_of(table_name: str) -> str:
 
 
 def _select_current_rows(table: SqlTable, log: str) -> str:
-    """Return the query for the newest version of each primary key, or the first event of each identity."""
+    """Return the query for the newest version of each primary key, or the event that counts for each identity."""
     if table.has_external_changes:
         return select_external_rows(table, log)
     columns = ", ".join(quote_name(column.name) for column in table.columns)
@@ -276,8 +277,16 @@ def _select_current_rows(table: SqlTable, log: str) -> str:
     if not table.identity:
         return records
     parts = _list_identity_parts(table)
-    is_first = f"row_number() OVER (PARTITION BY {', '.join(parts)} ORDER BY {ARRIVAL}) = 1"
-    return f"{records} QUALIFY {' OR '.join([is_first, *(f'{part} IS NULL' for part in parts)])}"
+    identity = f"PARTITION BY {', '.join(parts)}"
+    lacks_identity = " OR ".join(f"{part} IS NULL" for part in parts)
+    if table.arrival_time:  # only this column shows whether a record with equal values has replaced an event
+        in_order = f"OVER ({identity} ORDER BY {ARRIVAL})"
+        values = f"row({', '.join(quote_name(column.name) for column in table.sent_columns)})"
+        versions = f"FROM {log} QUALIFY {REPLACES} OR row_number() {in_order} = 1 OR {lacks_identity}"
+        changes = f"FROM ({versions}) QUALIFY {values} IS DISTINCT FROM lag({values}) {in_order} OR {lacks_identity}"
+        records = f"FROM ({changes}) SELECT {columns}"
+    order = f"if({REPLACES}, {ARRIVAL}, -1) DESC, {ARRIVAL}"
+    return f"{records} QUALIFY row_number() OVER ({identity} ORDER BY {order}) = 1 OR {lacks_identity}"
 
 
 def _list_key_parts(table: SqlTable) -> list[str]:

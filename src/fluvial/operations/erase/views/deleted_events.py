@@ -47,6 +47,8 @@ class DeletedEvents:
         for number, partition in enumerate(self._partitions):
             # The id of an event from an earlier log names neither its task nor a record.
             is_own = (partition_of_event(ids) == number) & (offset_of_event(ids) >= partition.table.number_at(0))
+            # Which record of an identity counts would change if a replacement were undone, or an edit made it a repetition.
+            is_own &= not partition.table.history.has_replacements
             has_offset |= is_own
             for events in self._divide(take_rows(self._selected, is_own)):
                 offsets = offset_of_event(numbers_of(events, ID))

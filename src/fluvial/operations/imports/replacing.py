@@ -1,0 +1,43 @@
+"""What ``fluvial import --replace`` needs of its table and its files."""
+
+from collections.abc import Sequence
+
+from fluvial.producers.files.record_file import RecordFile
+from fluvial.producers.files.source_files import ImportFileError, SourceFile
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.plan.graph import Catalog
+
+
+def find_replaced_table(catalog: Catalog, topic: str, sources: Sequence[SourceFile]) -> SqlTable:
+    """Return the table of a topic.
+
+    Raises:
+        ImportFileError: the events in the files cannot replace those of the table.
+    """
+    table = next((table for table in catalog.tables.values() if table.topic == topic), None)
+    plan = catalog.plans().get(topic)
+    if table is not None and table.primary_key:
+        raise ImportFileError(
+            f"{table.name} has a primary key, so its rows replace each other without --replace", hint="remove --replace"
+        )
+    if table is None or not table.identity:
+        raise ImportFileError(
+            f"{table.name if table else topic} has no identity, so --replace cannot tell which event a line corrects",
+            hint="give the table an identity; or DELETE the wrong events, and import the file without --replace",
+        )
+    if table.source is not None:
+        raise ImportFileError(
+            f"{table.name} is a copy of the external topic {table.source.topic}, so a new copy would lose the corrections",
+            hint="INSERT its rows into a table without the option external, and correct them there",
+        )
+    if plan is not None and len(plan.steps) > len(plan.tables) + len(plan.views):
+        raise ImportFileError(
+            f"pipelines read {table.name}, and their results cannot follow --replace", hint="replace them with views"
+        )
+    for source in sources:
+        if isinstance(source, RecordFile) and source.has_parts:
+            raise ImportFileError(
+                f"{source.file.path}: a line of this format may be only a part of an event, but --replace takes whole events",
+                hint="write the corrected events as CSV, JSON or Parquet, with all their columns",
+            )
+    return table
