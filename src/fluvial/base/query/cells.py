@@ -40,6 +40,7 @@ _WIDTHS = {
     "boolean": 1,
 }
 _TEXTS = frozenset({"text", "varchar", "ascii", "blob"})
+_NUMBER_LISTS = ("frozen<list<bigint>>", "frozen<list<double>>")
 _TEXT_PARSERS: dict[str, Callable[[str], Any]] = {"uuid": UUID, "varint": int, "decimal": Decimal}
 # A date is days since the epoch plus 2**31; read as a signed int32 it is off by as much.
 DATE_OFFSET = 1 << 31
@@ -162,8 +163,33 @@ def _fixed(kind: str, values: I64, valid: Mask) -> pa.Array:
 def _decode_spans(kind: str, cells: Spans, page: RawPage, column: int) -> pa.Array:
     if kind in _TEXTS:
         return spans_to_binary(cells, arrow_type(kind))
+    if kind in _NUMBER_LISTS and (lists := _decode_number_lists(kind, cells)) is not None:
+        return lists
     texts = _print_numbers(cells, _SCALE_BYTES[kind]) if kind in _SCALE_BYTES else None
     return _decode_by_driver(kind, cells, page, column) if texts is None else texts
+
+
+def _decode_number_lists(kind: str, cells: Spans) -> pa.Array | None:
+    """Return lists of 64-bit numbers, such as sketches; None if one has an empty cell or item.
+
+    A cell has the count of its items in 4 bytes. Each item has its length in 4 bytes, and then its value.
+    """
+    item_type = np.dtype([("length", ">i4"), ("value", ">i8")])
+    is_null = cells.length < 0
+    counts, remainders = np.divmod(np.where(is_null, 0, cells.length - 4), item_type.itemsize)
+    if remainders.any():
+        return None
+    parts = (
+        cells.buffer[start + 4 : start + 4 + count * item_type.itemsize]
+        for start, count in zip(cells.start.tolist(), counts.tolist(), strict=True)
+    )
+    items = np.frombuffer(b"".join(parts), item_type)
+    if (items["length"] != 8).any():
+        return None
+    list_type = arrow_type(kind)
+    values = pa.array(items["value"].astype(np.int64)).view(list_type.value_type)
+    offsets = pa.array(np.append(0, np.cumsum(counts)), pa.int32())
+    return pa.ListArray.from_arrays(offsets, values, list_type, mask=pa.array(is_null))
 
 
 def _print_numbers(cells: Spans, scale_bytes: int) -> pa.Array | None:

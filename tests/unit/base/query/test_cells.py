@@ -45,6 +45,7 @@ KINDS: dict[str, tuple[str, st.SearchStrategy[Any]]] = {
         "FrozenType(ListType(UTF8Type))",
         st.lists(st.text(st.characters(codec="utf-8")), max_size=3),
     ),
+    "frozen<list<bigint>>": ("FrozenType(ListType(LongType))", st.lists(st.integers(-(2**63), 2**63 - 1), max_size=3)),
     "frozen<list<double>>": ("FrozenType(ListType(DoubleType))", st.lists(st.floats(allow_nan=False), max_size=3)),
 }
 
@@ -114,6 +115,13 @@ def test_decimals_are_printed_with_their_scale(numbers: list[int | None], scales
     body = b"".join(struct.pack(">i", -1) if raw is None else struct.pack(">i", len(raw)) + raw for raw in cells)
     [array] = decoded([RawPage((("c0", decimal_type),), len(values), body, VERSION)], named(["decimal"]))
     assert array.to_pylist() == [None if value is None else f"{value:f}" for value in values]
+
+
+@pytest.mark.parametrize("items", [[None], [1, None], [None, None, None, 2]])
+def test_list_with_empty_items_is_decoded_like_by_the_driver(items: list[int | None]) -> None:
+    kinds = ["frozen<list<bigint>>"]
+    found = page(kinds, [(items,), ([3],)])
+    assert decoded([found], named(kinds)) == by_the_driver(kinds, found)
 
 
 @pytest.mark.parametrize("kind", sorted(KINDS))
