@@ -271,6 +271,28 @@ class IncrementalGrammar(Grammar):
         return f"SELECT {columns} FROM {sides} ON {self._pick('k = k2', 'n = n2', 'n = x2')} GROUP BY 1, 2"
 
 
+class SketchGrammar(Grammar):
+    """Its groups have sketches, alone or beside other aggregates."""
+
+    def draw_query(self, depth):
+        if depth <= 0:
+            return self._pick(*SOURCES)
+        return self._pick(self._group, self._group, self._merge_sketches)(depth - 1)
+
+    def _aggregates(self):
+        value = self._pick("n", "x", "x - n", f"if({self._condition()}, x, NULL)")
+        n = self._pick(f"sketch_count(distinct_sketch({self._pick(value, 'k', 't')}))", "count(DISTINCT n)", "sum(n)")
+        x = f"sketch_quantile(quantile_sketch({value}), {self._pick(0, 0.5, 0.95)})"
+        return f"({n})::BIGINT AS n, floor(4 * {x}) / 4 AS x"
+
+    def _merge_sketches(self, depth):
+        sketches = "quantile_sketch(x) AS q, distinct_sketch(n) AS d"
+        parts = f"SELECT k, {self._pick(*BUCKETS)} AS t, {sketches} FROM {self._input(depth)} GROUP BY 1, 2"
+        groups = self._pick("k, min(t) AS t", "max(k) AS k, t", "max(k) AS k, min(t) AS t")
+        estimates = "sketch_count(merge_sketches(d)) AS n, floor(4 * sketch_quantile(merge_sketches(q), 0.5)) / 4 AS x"
+        return f"SELECT {groups}, {estimates} FROM ({parts}) GROUP BY ALL"
+
+
 class CorrelatedGrammar(Grammar):
     """Draws the subqueries that become joins, and some that nearly do."""
 

@@ -6,6 +6,7 @@ SELECT site, avg(power) … GROUP BY site         Total in each partition → Ex
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from fluvial.stream_apps.plan.views.builder import Builder, columns_of, is_gathered
 from fluvial.stream_apps.plan.views.compact.aggregates import aggregate_before_flags, compact_aggregation
@@ -13,6 +14,7 @@ from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.groups import compute_arguments, print_group_by, recompute_groups
 from fluvial.stream_apps.plan.views.nodes import Map, Node
 from fluvial.stream_apps.plan.views.own_counts import add_own_count
+from fluvial.stream_apps.plan.views.sketches import is_sketch, plan_sketches
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     column_of,
@@ -58,6 +60,8 @@ def plan_aggregation(
     ``grouping_sets`` has numbers of ``groups``, if there are several sets.
     """
     calls = list({signature(call): call for call in calls}.values())
+    if len(grouping_sets) <= 1 and any(map(is_sketch, calls)):
+        return plan_sketches(builder, node, groups, calls, partial(plan_aggregation, builder))
     written_calls = calls
     if builder.variant == "separate":
         calls = list(map(add_own_count, calls))

@@ -129,6 +129,8 @@ def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
         return [Cost("a change reads the total of its key, and a new total reads the rows between it and the old one")]
     if isinstance(node, KeptEvents):
         return [Cost("a change reads nothing")]
+    if node.has_sketches:
+        return [Cost("a change reads the entries of its sketches, but not their values")]
     if node.kind == "merge":
         return [Cost("a change reads one partial result per partition")]
     if node.kind == "merge panes":

@@ -3,6 +3,7 @@
 from typing import Any
 
 from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.stream_apps.plan.views.built_in_macros import CREATE_BUILT_IN_MACROS
 from fluvial.stream_apps.plan.views.function_registry import install_functions
 from fluvial.stream_apps.plan.views.memory_meter import install_meter
 from fluvial.stream_apps.plan.views.series_macros import NEIGHBOUR_MACROS, SERIES_MACROS
@@ -41,7 +42,7 @@ MACRO_PARAMETERS = {
 
 def open_database(memory_bytes: int, spill_folder: str = "") -> Any:
     """Return a database in memory, with one thread."""
-    setup = f"SET GLOBAL arrow_large_buffer_size = true; {WINDOW_MACROS}"
+    setup = f"SET GLOBAL arrow_large_buffer_size = true; {CREATE_BUILT_IN_MACROS} {WINDOW_MACROS}"
     database = connect_duckdb(f"{memory_bytes}B", spill_folder=spill_folder, setup=setup)
     install_meter(database)
     return install_functions(database)

@@ -272,6 +272,7 @@ class Recompute(Node):
         top_rows: how many first rows of a scope decide its output, if it is a top N by rank or with a limit.
         top_rank: the ``rank()`` in the order of these rows.
         has_dense_ranks: whether rows that tie count as one of ``top_rows``.
+        has_sketches: whether it is the merge that collects the entries of sketches.
         qualify: the condition in ``clauses``, if it is a window that filters its output.
         lookahead_us: if not 0, a later row only changes the output of an earlier one within this distance.
     """
@@ -295,6 +296,7 @@ class Recompute(Node):
     top_rows: int = field(default=0, repr=False)
     top_rank: str = field(default="", repr=False)
     has_dense_ranks: bool = field(default=False, repr=False)
+    has_sketches: bool = field(default=False, repr=False)
     qualify: str = field(default="", repr=False)
     lookahead_us: int = field(default=0, repr=False)
 

@@ -2,7 +2,8 @@
 
 from collections.abc import Iterator, Set
 
-from fluvial.stream_apps.plan.views.syntax import Tree, find, integer_of, is_aggregate, is_unnesting
+from fluvial.stream_apps.plan.views.sketch_macros import SKETCH_AGGREGATES
+from fluvial.stream_apps.plan.views.syntax import Tree, find, function_of, integer_of, is_aggregate, is_unnesting
 
 
 def find_single_row_queries(root: Tree) -> Iterator[Tree]:
@@ -45,6 +46,9 @@ def _selects_single_row(query: Tree, single_tables: Set[str]) -> bool:
         return False
     select = query["select_list"]
     if find([select, query["group_expressions"], query["modifiers"]], is_unnesting):
+        return False
+    # Such a name can also mean a Python function, which returns a value for each row.
+    if find(select, lambda part: function_of(part) in SKETCH_AGGREGATES):
         return False
     has_groups = bool(query["group_expressions"])
     if query["aggregate_handling"] == "FORCE_AGGREGATES":

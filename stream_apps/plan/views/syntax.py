@@ -13,6 +13,7 @@ from fluvial.base.formats.quoting import quote_text
 from fluvial.stream_apps.declare.sql.grammar import list_built_ins, serialize_syntax
 from fluvial.stream_apps.plan.views.database import open_database
 from fluvial.stream_apps.plan.views.function_registry import install_functions
+from fluvial.stream_apps.plan.views.sketch_macros import SKETCH_AGGREGATES
 
 Tree = dict[str, Any]
 
@@ -292,7 +293,7 @@ def substitute(tree: Any, columns: dict[str, str]) -> Any:
 @cache
 def _aggregate_names() -> frozenset[str]:
     names = (one.name for one in list_built_ins() if one.kind == "aggregate")
-    return frozenset((*names, *_AGGREGATE_MACROS))
+    return frozenset((*names, *_AGGREGATE_MACROS, *SKETCH_AGGREGATES))
 
 
 def is_aggregate(expression: Tree) -> bool:

@@ -54,6 +54,7 @@ from fluvial.serving.sql.zones import default_zone, duckdb_zone, likely_zone, na
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.functions import Function, MissingFunction
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.built_in_macros import BUILT_IN_MACROS
 
 log = logging.getLogger(__name__)
 
@@ -163,6 +164,7 @@ class Database:
         self._find_tables = partial(find_tables, self._store, settings, catalog, self.view_readers)
         self._stored = StoredTables(settings, catalog)
         self._saved = SavedDefinitions(catalog)
+        self._replaced_macros = catalog.macros.keys() & BUILT_IN_MACROS.keys()
         # By the name of a saved query and the columns of its tables.
         self._saved_schemas: dict[tuple[str, tuple[pa.Schema, ...]], pa.Schema] = {}
         self._deployment = (settings, catalog)
@@ -357,6 +359,7 @@ class Database:
         named = references.tables | {call.name for call in references.filled}
         tables = {name: source for name, source in sources.items() if name in named}
         ddl = options.macros + "".join(_create_table(name, source) for name, source in sources.items())
+        ddl += "".join(f"DROP MACRO {name};" for name in sorted(references.functions & self._replaced_macros))
         if references.uses_windows:
             from fluvial.stream_apps.plan.views.database import WINDOW_MACROS  # loads DuckDB
 

@@ -31,6 +31,7 @@ import pyarrow.ipc
 
 from fluvial.base.formats.duckdb_connections import connect_duckdb, create_arrow_function
 from fluvial.base.formats.quoting import quote_name, quote_text
+from fluvial.stream_apps.plan.views.built_in_macros import BUILT_IN_MACROS, CREATE_BUILT_IN_MACROS
 
 BATCH_ROWS = 20_000
 # For the stack of a thread, and the memory that allocators reserve for it.
@@ -118,7 +119,7 @@ def call_in_parent(parent: Parent, name: str, columns: Sequence[pa.ChunkedArray]
 def open_database(memory_bytes: int, threads: int) -> Any:
     """Return a database in memory, of whose settings only the time zone can change."""
     optimizers = quote_text(",".join(DISABLED_OPTIMIZERS))
-    setup = f"SET disabled_optimizers = {optimizers}; {FILL_GAPS}; SET allowed_configs = ['TimeZone']"
+    setup = f"SET disabled_optimizers = {optimizers}; {CREATE_BUILT_IN_MACROS} {FILL_GAPS}; SET allowed_configs = ['TimeZone']"
     return connect_duckdb(f"{memory_bytes}B", threads=threads, setup=setup)
 
 
@@ -195,6 +196,8 @@ def serve(parent: Parent, database: Any) -> None:
         try:
             if kind == "define":
                 parameters, result = arguments
+                if statement.lower() in BUILT_IN_MACROS:
+                    database.execute(f"DROP MACRO {statement}").fetchall()
                 create_arrow_function(
                     database, statement, parameters, result, partial(call_in_parent, parent, statement)
                 )

@@ -20,6 +20,8 @@ def shorten_distinct_counts(builder: Builder, node: Node) -> Node:
     """Replace the inputs of a merge that `split_distinct_counts` has planned."""
     if type(node) is not Recompute or node.kind != "merge" or not isinstance(node.inputs[0], Union):
         return node
+    if node.has_sketches:
+        return node
     key = node.traits.key
     others, *counts = (before_exchange(padded.inputs[0]) for padded in node.inputs[0].inputs)
     assert isinstance(others, Total)

@@ -17,6 +17,7 @@ from support.random_views import (
     Grammar,
     IncrementalGrammar,
     JoinGrammar,
+    SketchGrammar,
     UnusualGrammar,
     draw_view,
 )
@@ -88,6 +89,14 @@ def test_random_joins_equal_sql(seeds, monkeypatch):
     if seeds[0] % 2:
         use_tiny_thresholds(monkeypatch)
     for view in check_seeds(seeds, JoinGrammar, depths=(1, 1, 2)):
+        assert not [node for node in view.nodes if getattr(node, "fallback", None)], view.name
+
+
+@pytest.mark.parametrize("seeds", split_by_parity(20, default=2))
+def test_random_sketches_equal_sql(seeds, monkeypatch):
+    if seeds[0] % 2:
+        use_tiny_thresholds(monkeypatch)
+    for view in check_seeds(seeds, SketchGrammar, depths=(1, 1, 2)):
         assert not [node for node in view.nodes if getattr(node, "fallback", None)], view.name
 
 

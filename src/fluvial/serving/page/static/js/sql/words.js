@@ -16,7 +16,8 @@ export const FUNCTIONS = split(`
   date_part date_trunc dayofweek dense_rank epoch epoch_ms fill_gaps first first_value floor generate_series greatest histogram hop
   lag last last_value lead least length list ln lower max median min mode now ntile nullif pow quantile_cont quantile_disc range rank
   regexp_extract regexp_matches regexp_replace replace round row_number session split_part sqrt starts_with stddev strftime
-  string_agg strptime substring sum time_bucket trim tumble unnest upper variance`);
+  string_agg strptime substring sum time_bucket trim tumble unnest upper variance
+  distinct_sketch hashtags merge_sketches quantile_sketch sketch_count sketch_quantile`);
 
 const OTHER_RESERVED = split(`
   analyse analyze array asymmetric authorization binary both check collation column concurrently constraint create default
