@@ -17,7 +17,7 @@ export const FUNCTIONS = split(`
   lag last last_value lead least length list ln lower max median min mode now ntile nullif pow quantile_cont quantile_disc range rank
   regexp_extract regexp_matches regexp_replace replace round row_number session split_part sqrt starts_with stddev strftime
   string_agg strptime substring sum time_bucket trim tumble unnest upper variance
-  distinct_sketch hashtags merge_sketches quantile_sketch sketch_count sketch_quantile`);
+  distinct_sketch hashtags hold increase merge_sketches quantile_sketch resample sketch_count sketch_quantile`);
 
 const OTHER_RESERVED = split(`
   analyse analyze array asymmetric authorization binary both check collation column concurrently constraint create default
