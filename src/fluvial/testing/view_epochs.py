@@ -29,7 +29,9 @@ from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER, co
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, REFRESH_HEADER
 from fluvial.stream_apps.views.messages.sender_headers import with_sender_columns
 from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions, find_by_record_key
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.storage.hashing import hash_rows
+from fluvial.stream_apps.views.tables.changing import ChangingTable
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.worker.stage import PartitionStage
@@ -71,7 +73,7 @@ class PrefixQuery:
         self._deletions = {place: read_deletion_marks(records[place]) for place in records}
         # Events that expire later still count.
         self._is_accepted = {
-            place: (batch.kind == EVENT) & ~find_refused(self._logs[place], batch, new_stage(*place).plan.event_time)
+            place: (batch.kind == EVENT) & ~_find_late(self._logs[place], batch, new_stage(*place))
             for place, batch in self._batches.items()
         }
         self.whole_logs = Prefix(ends, time_of(max(self.list_epochs(0), default=0)))
@@ -177,6 +179,24 @@ def _find_cut(log: Sequence[PlainRecord], barrier: PlainRecord, time_ms: int) ->
     """Return the offset of the first record that has arrived after a time, or that of the barrier."""
     max_time_ms = barrier.timestamp + MAX_AHEAD_MS if FORMAT_HEADER in dict(barrier.headers) else np.inf
     return next(record.offset for record in log if record is barrier or time_ms < record.timestamp <= max_time_ms)
+
+
+def _find_late(log: Sequence[PlainRecord], batch: StageBatch, stage: PartitionStage) -> Mask:
+    """Like `find_refused`, for any table. In a changing one that depends on its rows, so the table itself decides it."""
+    marks = [(record, int(value)) for record in log if (value := dict(record.headers).get(RETENTION_HEADER))]
+    table = next((operator.table for operator in stage.operators_of(TableOperator)), None)
+    if not marks or not isinstance(table, ChangingTable):
+        return find_refused(log, batch, stage.plan.event_time)
+    is_refused = np.zeros(len(batch), np.bool_)
+    marks_before = np.searchsorted([record.offset for record, _ in marks], batch.offset)
+    for number, mark in enumerate([None, *marks]):
+        if mark and (horizon_ms := compute_horizon(mark[0].timestamp, mark[1])) > table.history.horizon_ms:
+            table.expire(horizon_ms, mark[0].timestamp)
+        if len(rows := np.flatnonzero((batch.kind == EVENT) & (marks_before == number))):
+            records = events_to_arrow(table.declared, batch.events, rows, table.schema)
+            for late in table.receive(records, rows).late_changes:
+                is_refused[late.offsets] = not late.is_applied
+    return is_refused
 
 
 def find_refused(log: Sequence[PlainRecord], batch: StageBatch, event_time: str) -> Mask:

@@ -144,7 +144,7 @@ class SqlTable:
         version: of the records of a primary key, the greatest in these columns counts, and then the last in the log.
         deleted: a boolean column that says that the primary key has no row.
         source: a topic of another system, whose records are copied into this one.
-        retention_ms: events expire so long after their time; 0 keeps them.
+        retention_ms: events or rows expire so long after their time; 0 keeps them.
         ignores_unknown_fields: whether producers drop undeclared fields, at any depth, instead of rejecting the row.
         takes_time_of_receipt: whether the gateway gives it to an event without a time, instead of rejecting the event.
         ignores_conflicts: whether it drops an event with a known identity but other values, instead of refusing it.
@@ -196,6 +196,11 @@ class SqlTable:
     def sent_columns(self) -> tuple[SqlColumn, ...]:
         """The columns whose values come from the sender. Only these tell a repetition from a conflict."""
         return tuple(column for column in self.columns if not column.is_arrival_time)
+
+    @property
+    def has_expiring_rows(self) -> bool:
+        """Whether it is a changing table with a retention."""
+        return bool(self.primary_key and self.retention_ms)
 
     @property
     def new_names(self) -> dict[str, str]:

@@ -164,25 +164,29 @@ def _find_conflicts_of_event_table(table: SqlTable, options: Mapping[str, Option
         yield options["on_conflict"].location, "events without an identity have no conflicts", "add an identity"
     if table.has_change_data:
         yield options["format"].location, "change data needs a changing table", hint
-    time_type = next((column.type for column in table.columns if column.name == table.time), None)
-    if "retention" in options and time_type and time_type not in TIMESTAMPS:
-        yield (
-            options["retention"].location,
-            f"events cannot expire by a {time_type}",
-            f"make {table.time} a TIMESTAMPTZ",
-        )
-    if "retention" in options and "time" not in options:
+    yield from _find_conflicts_of_retention(table, options)
+
+
+def _find_conflicts_of_retention(table: SqlTable, options: Mapping[str, Option]) -> Iterator[_Conflict]:
+    if "retention" not in options:
+        return
+    location = options["retention"].location
+    subject = "rows" if table.primary_key else "events"
+    time = next((column for column in table.columns if column.name == table.time), None)
+    if time and time.type not in TIMESTAMPS:
+        yield location, f"{subject} cannot expire by a {time.type}", f"make {table.time} a TIMESTAMPTZ"
+    if "time" not in options:
         times = (column.name for column in table.columns if column.type in TIMESTAMPS)
-        yield options["retention"].location, "events without a time cannot expire", f"add time = '{next(times, '…')}'"
+        yield location, f"{subject} without a time cannot expire", f"add time = '{next(times, '…')}'"
+    if table.primary_key and time and time.is_nullable:
+        yield time.location, f"a row without {time.name} would never expire", "add NOT NULL; deletions need no time"
+    if table.primary_key and table.source is not None:
+        hint = "remove retention, and delete old rows in the source"
+        yield location, "an external table with a primary key has no retention, because it mirrors its source", hint
 
 
 def _find_conflicts_of_changing_table(table: SqlTable, options: Mapping[str, Option]) -> Iterator[_Conflict]:
-    if "retention" in options:
-        yield (
-            options["retention"].location,
-            "a table with a primary key has no retention, because its rows stay until they are deleted",
-            "remove retention; if rows never change, replace the PRIMARY KEY with time and identity",
-        )
+    yield from _find_conflicts_of_retention(table, options)
     if "identity" in options:
         hint = "remove identity, or the PRIMARY KEY if rows never change"
         yield options["identity"].location, "a table with a primary key has no identity", hint

@@ -10,6 +10,7 @@ from functools import partial
 
 from fluvial.stream_apps.plan.views.builder import Builder, columns_of, is_gathered
 from fluvial.stream_apps.plan.views.compact.aggregates import aggregate_before_flags, compact_aggregation
+from fluvial.stream_apps.plan.views.expiry.sessions import find_implied_end
 from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.groups import compute_arguments, print_group_by, recompute_groups
 from fluvial.stream_apps.plan.views.nodes import Map, Node
@@ -39,6 +40,8 @@ def plan_group_by(
     if len(grouping_sets) > 1 or any(call["type"] == "GROUPING_FUNCTION" for call in calls):
         for column in columns:  # a set can have one bound of a window without the other
             builder.window_ends.pop(column, None)
+    elif session_end := find_implied_end(node, columns):
+        return _plan_by_session_end(builder, node, session_end, groups, calls)
     formulas = {column: builder.window_ends[column] for column in columns if column in builder.window_ends}
     ends = {column: formula for column, formula in formulas.items() if columns_of(formula) <= set(columns)}
     if not ends:
@@ -46,6 +49,15 @@ def plan_group_by(
     node, results = plan_aggregation(builder, node, [group for group in groups if column_of(group) not in ends], calls)
     node, end_columns = builder.compute(node, list(ends.values()))
     return node, results | {signature(reference(end)): column for end, column in zip(ends, end_columns, strict=True)}
+
+
+def _plan_by_session_end(
+    builder: Builder, node: Node, end: str, groups: Sequence[Tree], calls: Sequence[Tree]
+) -> tuple[Node, dict[str, str]]:
+    """Return the same groups, but stored by the end of their session, so that they can expire. Readers do not get that key."""
+    node, results = plan_aggregation(builder, node, [reference(end), *groups], calls)
+    traits = replace(node.traits, key=tuple(column for column in node.traits.key if column != end))
+    return Map(inputs=(node,), columns=node.columns, traits=traits), results
 
 
 def plan_aggregation(

@@ -147,22 +147,27 @@ class Builder:
         columns = {column.name: self.new_column(column.type, column.name) for column in table.columns}
         not_null = frozenset(columns[column.name] for column in table.columns if not column.is_nullable)
         record_key = columns.get(table.key or "")
+        expires_by = table.time if table.has_expiring_rows else None
+        # An expired row and a later one can have the same primary key.
+        key = dict.fromkeys((*table.primary_key, expires_by)) if table.primary_key else (table.key, table.time)
         traits = Traits(
             place=table.name,
             # Records without a key are spread over all partitions.
             partitioning=(record_key,) if record_key and record_key in not_null else None,
-            key=tuple(columns[name] for name in table.primary_key or (table.key, table.time) if name in columns),
+            key=tuple(columns[name] for name in key if name in columns),
             is_unique=bool(table.primary_key),
             not_null=not_null,
             is_changing=bool(table.primary_key),
         )
-        if table.time in columns and not table.primary_key:
+        if table.time in columns and (expires_by or not table.primary_key):
             self.event_times.add(columns[table.time])
+        if expires_by:
+            self.identities.append({columns[name] for name in table.primary_key})
         if table.identity:
             names = [name for name in table.identity_columns if name != table.key] or table.identity_columns
             self.identities.append({columns[name] for name in names})
         fields = {column: name for name, column in columns.items()}
-        return Scan(columns=tuple(fields), traits=traits, table=table.name, fields=fields)
+        return Scan(columns=tuple(fields), traits=traits, table=table.name, fields=fields, expires_by=expires_by)
 
     def filter(self, node: Node, conditions: Sequence[Tree]) -> Node:
         """Return the rows for which all conditions are true."""

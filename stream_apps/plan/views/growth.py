@@ -35,7 +35,7 @@ def estimate_growth(view: PlannedView) -> Growth:
     growth = Growth()
     for part in view.parts:
         for node in part.nodes:
-            has_events = isinstance(node, Scan) and not node.traits.is_changing
+            has_events = isinstance(node, Scan) and node.can_expire
             row_sources = node.sources[:1] if _is_bounded_subquery(node) or _has_one_match(node) else node.sources
             has_growing_source = not growth.growing.isdisjoint(row_sources)
             has_recent_source = not growth.recent.isdisjoint(row_sources)

@@ -195,10 +195,21 @@ class Node:
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Scan(Node):
-    """The rows of a table, without repeated events and replaced versions. ``fields`` has the table's name of each column."""
+    """The rows of a table, without repeated events and replaced versions. ``fields`` has the table's name of each column.
+
+    Attributes:
+        expires_by: the time of a changing table with a retention. The ids of its rows cover that time: a key that the table
+            has forgotten can come back, while nodes and frozen rows still have its former row.
+    """
 
     table: str
     fields: Mapping[str, str]
+    expires_by: str | None = field(default=None, repr=False)
+
+    @property
+    def can_expire(self) -> bool:
+        """Whether its rows are events, or expire like these."""
+        return not self.traits.is_changing or self.expires_by is not None
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

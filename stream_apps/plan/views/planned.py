@@ -428,6 +428,8 @@ class PlannedView:
         """Return the columns of a table that it reads, or needs in order to tell rows apart and to erase them."""
         table = self.tables[table_name]
         names = {table.key, table.deleted, *table.identity_columns, *table.primary_key, *table.version}
+        if table.has_expiring_rows:
+            names.add(table.time)
         for node in (node for part in self.parts for node in part.nodes):
             if isinstance(node, Scan) and node.table == table_name:
                 names.update(node.fields.values())
@@ -472,6 +474,8 @@ class PlannedView:
         parts: list[object] = [plan, self.declared.alert] if self.declared.alert else [plan]
         parts += ["epochs"] if self.begins_with_epochs else []
         parts += ["sharing"] if self.has_shared_shuffle else []
+        # Their scans give other ids, and have frozen states.
+        parts += [["expiring rows", table.name] for table in self.tables.values() if table.has_expiring_rows]
         if self.id_key is not None:  # it also decides the order in which its readers get a large epoch
             parts += ["ids by key", [self.output_by_name[name] for name in self.id_key], self.publishes_partitions]
         return digest_plan(parts, self.types)

@@ -65,6 +65,8 @@ def _prune_node(node: Node, needed: Set[str]) -> tuple[Node, set[str]]:
             reads |= columns_in(node.clauses)
         case KeptEvents():
             reads |= columns_in(node.record_key or "")
+            if node.traits.is_changing:  # the id of such a row tells its logical partition only together with these
+                reads |= set(node.traits.key)
         case Accumulate():
             reads = columns_in(*node.groups, repr(node.partials))
         case Recompute():

@@ -49,6 +49,8 @@ def describe_view(view: PlannedView) -> dict[str, str]:
         fields = view.fields_of(name)
         parts |= {f"input {name}.{column.name}": column.type for column in table.columns if column.name in fields}
         parts |= describe_options(table)
+        if table.has_expiring_rows:
+            parts[f"expiry of the rows of {name}"] = "on"
     return parts
 
 

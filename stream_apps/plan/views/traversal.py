@@ -42,6 +42,15 @@ def count_tree_nodes(root: Node) -> int:
     return counts[root]
 
 
+def reads_expiring_rows(root: Node) -> bool:
+    """Return whether a node depends on a changing table with a retention, also through other views."""
+    return any(
+        node.expires_by is not None if isinstance(node, Scan) else reads_expiring_rows(node.sources[0])
+        for node in list_nodes(root)
+        if isinstance(node, Scan | ViewScan)
+    )
+
+
 def reads_events(root: Node) -> bool:
     """Return whether a node depends on a table of events in any way, also through totals and other views."""
     return any(

@@ -11,6 +11,7 @@ from functools import reduce
 from operator import or_
 
 from fluvial.stream_apps.plan.views.builder import Builder, columns_of, exchange, gather, is_gathered, measure_interval
+from fluvial.stream_apps.plan.views.expiry.event_times import list_expiring_times
 from fluvial.stream_apps.plan.views.nodes import (
     ID,
     IDENTITY,
@@ -73,7 +74,8 @@ def _plan_window(builder: Builder, node: Node, calls: list[Tree]) -> Recompute:
     node = gather(node, access.scope)
     results = builder.new_columns([node], [print_expression(_break_ties(call)) for call in calls], "FROM __input0")
     is_ranking = all(call["function_name"] in ("rank", "row_number") and not call.get("arg_orders") for call in calls)
-    return _extend_rows(node, "ranking" if is_ranking else "window", results, "FROM __input0", access)
+    window = _extend_rows(node, "ranking" if is_ranking else "window", results, "FROM __input0", access)
+    return replace(window, event_times=list_expiring_times(node, builder.types)) if is_ranking else window
 
 
 def _extend_rows(node: Node, kind: Kind, results: dict[str, str], clauses: str, access: Access) -> Recompute:
@@ -183,7 +185,8 @@ def plan_limit(builder: Builder, node: Node, orders: Sequence[Tree], limit: int,
 
     def take_first(rows: Node, limit_clause: str) -> Recompute:
         first_rows = _extend_rows(rows, "top", {}, f"FROM __input0 {order_by} {limit_clause}", access)
-        return replace(first_rows, top_rows=limit + offset, top_rank=f"rank() OVER ({order_by})")
+        times = list_expiring_times(rows, builder.types)
+        return replace(first_rows, top_rows=limit + offset, top_rank=f"rank() OVER ({order_by})", event_times=times)
 
     if not is_gathered(node, ()):
         node = exchange(take_first(node, f"LIMIT {limit + offset}"), ())

@@ -25,7 +25,7 @@ from fluvial.stream_apps.views.storage.changes import chain_changes, consolidate
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.events import EventTable
+from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 
@@ -80,7 +80,7 @@ class NodeExpiry:
                 queue.spill()
         self._dataflow.update_statuses(self.frozen)
 
-    def freeze(self, table: EventTable, horizon_ms: int, report_progress: Callable[[], None]) -> None:
+    def freeze(self, table: StoredTable, horizon_ms: int, report_progress: Callable[[], None]) -> None:
         """Add the events that a table is about to drop to the frozen states."""
 
         def read_events() -> Iterator[pa.Table]:

@@ -27,7 +27,6 @@ from fluvial.stream_apps.plan.views.nodes import ID, LOGICAL_PARTITION, POSITION
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.nodes.expiring import expire_rows
 from fluvial.stream_apps.views.nodes.logical_partitions import LogicalPartitions, NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.storage.changes import ADDED, is_among, numbers_of, with_sign
@@ -98,7 +97,7 @@ class FrozenState:
 
     def expire(self, cutoffs: NodeCutoffs) -> None:
         """Drop the rows that the node has dropped."""
-        expire_rows(self.stateful.node, self.runner.stores, cutoffs)
+        self.runner.apply_cutoffs(cutoffs)
         if cutoffs.output is not None:
             self.complete_from = max(cutoffs.output.time, self.complete_from or -LAST)
 

@@ -31,9 +31,19 @@ def read_horizons(records: RecordColumns) -> dict[int, int]:
     [rows] = (retentions.valid & (retentions.values > 0)).nonzero()
     if not len(rows):
         return {}
-    origin_times = null_value_longs(records, TIME_HEADER)
-    times = np.where(origin_times.valid, origin_times.values, records.timestamp)
+    times = _read_times(records)
     return {int(records.offset[row]): compute_horizon(int(times[row]), int(retentions.values[row])) for row in rows}
+
+
+def read_mark_time(records: RecordColumns, row: int) -> int | None:
+    """Return the broker time of an expiry mark; None if a command has made it up in order to set an exact horizon."""
+    is_made_up = null_value_longs(records, RETENTION_HEADER).values[row] == 1
+    return None if is_made_up else int(_read_times(records)[row])
+
+
+def _read_times(records: RecordColumns) -> I64:
+    origin_times = null_value_longs(records, TIME_HEADER)
+    return np.where(origin_times.valid, origin_times.values, records.timestamp)
 
 
 def list_fenced_marks(records: RecordColumns, router_generation: int) -> list[int]:

@@ -25,7 +25,7 @@ def expire_rows(node: Node, stores: Sequence[Store], cutoffs: NodeCutoffs) -> No
     for store, cutoff in dict.fromkeys(limited):
         if cutoff is None:
             continue
-        keeps_rows = cutoff.column == POSITION and cutoff.kept_rows
+        keeps_rows = cutoff.column == POSITION and (cutoff.kept_rows or cutoff.kept_gap)
         select = partial(_find_unreachable, store.fork(), cutoff) if keeps_rows else None
         store.drop_expired(Expiry.before(cutoff.column, cutoff.time, select))
 
@@ -35,4 +35,6 @@ def _find_unreachable(store: Store, cutoff: Cutoff, rows: pa.Table) -> Mask:
     needed = Regions.of_scopes(scopes, cutoff.time, cutoff.time)
     for count in cutoff.kept_rows:
         needed = find_needed(store, Access(before=Reach(rows=count)), needed)
+    if cutoff.kept_gap:
+        needed = find_needed(store, Access(before=Reach(gap=cutoff.kept_gap)), needed)
     return numbers_of(rows, POSITION) < needed.firsts[scope_of_row]

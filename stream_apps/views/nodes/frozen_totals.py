@@ -1,4 +1,4 @@
-"""Runs a `Total` after a frozen join. It stores its input only until that expires.
+"""Runs a `Total` after a frozen join, or over a changing table with a retention. It stores its input only until that expires.
 
 A total needs its input when it loses the row with a maximum, or nearly all of a sum of doubles. Nothing removes an expired row,
 so one *summary* for each group can stand for all of these: the partial results that the total would have of them alone.
@@ -8,8 +8,7 @@ from collections.abc import Mapping
 
 import pyarrow as pa
 
-from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff
-from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
+from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff, NodeCutoffs
 from fluvial.stream_apps.plan.views.nodes import ID, Access, Total
 from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
 from fluvial.stream_apps.views.nodes.totals import TotalRunner
@@ -37,9 +36,7 @@ class FrozenTotalRunner(TotalRunner):
     def _read_starting_totals(self, regions: Regions) -> pa.Table:
         return self._summaries.read(regions)
 
-    def expire(self, frontiers: Frontiers) -> None:
-        if (cutoffs := frontiers.cutoffs.get(self._node)) is None:
-            return
+    def apply_cutoffs(self, cutoffs: NodeCutoffs) -> None:
         if (cutoff := cutoffs.inputs[0]) is not None and cutoff.column in self._node.event_times:
             self._summarize_expired(cutoff)
         elif cutoff is not None:

@@ -23,11 +23,21 @@ from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.columnar.records import I64, U8, Spans
 from fluvial.base.transport.other_partitioners import crc32_partition, fnv1a_partition
 from fluvial.base.transport.partitioner import partition_for
-from fluvial.stream_apps.plan.views.nodes import ID, LOGICAL_PARTITION, SCOPE, SHUFFLE, Exchange, KeptEvents, Node, Scan
+from fluvial.stream_apps.plan.views.nodes import (
+    ID,
+    LOGICAL_PARTITION,
+    SCOPE,
+    SHUFFLE,
+    Access,
+    Exchange,
+    KeptEvents,
+    Node,
+    Scan,
+)
 from fluvial.stream_apps.plan.views.placement import find_key, is_partial, trace_ids
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
-from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, hash_rows
+from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, hash_rows, mix, positions_of
 from fluvial.stream_apps.views.tables.events import partition_of_event
 
 MURMUR2 = "murmur2"
@@ -121,6 +131,11 @@ def derive_logical_partitions(
     if logical_partitions.count == 1:
         return NodeLogicalPartitions(task, constant=0)
     columns = (LOGICAL_PARTITION,) if node in trace_ids(view.nodes[-1]) else ()
+    if isinstance(node, KeptEvents) and isinstance(scan := node.inputs[0], Scan) and scan.expires_by:
+        by_name = {name: column for column, name in scan.fields.items()}
+        key = [by_name[name] for name in view.tables[scan.table].primary_key]
+        find_kept = partial(_find_by_table_id, logical_partitions, key, time=by_name[scan.expires_by])
+        return NodeLogicalPartitions(task, 0, [find_kept], columns)
     if isinstance(node, Scan | KeptEvents):
         primary_key = view.tables[node.traits.place].primary_key
         return NodeLogicalPartitions(task, 0, [partial(_find_by_table_id, logical_partitions, primary_key)], columns)
@@ -158,15 +173,23 @@ def find_by_record_key(logical_partitions: LogicalPartitions, key: Sequence[str]
     return partitions[as_integers(encoded.indices)]
 
 
-def _find_by_table_id(logical_partitions: LogicalPartitions, primary_key: Sequence[str], rows: pa.Table) -> I64:
-    """Return the partitions that have given the rows of a table their ids. That works for any partitioner."""
+def _find_by_table_id(
+    logical_partitions: LogicalPartitions, primary_key: Sequence[str], rows: pa.Table, time: str | None = None
+) -> I64:
+    """Return the partitions that have given the rows of a table their ids. That works for any partitioner.
+
+    The ids also cover the column ``time``, if there is one; see `Scan.expires_by`.
+    """
     ids = numbers_of(rows, ID)
     if not primary_key:
         return partition_of_event(ids) % logical_partitions.count
     partitions = np.zeros(len(rows), np.int64)
     keys = rows.select(primary_key).combine_chunks()
     for partition in range(1, logical_partitions.count):
-        partitions[hash_rows(keys, primary_key, seed=1 + partition) == ids] = partition
+        own_ids = hash_rows(keys, primary_key, seed=1 + partition)
+        if time is not None:
+            own_ids = mix(own_ids, positions_of(rows, Access(position=time)))
+        partitions[own_ids == ids] = partition
     return partitions
 
 

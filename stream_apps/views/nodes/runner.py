@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.plan.views.expiry.cutoffs import NodeCutoffs
 from fluvial.stream_apps.plan.views.expiry.frontiers import Frontiers
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Node
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
@@ -144,7 +145,11 @@ class NodeRunner:
     def expire(self, frontiers: Frontiers) -> None:
         """Drop the stored rows that no later change can reach. It must not be dirty."""
         if self.stores and (cutoffs := frontiers.cutoffs.get(self._node)) is not None:
-            expire_rows(self._node, self.stores, cutoffs)
+            self.apply_cutoffs(cutoffs)
+
+    def apply_cutoffs(self, cutoffs: NodeCutoffs) -> None:
+        """Do the work of `expire`. A frozen state has cutoffs of its own."""
+        expire_rows(self._node, self.stores, cutoffs)
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""

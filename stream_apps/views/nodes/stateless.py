@@ -4,10 +4,10 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
-from fluvial.stream_apps.plan.views.nodes import ID, LOGICAL_PARTITION, SIGN, Scan
+from fluvial.stream_apps.plan.views.nodes import ID, LOGICAL_PARTITION, SIGN, Access, Scan, ViewScan
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
-from fluvial.stream_apps.views.storage.hashing import mix
+from fluvial.stream_apps.views.storage.hashing import mix, positions_of
 
 
 class ForwardRunner(NodeRunner):
@@ -41,13 +41,20 @@ class ScanRunner(ForwardRunner):
     _node: Scan
 
     def _convert(self, _side: int, rows: pa.Table) -> pa.Table:
-        fields = self._node.fields
-        renamed = rows.select([ID, SIGN, *fields.values()]).rename_columns([ID, SIGN, *fields])
+        renamed = select_scanned(self._node, rows)
         return (
             with_columns(renamed, {LOGICAL_PARTITION: self._logical_partitions.find_each(rows)})
             if self._logical_partitions.columns
             else renamed
         )
+
+
+def select_scanned(scan: Scan | ViewScan, rows: pa.Table) -> pa.Table:
+    """Return the rows of a table or view with the columns and the ids that they have in the plan."""
+    renamed = rows.select([ID, SIGN, *scan.fields.values()]).rename_columns([ID, SIGN, *scan.fields])
+    if isinstance(scan, ViewScan) or scan.expires_by is None:
+        return renamed
+    return with_columns(renamed, {ID: mix(numbers_of(rows, ID), positions_of(rows, Access(position=scan.expires_by)))})
 
 
 class UnionRunner(ForwardRunner):

@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.plan.views.expiry.cutoffs import NodeCutoffs
 from fluvial.stream_apps.plan.views.memory_meter import StatementLimits
 from fluvial.stream_apps.plan.views.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, Access, TopN, columns_in
 from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
@@ -21,16 +22,18 @@ from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import RefreshContext
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
+    REMOVED,
     is_among,
     numbers_of,
     starts_of,
     take_rows,
     with_columns,
+    with_sign,
 )
 from fluvial.stream_apps.views.storage.hashing import LAST, positions_of
 from fluvial.stream_apps.views.storage.kernels import sort_keys
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
-from fluvial.stream_apps.views.storage.portions import count_portion_rows
+from fluvial.stream_apps.views.storage.portions import count_portion_rows, cut_portions
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -160,6 +163,26 @@ class TopNRunner(RecomputeRunner):
             ranks[numbers_of(ranked, _NUMBER)] = numbers_of(ranked, _RANK)
         order = sort_keys((numbers_of(rows, SCOPE), ranks, numbers_of(rows, ID)))
         return take_rows(with_columns(rows, {_RANK: ranks}), order[:max_rows])
+
+    def apply_cutoffs(self, cutoffs: NodeCutoffs) -> None:
+        """Without a time bucket, keep the first of the expired rows. Nothing removes these, so no other can move up."""
+        [cutoff] = cutoffs.inputs
+        if cutoff is None or cutoff.column not in self._node.event_times or cutoff.column in self._access.scope:
+            super().apply_cutoffs(cutoffs)
+            return
+
+        def select_expired(rows: pa.Table) -> pa.Table:
+            is_expired = positions_of(rows, Access(position=cutoff.column)) < cutoff.time
+            return take_rows(rows, is_expired & (numbers_of(rows, POSITION) != _SHORTLIST))
+
+        first_rows = self._input.empty
+        for rows in filter(len, cut_portions(map(select_expired, self._input.fork().scan()))):
+            ranked = self._rank(pa.concat_tables([first_rows, rows]))
+            is_first = numbers_of(ranked, _RANK) <= self._node.top_rows
+            ranked = ranked.drop_columns(_RANK)
+            self._write_input(self._input, self._access, with_sign(take_rows(ranked, ~is_first), REMOVED))
+            scopes = numbers_of(ranked, SCOPE)
+            first_rows = take_rows(ranked, is_first & (scopes == scopes[-1]))
 
     def state(self) -> State:
         return super().state() | {"listed_scopes": self._listed_scopes}

@@ -19,7 +19,7 @@ from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.table_schemas import find_event_time
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
-from fluvial.stream_apps.views.messages.expiry_marks import list_fenced_marks
+from fluvial.stream_apps.views.messages.expiry_marks import list_fenced_marks, read_mark_time
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.messages.sender_headers import with_sender_columns
 from fluvial.stream_apps.views.messages.write_headers import find_undone_records
@@ -78,7 +78,7 @@ class TableUpdate:
     changes: pa.Table | None
     erased: pa.Table | Segment | None
     table: StoredTable
-    before_expiry: EventTable | None
+    before_expiry: StoredTable | None
     refusals: Sequence[Refusal]
     store_changes: Callable[[], Segment] | None = None
     slots: I64 | None = None
@@ -125,9 +125,12 @@ def apply_slices(
         )
         erased = _remove_rows(table, flow, batch_slice)
         before_expiry = None
-        if isinstance(table, EventTable) and _moves_horizon(table, flow.records, batch_slice):
+        if _moves_horizon(table, flow.records, batch_slice):
             before_expiry = table.fork()
-            table.expire(batch_slice.horizon_ms)
+            if isinstance(table, ChangingTable):
+                table.expire(batch_slice.horizon_ms, read_mark_time(flow.records, batch_slice.last_record))
+            else:
+                table.expire(batch_slice.horizon_ms)
         if fork is None or changes is not None or batch_slice.erasure is not None or before_expiry is not None:
             fork = table.fork()
         yield TableUpdate(
@@ -246,16 +249,20 @@ def _apply_events(
     )
     table.history = table.history.with_records(period)
     if declared.retention_ms and not table.history.horizon_ms:
+        if declared.primary_key:
+            own_times = flow.batch.events.longs(str(declared.time))
+            times = np.where(own_times.valid[rows], own_times.values[rows] // 1000, timestamps)
         imported_ms = timestamps[timestamps - times > declared.retention_ms].max(initial=table.history.imported_ms)
         table.history = replace(table.history, imported_ms=int(imported_ms))
     records = with_sender_columns(records, flow.records, accepted_offsets)
     base = table.history.event_base
-    changes, conflicts, replaced = table.receive(records, accepted_offsets + base if base else accepted_offsets)
+    changes, conflicts, replaced, late_changes = table.receive(records, accepted_offsets + base if base else accepted_offsets)
     if base:
         changes = with_columns(changes, {RECORD_OFFSET: numbers_of(changes, RECORD_OFFSET) - base})
     if declared.primary_key or len(changes) < len(rows):
         timestamps = timestamps[offsets.searchsorted(numbers_of(changes, RECORD_OFFSET))]
     refusals = [Refusal(offset_of_event(one.ids) - base, CONFLICT, one.reason) for one in conflicts]
+    refusals += [Refusal(one.offsets - base, EXPIRED, one.reason) for one in late_changes]
     return with_columns(changes, {RECORD_TIME: timestamps}), refusals, replaced
 
 

@@ -1,7 +1,8 @@
 """A table with a primary key: each record replaces or deletes a row. Its scope and id are two hashes of that key."""
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -12,6 +13,7 @@ from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.plan.views.table_schemas import hidden_columns
+from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
@@ -32,6 +34,14 @@ from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.change_data import STATE_TYPES, ChangeApplier
 from fluvial.stream_apps.views.tables.doubts import count_doubts, may_have_doubts, with_doubts
+from fluvial.stream_apps.views.tables.expired_keys import (
+    MEMORY_TYPES,
+    REMEMBERED_UNTIL,
+    check_changes,
+    find_before,
+    find_deletions,
+    remember_keys,
+)
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.partial_rows import COLUMN_VERSIONS, RecordFlags, complete_rows
 from fluvial.stream_apps.views.tables.recent_writes import RECENT_WRITES, drop_retries
@@ -71,7 +81,42 @@ class ChangingTable(StoredTable):
             self._add_hidden_column(COLUMN_VERSIONS, "VARCHAR")
         if RETRY_ID in records.schema.names and not self.declared.version:
             self._add_hidden_column(RECENT_WRITES, "BLOB")
-        return Received(self.apply(records, offsets))
+        if not self.history.horizon_ms or self.declared.time is None:
+            return Received(self.apply(records, offsets))
+        keyed, regions = self._add_keys(records)
+        stored = self.store.read(regions)
+        if self.declared.division.is_routed:
+            keyed = self._keep_stored_ids(keyed, stored)
+        is_applied, late_changes = check_changes(self.declared, stored, keyed, offsets, self.history.horizon_ms)
+        return Received(self.apply(take_rows(records, is_applied), offsets[is_applied]), late_changes=late_changes)
+
+    def expire(self, horizon_ms: int, now_ms: int | None = None) -> None:
+        """Also forget old keys; see `expired_keys`. ``now_ms`` is the time of the mark, if a worker has written it."""
+        self.history = replace(self.history, horizon_ms=horizon_ms)
+        table = self.declared
+        if table.time is None:
+            return
+        for name, sql_type in MEMORY_TYPES.items():
+            self._add_hidden_column(name, sql_type)
+
+        def find_expiring(rows: pa.Table) -> Mask:
+            is_unmarked: Mask = rows[REMEMBERED_UNTIL].is_null().to_numpy()
+            return is_unmarked & find_before(rows, table.time, horizon_ms)
+
+        for rows in self.store.fork().scan():
+            is_new_deletion = find_deletions(table, rows) & rows[REMEMBERED_UNTIL].is_null().to_numpy()
+            is_replaced = find_expiring(rows) | is_new_deletion
+            removed = take_rows(rows, is_replaced | find_before(rows, REMEMBERED_UNTIL, horizon_ms))
+            if len(removed):
+                keys = remember_keys(table, take_rows(rows, is_replaced), now_ms or horizon_ms + table.retention_ms)
+                self.write_versions(pa.concat_tables([with_sign(removed, REMOVED), keys]))
+        # Merges would leave the old versions and their removals in the files for up to a further retention.
+        self.store.drop_expired(Expiry.before(table.time, 1000 * horizon_ms, find_expiring))
+        self.store.drop_expired(Expiry.before(REMEMBERED_UNTIL, 1000 * horizon_ms))
+
+    def scan_before(self, horizon_ms: int) -> Iterator[pa.Table]:
+        for rows in self.scan() if self.declared.time else ():
+            yield take_rows(rows, find_before(rows, self.declared.time, horizon_ms))
 
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
         erased = [take_rows(rows, find_erased(rows)) for rows in self.store.scan()]
@@ -118,14 +163,20 @@ class ChangingTable(StoredTable):
     def _list_bounds(self) -> list[Key | None]:
         """Return where the files of the largest run begin. Keys are hashes, so the other runs are spread alike."""
         pages = max((run.pages for run in self.store.runs), key=len, default=())
-        return [None, *(page.first_key for page in pages[1:]), None]
+        # After an expiry, the pages of a run may overlap.
+        return [None, *sorted({page.first_key for page in pages})[1:], None]
 
-    def _replace_versions(self, records: pa.Table, offsets: I64) -> pa.Table:
+    def _add_keys(self, records: pa.Table) -> tuple[pa.Table, Regions]:
+        """Return records with the keys of the store, and where their rows are."""
         table = self.declared
         scopes = hash_rows(records, table.primary_key)
         ids = hash_rows(records, table.primary_key, seed=1 if table.division.is_routed else 1 + self.partition)
         records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})
-        regions = Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids))
+        return records, Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids))
+
+    def _replace_versions(self, records: pa.Table, offsets: I64) -> pa.Table:
+        table = self.declared
+        records, regions = self._add_keys(records)
         if table.has_change_data:
             records = match_names(records, self.store.schema)
             if table.division.is_routed:

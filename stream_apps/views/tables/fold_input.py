@@ -89,7 +89,8 @@ def open_projection(view: PlannedView, table_name: str) -> Projection:
         table = view.tables[table_name]
         scans = (node for node in view.nodes if isinstance(node, Scan) and node.table == table_name)
         # Dead letters name their rows by the keys.
-        fields &= {table.key, *table.primary_key, *(field for scan in scans for field in scan.fields.values())}
+        read_fields = (field for scan in scans for field in (*scan.fields.values(), scan.expires_by))
+        fields &= {table.key, *table.primary_key, *read_fields}
     return Projection(sorted(fields))
 
 

@@ -21,6 +21,7 @@ from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, take_rows, with_columns
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.views.tables.expired_keys import LateChanges
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.key_placement import ANY_KEY, FIRST_DIVISOR, include_keys
 from fluvial.stream_apps.views.tables.repetitions import Conflicts
@@ -40,7 +41,7 @@ DOUBTS = "doubts"
 
 
 class Received(NamedTuple):
-    """The changes that some records cause, as `StoredTable.apply` returns them, and the events that are refused.
+    """The changes that some records cause, as `StoredTable.apply` returns them, and the records that are refused.
 
     ``replaced`` has the removals of the events whose place some of the added ones take, if there are any.
     """
@@ -48,6 +49,7 @@ class Received(NamedTuple):
     changes: pa.Table
     conflicts: Sequence[Conflicts] = ()
     replaced: pa.Table | None = None
+    late_changes: Sequence[LateChanges] = ()
 
 
 class StoredTable(ABC):
@@ -98,6 +100,14 @@ class StoredTable(ABC):
     @abstractmethod
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
         """Remove rows from the files as if their records had never come, and return the changes."""
+
+    @abstractmethod
+    def expire(self, horizon_ms: int) -> None:
+        """Drop the rows before a later horizon. Views get no changes for that."""
+
+    @abstractmethod
+    def scan_before(self, horizon_ms: int) -> Iterator[pa.Table]:
+        """Yield the rows that `expire` would drop, in an order that does not depend on the files."""
 
     @abstractmethod
     def count_parts(self) -> int:

@@ -134,7 +134,11 @@ class _TableCheck:
     def _find_frozen(self, saved: SavedRows, sample: pa.Table) -> list[bool]:
         """Return which rows were past the retention of their events when they were saved."""
         saved_ms = saved.saved_ms or saved.merged_ms
-        tables = [table for table in self._view.tables.values() if table.time and not table.primary_key]
+        tables = [
+            table
+            for table in self._view.tables.values()
+            if table.has_expiring_rows or (table.time and not table.primary_key)
+        ]
         # If none has a retention, any may have had one.
         expiring_tables = [table for table in tables if table.retention_ms] or tables
         horizons = {table.name: saved_ms - table.retention_ms for table in expiring_tables}

@@ -58,10 +58,12 @@ def predict_effects(
             rows = np.flatnonzero(numbers == number)
             records = events_to_arrow(table.declared, events, rows, table.schema)
             receive = table.compare if isinstance(table, EventTable) and not stores else table.receive
-            changes, conflicts, _ = receive(records, first_offset + rows)
+            changes, conflicts, _, late_changes = receive(records, first_offset + rows)
             is_ignored[numbers_of(changes, RECORD_OFFSET) - first_offset] = False
             for one in conflicts:
                 reasons |= dict.fromkeys((offset_of_event(one.ids) - _FIRST_OFFSET + 1).tolist(), one.reason)
+            for late in late_changes:
+                reasons |= dict.fromkeys((late.offsets - _FIRST_OFFSET + 1).tolist(), late.reason)
         ignored_rows += (np.flatnonzero(is_ignored) + first_offset - _FIRST_OFFSET + 1).tolist()
         first_offset += count
     return Prediction(ignored_rows, dict(sorted(reasons.items())))

@@ -65,7 +65,7 @@ def has_events(node: Node) -> bool:
     visited = set()
     while pending:
         node = pending.pop()
-        if isinstance(node, Scan) and not node.traits.is_changing:
+        if isinstance(node, Scan) and node.can_expire:
             return True
         if node not in visited and not (isinstance(node, Recompute) and node.kind in SUMMARIZING_KINDS):
             pending += node.sources[:1] if _keeps_first_input(node) else node.sources

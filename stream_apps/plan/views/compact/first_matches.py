@@ -24,7 +24,7 @@ from fluvial.stream_apps.plan.views.syntax import (
     print_expression,
     signature,
 )
-from fluvial.stream_apps.plan.views.traversal import before_exchange, exchange_like
+from fluvial.stream_apps.plan.views.traversal import before_exchange, exchange_like, reads_expiring_rows
 from fluvial.stream_apps.plan.views.windows import BY_ID
 
 
@@ -59,9 +59,11 @@ def _limit_second_input(builder: Builder, join: Join) -> Join:
 def keep_one_match(builder: Builder, rows: Node, conditions: Sequence[Tree]) -> Node:
     """Return some of the rows, which include a match for each other row that has any."""
     for path in (*list_paths(rows), EventPath(rows)):
-        if not can_be_read_again(path.events):  # a top N would store them, unlike the distinct keys of `membership`
-            continue
-        for condition in (*conditions, None):
+        if can_be_read_again(path.events):
+            choices = (*conditions, None)
+        else:  # a top N stores them, unlike the distinct keys of `membership`. So it needs an order, and rows that expire
+            choices = tuple(conditions) if reads_expiring_rows(path.events) else ()
+        for condition in choices:
             with suppress(NotCompactError, duckdb.Error):
                 values = EventValues(builder, path.events)
                 path.follow(values)

@@ -15,6 +15,7 @@ orphans               how a node removes what it still has of an erased id's exp
 kept_events           plans on_expiry = 'keep'
 event_times           plans on_expiry = 'freeze'
 frozen_matches        the cutoffs of the nodes that have such times
+sessions              lets the sessions over a changing table expire
 choices               refuses a view that needs expired events, and offers the values of on_expiry that work
 
 All bounds are epoch microseconds, like positions. Horizons and clocks are epoch milliseconds.

@@ -157,6 +157,10 @@ def explain_inputs(stateful: FirstStatefulNode, former_names: Mapping[str, str])
 def _describe_contents(stateful: FirstStatefulNode, renames: tuple[tuple[str, str], ...]) -> FrozenContents | None:
     part = stateful.part
     node = stateful.node
+    if type(node) is Total and node.event_times:
+        cutoffs = Frontiers(stateful.plan, {stateful.scan.table: _ANY_HORIZON_MS}, 0).cutoffs
+        if cutoffs.get(node, NodeCutoffs(())).output is None:  # without a bucket, its input is replaced by summaries
+            return None
     former_names = dict(renames)
     branches = _trace_inputs(part, node, former_names)
     columns = list_stored_columns(stateful)

@@ -8,11 +8,13 @@ class Cutoff:
     """The rows of a store that can go: those whose ``column`` is before ``time``.
 
     ``kept_rows`` moves that time back in each scope: by each of these numbers of rows in turn, with their ties.
+    ``kept_gap`` moves it back to the start of the session with that gap which reaches it.
     """
 
     column: str
     time: int
     kept_rows: tuple[int, ...] = ()
+    kept_gap: int = 0
 
 
 @dataclass(frozen=True, slots=True)

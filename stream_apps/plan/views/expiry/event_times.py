@@ -23,7 +23,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     freezes_matches,
     is_time,
 )
-from fluvial.stream_apps.plan.views.traversal import list_nodes
+from fluvial.stream_apps.plan.views.traversal import list_nodes, reads_expiring_rows
 
 
 def mark_join[Matching: Recompute](builder: Builder, node: Matching) -> Matching:
@@ -49,10 +49,19 @@ def list_freezable_sides(node: Recompute) -> tuple[int, ...]:
 
 
 def list_frozen_times(rows: Node, types: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the `list_event_times` of rows that follow from a frozen join, also one of a scanned view."""
+    """Return the `list_event_times` of rows that follow from a frozen join, also one of a scanned view.
+
+    Those of a changing table with a retention are alike: they can be removed until they expire, and never afterwards.
+    """
     nodes = list_nodes(rows)
     has_frozen_view = any(isinstance(node, ViewScan) and node.view.has_frozen_joins for node in nodes)
-    return list_event_times(rows, types) if has_frozen_view or any(map(freezes_matches, nodes)) else ()
+    can_freeze = has_frozen_view or any(map(freezes_matches, nodes)) or reads_expiring_rows(rows)
+    return list_event_times(rows, types) if can_freeze else ()
+
+
+def list_expiring_times(rows: Node, types: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the `list_event_times` of rows that follow from a changing table with a retention."""
+    return list_event_times(rows, types) if reads_expiring_rows(rows) else ()
 
 
 def list_event_times(rows: Node, types: Mapping[str, str]) -> tuple[str, ...]:
@@ -67,7 +76,7 @@ def list_event_times(rows: Node, types: Mapping[str, str]) -> tuple[str, ...]:
 def _list_candidates(node: Node, inherited: Sequence[str]) -> Sequence[str]:
     in_key = [column for column in node.columns if column in node.traits.key]
     if isinstance(node, Scan):
-        return () if node.traits.is_changing else in_key
+        return in_key if node.can_expire else ()
     if isinstance(node, ViewScan):
         view = node.view
         inherited = list_event_times(view.nodes[-1], view.types)

@@ -21,6 +21,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     Reduce,
     RunningWindow,
     Scan,
+    TopN,
     Union,
 )
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -84,7 +85,9 @@ def list_first_stateful_nodes(part: PlannedView) -> list[FirstStatefulNode]:
         for node in part.nodes
         if isinstance(node, Recompute) and len(node.inputs) == 1 and not isinstance(node, ClockFilter)
         if isinstance(node, Accumulate) or isinstance(skip_maps(node.inputs[0]), Scan)
-        if (scan := _find_scan(node.inputs[0])) is not None and not scan.traits.is_changing
+        if (scan := _find_scan(node.inputs[0])) is not None and scan.can_expire
+        # It stores its input, so an erasure reaches its expired rows as orphans. A copy could not correct its shortlists.
+        if not (scan.expires_by and isinstance(node, TopN))
     ]
 
 

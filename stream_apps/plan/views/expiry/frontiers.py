@@ -21,6 +21,7 @@ from fluvial.stream_apps.plan.views.expiry.cutoffs import Cutoff, NodeCutoffs
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import reads_input_again, skip_maps
 from fluvial.stream_apps.plan.views.expiry.frozen_matches import freeze_join, freeze_total
 from fluvial.stream_apps.plan.views.expiry.links import TimeLink, find_clock_bound, list_links, list_output_times
+from fluvial.stream_apps.plan.views.expiry.sessions import follow_sessions, is_expiring_session
 from fluvial.stream_apps.plan.views.nodes import (
     POSITION,
     UNLIMITED,
@@ -33,11 +34,13 @@ from fluvial.stream_apps.plan.views.nodes import (
     Recompute,
     RunningWindow,
     Scan,
+    TopN,
     Total,
     ViewScan,
     freezes_matches,
 )
 from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.traversal import reads_expiring_rows
 
 
 class Frontiers:
@@ -62,7 +65,7 @@ class Frontiers:
         if freezes_matches(node) and (cutoffs := freeze_join(node, inputs, exact, types)):
             self.cutoffs[node] = cutoffs
             self.bounds[node] = {cutoff.column: cutoff.time for cutoff in cutoffs.frozen}
-        elif type(node) is Total and (cutoffs := freeze_total(node, inputs[0], exact)):
+        elif _can_summarize(node, exact) and (cutoffs := freeze_total(node, inputs[0], exact)):
             self.cutoffs[node] = cutoffs
 
     def _follow(self, part: PlannedView, node: Node) -> Bounds:
@@ -85,6 +88,8 @@ class Frontiers:
         if isinstance(node, Fold):
             inputs = [fold_bounds(node, inputs[0], part.types, find_least_value)]
         frontier: dict[str, int] = {}
+        if is_expiring_session(node) and (followed := follow_sessions(node, inputs[0])):
+            frontier, self.cutoffs[node] = followed
         for link in list_links(node, part.types):
             frontier |= self._follow_link(node, link, inputs)
         if node.sorts_backlogs and node.kind in ("window", "ranking"):  # plans before version 6 keep their cutoffs
@@ -124,6 +129,13 @@ def bound_event_time(view: PlannedView, scan: Scan, horizons: Mapping[str, int])
     """Return the horizon of a scan's table as a bound, if it has one and reads the event time."""
     times = [column for column, name in scan.fields.items() if name == view.tables[scan.table].time]
     return dict.fromkeys(times, 1000 * horizons[scan.table]) if scan.table in horizons else {}
+
+
+def _can_summarize(node: Recompute, exact: NodeCutoffs | None) -> bool:
+    """Return whether a node can replace its expired input: a total by partial results, and a top N by the first of these rows."""
+    if exact is not None and reads_expiring_rows(node):  # an edit can continue the rows of a bucket, but not a summary
+        return False
+    return type(node) is Total or (isinstance(node, TopN) and not node.has_dense_ranks)
 
 
 def _choose_cutoffs(node: Recompute, link: TimeLink, time: int) -> NodeCutoffs:

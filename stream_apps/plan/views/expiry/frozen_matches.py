@@ -51,7 +51,7 @@ def _find_unmatched_rows(node: Recompute, left: Bounds, right: Bounds, types: Ma
 
 
 def freeze_total(node: Recompute, bounds: Bounds, exact: NodeCutoffs | None) -> NodeCutoffs | None:
-    """Return the cutoffs of a total that replaces the rows which nothing can remove by their partial results."""
+    """Return the cutoffs of a total or top N that summarizes the rows which nothing can remove."""
     cutoff = next((Cutoff(column, bounds[column]) for column in node.event_times if column in bounds), None)
     return None if cutoff is None else NodeCutoffs((cutoff,), exact.output if exact else None)
 

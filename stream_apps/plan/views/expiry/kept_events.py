@@ -21,7 +21,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 
 def keep_events(scan: Scan, table: SqlTable) -> Node:
     """Return the rows of a scan with those that have expired; the scan itself if its table can have no retention."""
-    if table.primary_key or table.time is None:
+    if not scan.can_expire or table.time is None:
         return scan
     return KeptEvents(
         kind="keep",
@@ -51,6 +51,6 @@ def passes_on_single_events(view: PlannedView) -> bool:
     for node in (node for part in view.parts for node in part.nodes):
         if isinstance(node, Recompute) and (node.kind in ("keep", *SUMMARIZING_KINDS) or freezes_matches(node)):
             continue
-        if (isinstance(node, Scan) and not node.traits.is_changing) or not single_events.isdisjoint(node.sources):
+        if (isinstance(node, Scan) and node.can_expire) or not single_events.isdisjoint(node.sources):
             single_events.add(node)
     return view.nodes[-1] in single_events

@@ -55,7 +55,7 @@ def _find_listed(view: PlannedView, node: Node, frontiers: Frontiers) -> Bounds 
     if isinstance(node, Recompute):
         return _find_stored(view, node, frontiers)
     if isinstance(node, Scan):
-        return None if node.traits.is_changing else {}
+        return {} if node.can_expire else None
     if isinstance(node, ViewScan):
         return {}
     inputs = [bounds for source in node.inputs if (bounds := _find_listed(view, source, frontiers)) is not None]

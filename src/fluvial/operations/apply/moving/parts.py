@@ -36,6 +36,7 @@ from fluvial.stream_apps.views.nodes.expiring import expire_rows
 from fluvial.stream_apps.views.nodes.factory import open_runner
 from fluvial.stream_apps.views.nodes.logical_partitions import derive_logical_partitions
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows
+from fluvial.stream_apps.views.nodes.stateless import select_scanned
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
 from fluvial.stream_apps.views.storage.changes import Failure, with_columns
 from fluvial.stream_apps.views.storage.portions import cut_portions
@@ -149,12 +150,12 @@ class Part:
     def _read_node(self, number: int, since: "Part | None") -> PlacedRows:
         node = self.view.nodes[number]
         if isinstance(node, Scan):
-            yield from _rename_fields(self.read_table(node.table, since), node.fields)
+            yield from _rename_fields(self.read_table(node.table, since), node)
         elif isinstance(node, ViewScan):
             scanned = self.scanned[node.view_name]
             portions = scanned.read_rows(len(node.view.nodes) - 1, since.scanned[node.view_name] if since else None)
             results = ((partition, name_results(scanned.view, rows)) for partition, rows in portions)
-            yield from _rename_fields(results, node.fields)
+            yield from _rename_fields(results, node)
         elif isinstance(node, Exchange):
             for _, rows in self.read_rows(self.find_input(number), since):
                 yield from self.route_rows(number, rows)
@@ -247,6 +248,6 @@ def _list_read_sides(node: Node) -> Iterable[int]:
     return () if isinstance(node, Recompute) else range(len(node.inputs))
 
 
-def _rename_fields(portions: PlacedRows, fields: Mapping[str, str]) -> PlacedRows:
+def _rename_fields(portions: PlacedRows, scan: Scan | ViewScan) -> PlacedRows:
     for partition, rows in portions:
-        yield partition, rows.select([ID, SIGN, *fields.values()]).rename_columns([ID, SIGN, *fields])
+        yield partition, select_scanned(scan, rows)

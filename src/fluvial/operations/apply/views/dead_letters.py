@@ -148,7 +148,7 @@ def _select_valid(
 ) -> set[RecordId]:
     """Return the records that the table is sure to accept, even if its horizon moves before it reads them."""
     letters = [letter for letter in letters if letter.error_type != CONFLICT]  # that depends on the stored events
-    if not letters:
+    if not letters or (table.primary_key and (table.retention_ms or horizon_ms)):  # the row of any key may have expired
         return set()
     plan = catalog.plans(table.name)[table.task_topic]
     records = records_of(letters, [letter.record.timestamp for letter in letters])

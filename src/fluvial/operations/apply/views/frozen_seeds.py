@@ -19,7 +19,6 @@ from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, open_table
-from fluvial.stream_apps.views.tables.events import EventTable
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 from fluvial.stream_apps.worker.shared_state import SOURCE
@@ -91,7 +90,7 @@ class FrozenSeeds:
 
     def move(self, tables: Sequence[StoredTable], choose: ChoosePartitions) -> None:
         """Follow the rows into new partitions. These have the latest of the former horizons, so further events expire."""
-        expiring = [table for table in tables if isinstance(table, EventTable) and table.history.horizon_ms]
+        expiring = [table for table in tables if table.history.horizon_ms]
         self._states = [self._move_node(states, tables, choose) for states in self._states] if expiring else []
         for table in expiring:
             for states in self._states:

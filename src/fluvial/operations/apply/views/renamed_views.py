@@ -87,6 +87,9 @@ class _PlanRenaming:
             scanned = self.rename_view(node.view)
             fields = _rename_values(node.fields, self._renames.of_views.get(node.view_name, {}))
             return replace(node, view=scanned, view_digest=scanned.plan_digest, fields=fields)
+        if isinstance(node, Scan) and node.expires_by:
+            names = self._renames.of_tables.get(node.table, {})
+            node = replace(node, expires_by=names.get(node.expires_by, node.expires_by))
         if isinstance(node, Scan | Fold):
             return replace(node, fields=_rename_values(node.fields, self._renames.of_tables.get(node.traits.place, {})))
         return node

@@ -450,6 +450,9 @@ class TablePlanner:
     def _open_inputs(self, recipe: TableRecipe) -> TableInputs:
         sources = self._sources
         schema = sources.catalog.schema_of(self._topic)
+        if self._table.primary_key and any(one.history.horizon_ms for one in self._former.partitions):
+            # An earlier version of an expired row may have a later time. It would come back, and count twice.
+            recipe = replace(recipe, rereads=False)
         recipe = replace(recipe, has_lost_task_log=self._is_routed and self._is_log_truncated())
         return choose_inputs_class(self._table)(
             sources.settings, sources.registry, schema, self._former, self._last, recipe

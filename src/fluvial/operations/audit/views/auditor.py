@@ -112,6 +112,8 @@ class ViewAuditor:
         histories = [TableHistory.from_json(one["history"]) for one in self._read_states(TABLE_PREFIX + name) if one]
         if any(history.has_unrepeatable_deletion for history in histories):
             return True
+        if table.primary_key and any(history.horizon_ms for history in histories):
+            return True  # only its state says which keys had expired when their records arrived
         has_task_marks = any(history.horizon_ms or history.deletions for history in histories)
         if table.division.is_routed and has_task_marks:
             return True  # its topic does not show in which order the tasks have got records and marks

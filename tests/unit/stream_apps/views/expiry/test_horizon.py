@@ -106,6 +106,19 @@ def test_explain_says_what_is_kept():
     assert "step 2 keeps its results of expired events, for ever" in text
 
 
-def test_changing_table_has_no_retention():
-    with pytest.raises(PipelineError, match="a table with a primary key has no retention"):
-        Declaration.from_sql("CREATE TABLE users (id INT PRIMARY KEY) WITH (retention = '1 day');")
+@pytest.mark.parametrize(
+    ("time", "options", "problem"),
+    [
+        ("TIMESTAMPTZ NOT NULL", "", "rows without a time cannot expire"),
+        ("DATE NOT NULL", ", time = 't'", "rows cannot expire by a DATE"),
+        ("TIMESTAMPTZ", ", time = 't'", "a row without t would never expire"),
+        (
+            "TIMESTAMPTZ NOT NULL",
+            ", time = 't', external = 'shop'",
+            "an external table with a primary key has no retention",
+        ),
+    ],
+)
+def test_changing_table_needs_a_time_of_its_own_for_a_retention(time, options, problem):
+    with pytest.raises(PipelineError, match=problem):
+        Declaration.from_sql(f"CREATE TABLE users (id INT PRIMARY KEY, t {time}) WITH (retention = '1 day'{options});")
