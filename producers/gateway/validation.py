@@ -145,6 +145,8 @@ class EventValidator:
         self._notes = NoteWriter(self.fields, self.table, identity, event_time)
         #: The table refuses earlier events. 0: none have expired, as far as the gateway knows.
         self.horizon_ms = 0
+        #: The column by which the rows of a changing table expire. Its schema does not say that.
+        self.row_time: str | None = None
         self._objects = ObjectReader(self.fields)
         self._json_lines = JsonLinesReader(self.fields, is_closed=not self.ignores_unknown_fields)
         canonical = to_parsing_canonical_form(dict(schema))
@@ -285,6 +287,9 @@ class EventValidator:
                     invalid.mark(column.valid & ~np.isfinite(column.values), f"{name}: not a finite number")
         if self.has_event_time:
             self._check_times(columns, invalid, now_ms)
+        elif self.horizon_ms and self.table is not None and self.row_time and self.row_time in columns:
+            time = self.table.read_row_times(columns, self.row_time)
+            invalid.mark(time.valid & (time.values < self.horizon_ms), explain_expiry(self.row_time, self.horizon_ms))
         if prefix:
             self._check_prefixes(columns, invalid, prefix)
 

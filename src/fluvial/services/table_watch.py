@@ -72,6 +72,7 @@ class TableWatch:
             horizons = await asyncio.to_thread(self._read_horizons, expiring) if expiring else {}
             for validator in self._ingest.topics.values():
                 validator.horizon_ms = horizons.get(validator.topic, 0)
+                validator.row_time = self._tables[validator.topic].time if validator.horizon_ms else None
 
     def _read_deployment(self) -> DeploymentRecord:
         """Reading the record needs a consumer, so that only happens when its topic has grown."""

@@ -6,6 +6,8 @@ from contextlib import suppress
 import numpy as np
 
 from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.formats.avro.sql_types import TIMESTAMPS
+from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.formats.columnar.records import I64, Column, Longs, Spans
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import read_deployment
@@ -16,14 +18,18 @@ from fluvial.producers.gateway.validation import explain_expiry
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.views.table_schemas import find_event_time
 
 _NEVER_MS = np.iinfo(np.int64).max
 
 
+def can_expire(table: SqlTable) -> bool:
+    """Return whether the rows of a table have a time by which a retention could let them expire."""
+    return any(column.name == table.time and column.type in TIMESTAMPS for column in table.columns)
+
+
 def may_have_horizon(settings: Settings, table: SqlTable) -> bool:
     """Return whether a table has a retention, or is known to have had one. Blocking."""
-    if find_event_time(table) is None:
+    if not can_expire(table):
         return False
     with suppress(FluvialError):  # producers need no access to the record
         return bool(table.retention_ms) or table.name in read_deployment(settings).retentions
@@ -48,6 +54,7 @@ class HorizonCheck:
         self._now_ms = now_ms
         self._has_pipelines = catalog.has_pipelines_on(table.topic)
         self._table = table
+        self._changing_rules = TableRules.of(catalog.schema_of(table.topic)) if table.primary_key else None
         self._other_check = other_check
         self._read_horizons = read_horizons
         self._read_error: FluvialError | None = None
@@ -58,7 +65,8 @@ class HorizonCheck:
     def rejections(self, keys: Spans, values: Spans, columns: Mapping[str, Column]) -> Sequence[tuple[int, str]]:
         """Return the rows that the worker would reject, with the reasons."""
         rejections = list(self._other_check.rejections(keys, values, columns)) if self._other_check else []
-        times = columns[str(self._table.time)]
+        name = str(self._table.time)
+        times = self._changing_rules.read_row_times(columns, name) if self._changing_rules else columns[name]
         assert isinstance(times, Longs)
         missed_horizons = self._find_missed_horizons(keys, times)
         is_accepted = times.valid & (missed_horizons == 0)

@@ -6,7 +6,9 @@ from fluvial.operations.writing.scripts import Delete, Insert
 def may_ignore_rows(statement: Insert | Delete) -> bool:
     """Return whether the effect of a statement depends on the stored rows."""
     table = statement.table
-    return isinstance(statement, Delete) or bool(table.identity or table.version or table.deleted)
+    return isinstance(statement, Delete) or bool(
+        table.identity or table.version or table.deleted or table.has_expiring_rows
+    )
 
 
 def explain_ignored_rows(statement: Insert | Delete) -> str:
@@ -24,4 +26,6 @@ def explain_ignored_rows(statement: Insert | Delete) -> str:
         reasons.append(f"a stored or deleted row of that key has a greater version ({', '.join(table.version)})")
     if table.deleted:
         reasons.append(f"{table.deleted} is true and there is no row to delete")
+    if table.retention_ms:
+        reasons.append("the row of that key has expired")
     return ", or ".join(reasons)

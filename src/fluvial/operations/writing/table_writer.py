@@ -25,7 +25,7 @@ from fluvial.errors import FluvialError, PublishError
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.operations.imports.conflicts import predict_effects
 from fluvial.operations.imports.former_rows import FormerRows
-from fluvial.operations.imports.horizon_check import HorizonCheck
+from fluvial.operations.imports.horizon_check import HorizonCheck, can_expire
 from fluvial.operations.imports.importing import build_worker_check
 from fluvial.operations.writing.ignored_rows import explain_ignored_rows, may_ignore_rows
 from fluvial.operations.writing.rows import compute_inserted_rows, find_deleted_events, find_deletions
@@ -43,7 +43,6 @@ from fluvial.serving.sql.views.tables import DeletableEventsSource
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.views.table_schemas import find_event_time
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
 from fluvial.stream_apps.views.messages.sender_headers import build_reset_headers
@@ -130,10 +129,10 @@ class TableWriter:
         else:
             rows = find_deletions(statement, self._open_database(), options, self._settings.clients.now_ms())
             destination = replace(destination, privacy=NO_PRIVACY_RULES)  # a stored key is a pseudonym already
-        can_expire = isinstance(statement, Insert) and find_event_time(statement.table) is not None
-        former_rows = FormerRows(destination.open_reader) if can_expire or may_ignore_rows(statement) else None
+        may_be_late = isinstance(statement, Insert) and can_expire(statement.table)
+        former_rows = FormerRows(destination.open_reader) if may_be_late or may_ignore_rows(statement) else None
         horizon_check = None
-        if can_expire and former_rows is not None and former_rows.may_have_horizon:
+        if may_be_late and former_rows is not None and former_rows.may_have_horizon:
             read_horizons = former_rows.read_present_horizons
             horizon_check = HorizonCheck(
                 self._catalog, statement.table, destination.check, read_horizons, self._settings.clients.now_ms

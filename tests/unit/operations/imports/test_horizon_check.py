@@ -11,6 +11,7 @@ from fluvial.errors import CheckpointError
 from fluvial.operations.imports.horizon_check import HorizonCheck
 from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.plan.graph import Catalog
+from support.table_producers import NOW_MS, validator_of
 from support.table_rows import records_of
 
 TABLE = Declaration.from_sql(
@@ -59,3 +60,22 @@ def test_pipelines_still_get_expired_events():
     rejected_rows, notes = check_events(1000, [2000], declarations=(TABLE, Declaration([pipeline])))
     assert rejected_rows == []
     assert "refuse 8 expired events" in notes
+
+
+def test_changing_table_refuses_old_rows_but_no_deletions():
+    sql = "CREATE TABLE posts (id INT PRIMARY KEY, t TIMESTAMPTZ NOT NULL) WITH (time = 't', retention = '1 day')"
+    catalog = Catalog([Declaration.from_sql(sql)])
+    table = catalog.tables["posts"]
+    horizon_ms = NOW_MS - 1000
+    times_ms, deletions = np.array([horizon_ms, horizon_ms - 1, horizon_ms - 1]), [False, False, True]
+
+    check = HorizonCheck(catalog, table, None, lambda: [horizon_ms], DEFAULT_CLIENTS.now_ms)
+    keys = KEYS.take(np.arange(3))
+    columns = {"t": longs(1000 * times_ms), "__deleted": longs(np.array(deletions))}
+    assert [row for row, _ in check.rejections(keys, keys, columns)] == [1]
+
+    gateway = validator_of(table)
+    gateway.horizon_ms, gateway.row_time = horizon_ms, "t"
+    rows = [{"id": 1, "t": int(time), "__deleted": flag} for time, flag in zip(times_ms, deletions, strict=True)]
+    batch = gateway.from_objects([*rows, {"id": 1, "__deleted": True}], NOW_MS)
+    assert [rejected.index for rejected in batch.rejected] == [1]

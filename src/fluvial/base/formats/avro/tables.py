@@ -87,6 +87,10 @@ class TableRules:
                 is_deletion |= values_of(columns, name) != 0
         return is_deletion
 
+    def read_row_times(self, columns: Mapping[str, Column], name: str) -> Longs:
+        """Return the times by which the records of a changing table expire, in epoch ms. A deletion is never too old."""
+        return Longs(values_of(columns, name) // 1_000, ~is_null(columns[name]) & ~self.find_deletions(columns))
+
     def find_unchanged(self, columns: Mapping[str, Column], name: str, is_chosen: Mask) -> Mask:
         """Return in which of some changes a database has left out the value of a column."""
         is_unchanged = np.zeros_like(is_chosen)
