@@ -25,9 +25,10 @@ WITH (time = 't', identity = 'id', retention = '3 days');
 CREATE TABLE orders (id BIGINT PRIMARY KEY, version BIGINT NOT NULL, gone BOOLEAN, meter VARCHAR, placed TIMESTAMPTZ,
     amount DECIMAL(12, 2)) WITH (version = 'version', deleted = 'gone');
 """
-WIDER_TABLES = TABLES.replace("tags VARCHAR[])", "tags VARCHAR[], note VARCHAR)").replace(
-    "(8, 2))", "(8, 2), note INT)"
-)
+# In these, readings can be edited and deleted until they expire.
+CHANGING_TABLES = TABLES.replace(
+    "readings (", "readings (id BIGINT PRIMARY KEY, version BIGINT NOT NULL, gone BOOLEAN, "
+).replace("key = 'meter', time = 't', identity = 'meter, t'", "version = 'version', deleted = 'gone', time = 't'")
 EVENT_SOURCES = (*SOURCES[:2], "SELECT meter AS k, t, n::BIGINT AS n, cost::DOUBLE AS x FROM visits")
 LOCAL_DAY = "(t AT TIME ZONE 'Europe/Berlin')::DATE::TIMESTAMPTZ"
 LOCAL_MONTH = "date_trunc('month', t AT TIME ZONE 'Europe/Berlin') AT TIME ZONE 'Europe/Berlin'"
@@ -40,6 +41,10 @@ class CalendarGrammar(Grammar):
 
     def draw_query(self, depth):
         return super().draw_query(depth) if depth > 0 else self._pick(*EVENT_SOURCES, *EVENT_SOURCES, *SOURCES[2:4])
+
+
+def widen(tables):
+    return tables.replace("tags VARCHAR[])", "tags VARCHAR[], note VARCHAR)").replace("(8, 2))", "(8, 2), note INT)")
 
 
 def stretch(select):
@@ -265,3 +270,21 @@ class RecordSource:
             "placed": time,
             "amount": self._or_null(Decimal(self._rng.randrange(40)) / 4),
         }
+
+
+class ChangingRecordSource(RecordSource):
+    """Draws the records of `CHANGING_TABLES`. Half of the readings replace or delete one that cannot have expired."""
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self._times = {}
+
+    def draw(self, now, max_age, size):
+        records = super().draw(now, max_age, size)
+        for reading in records["readings"]:
+            version = next(self._numbers)
+            open_ids = [number for number, time in self._times.items() if time > now - max_age]
+            number = self._rng.choice([version, self._rng.choice(open_ids or [version])])
+            reading |= {"id": number, "version": version, "gone": number != version and self._rng.random() < 0.3}
+            self._times[number] = reading["t"]
+        return records

@@ -17,7 +17,7 @@ import duckdb
 import pyarrow as pa
 
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.cli import change, storage
+from fluvial.cli import change, consent, storage
 from fluvial.deployment.snapshots.schema_ids import record_schemas
 from fluvial.deployment.stores import watch
 from fluvial.operations.audit.views.reference import compare_rows, list_rows
@@ -29,10 +29,11 @@ from fluvial.testing.kafka import NetworkConditions
 from fluvial.testing.memory import Deployment
 from support.retained_views import (
     ADDED_AGGREGATE,
+    CHANGING_TABLES,
     RETENTION,
     START,
     TABLES,
-    WIDER_TABLES,
+    ChangingRecordSource,
     DrawnView,
     OrdinaryGrammar,
     RecordSource,
@@ -41,6 +42,7 @@ from support.retained_views import (
     draw_ordinary_views,
     plan_catalog,
     rename_columns,
+    widen,
     write_sql,
 )
 from support.settings import configured
@@ -61,8 +63,8 @@ ORDINARY_VIEWS = 3
 # The rows of a view over the first records. Joins of all rows with all others would take minutes.
 FITTING_SIZES = range(2, 150)
 BACKUP = "/backup"
-_CURRENT_ORDERS = """
-FROM (FROM sent_orders QUALIFY row_number() OVER (PARTITION BY id ORDER BY version DESC) = 1) WHERE NOT gone
+_CURRENT_ROWS = """
+FROM (FROM sent_{} QUALIFY row_number() OVER (PARTITION BY id ORDER BY version DESC) = 1) WHERE NOT gone
 """
 
 
@@ -76,7 +78,8 @@ def compute_rows(selects, records, now):
     with _open_database().cursor() as cursor:
         for table, rows in records.items():
             cursor.register(f"sent_{table}", pa.Table.from_pylist(rows))
-        selects = {"readings": "FROM sent_readings", "visits": "FROM sent_visits", "orders": _CURRENT_ORDERS} | selects
+        queries = {table: _CURRENT_ROWS if "version" in rows[0] else "FROM sent_{}" for table, rows in records.items()}
+        selects = {table: query.format(table) for table, query in queries.items()} | selects
         for name, select in selects.items():
             cursor.execute(f"CREATE TEMP TABLE {name} AS {select.replace('now()', f'TIMESTAMPTZ {now.isoformat()!r}')}")
         return {name: list_rows(cursor.table(name).to_arrow_table()) for name in selects if name not in records}
@@ -85,16 +88,16 @@ def compute_rows(selects, records, now):
 class RetainedViews(CommandLineDeployment):
     """Takes some of `OPERATIONS` in turn. ``finished`` has those after which all views were right."""
 
-    def __init__(self, seed: int, operations: Sequence[str]) -> None:
+    def __init__(self, seed: int, operations: Sequence[str], tables: str = TABLES) -> None:
         self._seed = seed
         self._operations = operations
         self._choices = random.Random(f"choices {seed}")
         self._grammar = OrdinaryGrammar(f"edits {seed}")
-        self._source = RecordSource(seed)
+        self._source = ChangingRecordSource(seed) if tables == CHANGING_TABLES else RecordSource(seed)
         self._now = START
         self._first_records = self._source.draw(START, 3 * RETENTION, FIRST_RECORDS)
         self._records = defaultdict(list)
-        self._tables = TABLES
+        self._tables = tables
         self._views = self._draw_views()
         # The rows of the view "buckets" that begin before this time may lack its added aggregate.
         self._added_from = None
@@ -127,7 +130,7 @@ class RetainedViews(CommandLineDeployment):
         return views + draw_any_views(self._seed, "arbitrary", has_fitting_size)
 
     async def operate(self) -> None:
-        self._patch.setattr(change, "confirm", self._refuse_question)
+        self._patch.setattr(consent, "confirm", self._refuse_question)
         self._patch.setattr(watch, "CHECK_SECONDS", 120.0)  # these checks are expensive, and each start has one
         self.trace.note(write_sql(self._tables, self._views))
         await self._run(partial(record_schemas, self.settings, self.catalog))  # as `fluvial init` does
@@ -156,6 +159,10 @@ class RetainedViews(CommandLineDeployment):
         await self._wait_until_none(self._find_unsaved, poll_seconds=5)  # Kafka keeps records for days
         await self._delete_processed_records()
         assert self.expired_records["readings"]
+
+    def _list_origins_of_events(self) -> set[str]:
+        """Readings leave Kafka even if they can change."""
+        return super()._list_origins_of_events() | {"readings"}
 
     def _find_waiting_horizons(self) -> Iterator[str]:
         stages = [stage for process, _, worker in self._workers if process.alive for stage in worker.stages.values()]
@@ -197,7 +204,7 @@ class RetainedViews(CommandLineDeployment):
         assert self.division.tasks == tasks
 
     async def _add_column(self) -> None:
-        self._tables = WIDER_TABLES
+        self._tables = widen(self._tables)
         await self._apply(change.apply)
 
     async def _add_aggregate(self) -> None:
