@@ -37,6 +37,13 @@ def test_example_of_the_guide_passes(tmp_path, monkeypatch):
     runpy.run_path("test_retention.py")["test_old_days_stay_and_take_no_more_readings"]()
 
 
+def test_example_of_a_changing_table_passes(tmp_path, monkeypatch):
+    find_file(DOCS / "tables.md", "posts.sql").write(tmp_path)
+    find_file(DOCS / "reference" / "retention.md", "test_posts.py").write(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    runpy.run_path("test_posts.py")["test_posts_can_be_deleted_until_they_expire"]()
+
+
 def test_expired_events_stay_in_totals_and_follow_a_joined_table():
     declaration = declare(
         """CREATE MATERIALIZED VIEW towns AS

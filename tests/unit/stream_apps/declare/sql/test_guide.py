@@ -43,7 +43,13 @@ def test_views_over_expiring_events_are_accepted():
     [meters] = list_blocks(Section(page, "Store rows that change"), "sql")
     sql = meters + "".join(step.text for step in steps(page) if isinstance(step, File))
     catalog = Catalog([Declaration.from_sql(sql)])
-    assert {view.name for view in catalog.views} == {"meter_day", "building_day", "meter_median", "recent_hours"}
+    assert {view.name for view in catalog.views} == {
+        "meter_day",
+        "building_day",
+        "meter_median",
+        "recent_hours",
+        "visits",
+    }
 
 
 def test_external_tables_fit_the_view_of_the_tutorial():
