@@ -4,8 +4,8 @@
 
 ``_ts_counter_steps`` adds the time of the previous true reading of a counter, and the rise since then:
 
-1. A reading is *false* if it is far above both neighbours, or below half of the previous one, and the next one continues the series.
-2. The counter has *restarted* if it falls below half, or faster than the greatest rate. After a fall below half it began at zero.
+1. A reading is false if it is far above both neighbours, or below half of the previous one, and the next one continues the series.
+2. The counter has restarted if it falls below half, or faster than the greatest rate. After a fall below half it began at zero.
 3. Otherwise it rises by what it exceeds its highest recent reading, so that the way up from a small step back counts once.
 
 ``_ts_within(time, earliest, latest)`` is its first argument. The others tell `expiry.bounds` what that cannot exceed.

@@ -1,6 +1,6 @@
 """Replaces the table functions ``hold``, ``increase`` and ``resample`` by plain SQL. That text is their meaning.
 
-All three take the *span* from one reading to the next, and cut it at the edges of windows. The spans come from the macros in
+All three take the span from one reading to the next, and cut it at the edges of windows. The spans come from the macros in
 `SERIES_MACROS`, which read only a few neighbours of each reading. No span is longer than ``max_gap``, so a new reading can only
 change the windows near it, and views can forget the older ones.
 

@@ -9,6 +9,8 @@ from fluvial.producers.files.suggest.tables import infer_table
 from fluvial.producers.inference.grains import MIN_EVENTS_PER_ROW
 from fluvial.producers.inference.measures import Measure, MeasureKind
 from fluvial.producers.inference.view_text import format_view
+from fluvial.stream_apps.plan.views.database import WINDOW_MACROS
+from fluvial.stream_apps.plan.views.time_series import expand_series
 from support import real_data
 from support.importing import open_source
 from support.table_imports import import_table
@@ -40,6 +42,10 @@ def test_view_aggregates_the_main_measure_and_the_identity_drops_nothing(find_fi
     query = format_view(inferred.view, "events", "events").partition(" AS\n")[2].removesuffix(";\n")
     with duckdb.connect(config={"threads": 1}) as database:
         database.register("events", pa.Table.from_pylist(events))
-        [(row_count, event_count)] = database.sql(f"SELECT count(*), sum(row_count) FROM ({query})").fetchall()
-    assert event_count == len(events)
-    assert 1 < row_count <= event_count / MIN_EVENTS_PER_ROW
+        database.execute(f"SET TimeZone = 'UTC'; {WINDOW_MACROS}")
+        rows = database.sql(expand_series(query)).to_arrow_table()
+    assert 1 < len(rows) <= len(events) / MIN_EVENTS_PER_ROW
+    if measure.kind is MeasureKind.CUMULATIVE:
+        assert min(rows[f"increase_{measure.name}"].to_pylist()) >= 0
+    else:
+        assert sum(rows["row_count"].to_pylist()) == len(events)
