@@ -1,9 +1,11 @@
 """`hold`, `increase` and `resample` equal DuckDB and plain loops, with late readings, a moving clock and expiry."""
 
 import random
+import statistics
 from collections import defaultdict
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
+from pathlib import Path
 
 import duckdb
 import pytest
@@ -190,6 +192,34 @@ def test_real_meters_are_billed_what_they_have_counted():
         assert fetch("SELECT count(*) FROM hours WHERE used NOT BETWEEN 0 AND 10_000") == [(0,)]
         by_day = "SELECT meter, time_bucket(INTERVAL 1 DAY, window_start, 'Europe/Madrid'), sum(used) FROM hours GROUP BY ALL"
         assert_same_rows(fetch(by_day), fetch("FROM days"))
+
+
+@pytest.mark.extended
+def test_questions_of_a_utility_and_a_feed_need_no_option_and_fit_real_sensors():
+    bench = Path(__file__).parents[3] / "bench"
+    utility, feed = (
+        Catalog([Declaration.from_sql((bench / name).read_text())]) for name in ("utility.sql", "posts.sql")
+    )
+    assert utility.notices == feed.notices == ()
+    now = datetime(2017, 3, 19, 0, 30, tzinfo=UTC)
+    query = f"""SELECT series, unix_time, min(value) FROM '{real_data.smart_home()}'
+        WHERE unix_time < {now.timestamp()} AND series SIMILAR TO 'Kitchen_B.*|.*Setpoint.*' GROUP BY ALL ORDER BY ALL"""
+    readings = [
+        (series, datetime.fromtimestamp(time, UTC), value) for series, time, value in duckdb.sql(query).fetchall()
+    ]
+    cluster = Resizable(utility, 1)
+    set_clock(cluster, now)
+    cluster.send("sensors", [dict(zip(("series", "event_time", "value"), row, strict=True)) for row in readings])
+    cluster.settler.drain()
+
+    areas = defaultdict(list)
+    for series, own in groupby(readings, lambda row: row[0]):
+        for start, value, seconds in series_loops.hold([row[1:] for row in own], Grid(1), now):
+            areas[series, start].append((value, seconds))
+    means = [(*place, statistics.fmean(*zip(*pieces, strict=True))) for place, pieces in areas.items()]
+    assert_same_rows(list(cluster.rows["held_hour"].values()), means)
+    assert all(cluster.rows[name] for name in ("state_hour", "quarters", "p95_month"))
+    assert not cluster.failures
 
 
 def test_an_open_door_counts_until_the_last_edge():
