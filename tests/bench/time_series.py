@@ -26,8 +26,10 @@ TABLE = """CREATE TABLE readings (meter VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL
 WITH (key = 'meter', time = 't', identity = 'meter, t', retention = '30 days');"""
 SELECTS = {
     "avg": "SELECT meter, time_bucket(INTERVAL 1 HOUR, t) AS hour, avg(litres) AS mean FROM readings GROUP BY ALL",
-    "increase": "SELECT meter, window_start, sum(increase) AS used FROM increase(readings, meter, t, litres, INTERVAL 1 HOUR) GROUP BY ALL",
-    "hold": "SELECT meter, window_start, weighted_avg(litres, seconds) AS mean FROM hold(readings, meter, t, INTERVAL 1 HOUR) GROUP BY ALL",
+    "increase": "SELECT meter, window_start, sum(increase) AS used "
+    "FROM increase(readings, meter, t, litres, INTERVAL 1 HOUR) GROUP BY ALL",
+    "hold": "SELECT meter, window_start, weighted_avg(litres, seconds) AS mean "
+    "FROM hold(readings, meter, t, INTERVAL 1 HOUR) GROUP BY ALL",
 }
 
 

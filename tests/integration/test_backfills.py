@@ -105,15 +105,14 @@ def test_guide_gives_the_rows_of_sql_beside_live_traffic(cluster_settings, tmp_p
             elif step.line.startswith("fluvial import"):
                 commands.run(*step.line.removesuffix("--wait").split()[1:])
 
-        with live_traffic(views):
-            with commands.started("run") as service:
-                follow(*steps(Section(GUIDE, "Backfill from files")))
-                follow(*steps(Section(GUIDE, "Correct events")))
-                follow(*steps(Section(GUIDE, "Take back an import")))
-                follow(*declare("Backfill from another topic"))
-                follow(*steps(Section(GUIDE, "Backfill from an archive")))
-                follow(*declare("Replay beside live traffic"))
-                stop(service)
+        with live_traffic(views), commands.started("run") as service:
+            follow(*steps(Section(GUIDE, "Backfill from files")))
+            follow(*steps(Section(GUIDE, "Correct events")))
+            follow(*steps(Section(GUIDE, "Take back an import")))
+            follow(*declare("Backfill from another topic"))
+            follow(*steps(Section(GUIDE, "Backfill from an archive")))
+            follow(*declare("Replay beside live traffic"))
+            stop(service)
 
         views.catch_up()
         views.reference.add_records("readings", pa.Table.from_pylist(READINGS))

@@ -153,8 +153,9 @@ def _plan_macro(environment: Environment, call: Tree) -> Relation:
     namespace = Namespace(events.fields)
     arguments = {name: namespace.resolve(tree) for name, tree in macro_arguments(call).items() if name != "events"}
     if macro := NEIGHBOUR_MACROS.get(function_of(call)):
-        node = plan_neighbours(builder, events.node, function_of(call), _list_parts(arguments["series_key"]), arguments)
-        return Relation(node, (*events.fields, *map(Field, macro.columns, node.columns[-2:], strict=True)))
+        key = _list_parts(arguments["series_key"])
+        paired = plan_neighbours(builder, events.node, function_of(call), key, arguments)
+        return Relation(paired, (*events.fields, *map(Field, macro.columns, paired.columns[-2:], strict=True)))
     if function_of(call) == "session":
         node = plan_sessions(
             builder, events.node, _list_parts(arguments["session_key"]), arguments["time_column"], arguments["gap"]

@@ -154,7 +154,8 @@ class Windows:
     def cut(self, spans: str, steps: str, earliest: str, latest: str) -> str:
         """Return a row for each window of some spans, from that at ``_ts_first`` on. No start is beyond the two times."""
         start = f"_ts_within({self.advance('_ts_first', '_ts_step')}, {self.start(earliest)}, {latest})"
-        return f"SELECT * EXCLUDE (_ts_step), {start} AS window_start FROM (SELECT *, unnest(range({steps})) AS _ts_step FROM {spans})"
+        numbered = f"SELECT *, unnest(range({steps})) AS _ts_step FROM {spans}"
+        return f"SELECT * EXCLUDE (_ts_step), {start} AS window_start FROM ({numbered})"
 
     def add_end(self, pieces: str) -> str:
         """Return rows that also have the ends of their windows."""
@@ -205,14 +206,16 @@ def _print_held_pieces(call: SeriesCall, windows: Windows, readings: str, is_due
     only a chunk that has begun into its windows.
     """
     latest = f"_ts_time + {_print_gap(call)}"
-    spans = f"SELECT *, coalesce(_ts_next_time, {latest}) AS _ts_until, {windows.start('_ts_time')} AS _ts_first FROM {_print_next(call)}"
+    until = f"coalesce(_ts_next_time, {latest})"
+    spans = f"SELECT *, {until} AS _ts_until, {windows.start('_ts_time')} AS _ts_first FROM {_print_next(call)}"
     count = windows.count("_ts_first", "_ts_until")
     closed = windows.cut("(FROM _ts_spans WHERE _ts_next_time IS NOT NULL)", count, "_ts_time", latest)
     chunk_start = (
         f"_ts_within({windows.advance('_ts_first', '(1 << _ts_chunk) - 1')}, {windows.start('_ts_time')}, {latest})"
     )
     numbers = f"unnest(range(floor(log2({count}))::BIGINT + 1)) AS _ts_chunk"
-    chunks = f"SELECT * EXCLUDE (_ts_first), {chunk_start} AS _ts_first FROM (SELECT *, {numbers} FROM _ts_spans WHERE _ts_next_time IS NULL)"
+    numbered = f"SELECT *, {numbers} FROM _ts_spans WHERE _ts_next_time IS NULL"
+    chunks = f"SELECT * EXCLUDE (_ts_first), {chunk_start} AS _ts_first FROM ({numbered})"
     begun = f"(FROM ({chunks}) WHERE _ts_first < _ts_until AND _ts_first {is_due})"
     opened = windows.cut(begun, f"least(1 << _ts_chunk, {count})", "_ts_first", latest)
     return (

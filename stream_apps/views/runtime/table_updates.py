@@ -256,7 +256,9 @@ def _apply_events(
         table.history = replace(table.history, imported_ms=int(imported_ms))
     records = with_sender_columns(records, flow.records, accepted_offsets)
     base = table.history.event_base
-    changes, conflicts, replaced, late_changes = table.receive(records, accepted_offsets + base if base else accepted_offsets)
+    changes, conflicts, replaced, late_changes = table.receive(
+        records, accepted_offsets + base if base else accepted_offsets
+    )
     if base:
         changes = with_columns(changes, {RECORD_OFFSET: numbers_of(changes, RECORD_OFFSET) - base})
     if declared.primary_key or len(changes) < len(rows):

@@ -64,7 +64,10 @@ def list_cases(hours, days):
         areas = add_up((start, value * seconds, seconds) for start, value, seconds in rows)
         return [(start, area / seconds) for start, area, seconds in areas]
 
-    counted = "SELECT meter, window_start, sum(increase) AS used, sum(seconds) AS seconds FROM increase(readings, meter, t, litres"
+    counted = (
+        "SELECT meter, window_start, sum(increase) AS used, sum(seconds) AS seconds "
+        "FROM increase(readings, meter, t, litres"
+    )
     known = "WITH known AS (FROM readings WHERE litres IS NOT NULL)"
     gap = "max_gap := INTERVAL 20 HOUR"
     return {
@@ -74,7 +77,8 @@ def list_cases(hours, days):
             lambda rows, _: add_up(series_loops.increase(rows, days, SHORT_GAP, 200)),
         ),
         "means": (
-            f"{known} SELECT meter, window_start, weighted_avg(litres, seconds) AS mean FROM hold(known, meter, t, {hours}, {gap}) GROUP BY ALL",
+            f"{known} SELECT meter, window_start, weighted_avg(litres, seconds) AS mean "
+            f"FROM hold(known, meter, t, {hours}, {gap}) GROUP BY ALL",
             lambda rows, now: weigh(series_loops.hold(rows, hours, now, SHORT_GAP)),
         ),
         "held": (
@@ -180,7 +184,8 @@ def test_real_meters_are_billed_what_they_have_counted():
             "meter reading" AS litres FROM {source}"""
         )
         for name, grid in {"hours": Grid(1), "days": Grid(zone="Europe/Madrid")}.items():
-            select = f"SELECT meter, window_start, sum(increase) AS used FROM increase(readings, meter, t, litres, {grid}) GROUP BY ALL"
+            call = f"increase(readings, meter, t, litres, {grid})"
+            select = f"SELECT meter, window_start, sum(increase) AS used FROM {call} GROUP BY ALL"
             database.execute(f"CREATE TABLE {name} AS {Catalog([declare(v=select)]).views[0].declared.select}")
 
         def fetch(query):
