@@ -7,10 +7,10 @@ One side is the anchor: an output row has the position of its row there. A chang
     a ASOF JOIN b ON a.k = b.k AND a.t >= b.t                  scope k, position t; one row of b before
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from fluvial.stream_apps.plan.views.builder import Builder, calls_function, columns_of, exchange, measure_interval
+from fluvial.stream_apps.plan.views.builder import Builder, calls_function, columns_of, exchange
 from fluvial.stream_apps.plan.views.clock import reads_clock
 from fluvial.stream_apps.plan.views.expiry.event_times import mark_join
 from fluvial.stream_apps.plan.views.faults import PlanFault
@@ -34,13 +34,11 @@ from fluvial.stream_apps.plan.views.nodes import (
 )
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
-    arguments_of,
-    column_of,
-    function_of,
     parse_expression,
     print_expression,
     reference,
 )
+from fluvial.stream_apps.plan.views.time_orders import find_time_orders
 
 _SPREAD_US = 1_000
 
@@ -229,7 +227,7 @@ def _access_interval(builder: Builder, sides: _Sides, anchor: int) -> list[Acces
     own_columns = sides.nodes[anchor].columns
     # By the time of the anchor and that of the other side: how much earlier and later the second can be.
     intervals: dict[tuple[str, str], list[int]] = {}
-    for earlier, later, slack in _find_time_bounds(builder, sides.others):
+    for earlier, later, slack in find_time_orders(builder.types, sides.others):
         if (earlier in own_columns) != (later in own_columns):
             direction = int(later in own_columns)
             interval = intervals.setdefault((later, earlier) if direction else (earlier, later), [UNLIMITED, UNLIMITED])
@@ -260,38 +258,10 @@ def _access_by_key(sides: _Sides, anchor: int) -> list[Access]:
 
 
 def _access_nearest(builder: Builder, sides: _Sides) -> list[Access]:
-    bounds = list(_find_time_bounds(builder, sides.others))
+    bounds = list(find_time_orders(builder.types, sides.others))
     if len(sides.others) != 1 or len(bounds) != 1 or bounds[0][2]:
         return _access_by_key(sides, 0)
     earlier, later, _ = bounds[0]
     if later in sides.nodes[0].columns:
         return [Access(sides.keys[0], later), Access(sides.keys[1], earlier, before=Reach(rows=1))]
     return [Access(sides.keys[0], earlier), Access(sides.keys[1], later, after=Reach(rows=1))]
-
-
-def _find_time_bounds(builder: Builder, conditions: Sequence[Tree]) -> Iterator[tuple[str, str, int]]:
-    """Yield (a, b, slack) for each condition that implies a ≤ b + slack, for columns of times and in microseconds."""
-    for condition in conditions:
-        pairs = []
-        if condition["type"] == "COMPARE_BETWEEN":
-            pairs = [(condition["lower"], condition["input"]), (condition["input"], condition["upper"])]
-        elif condition["type"].startswith("COMPARE_LESSTHAN"):
-            pairs = [(condition["left"], condition["right"])]
-        elif condition["type"].startswith("COMPARE_GREATERTHAN"):
-            pairs = [(condition["right"], condition["left"])]
-        for smaller, greater in pairs:
-            if (earlier := _split_shift(builder, smaller)) and (later := _split_shift(builder, greater)):
-                yield earlier[0], later[0], later[1] - earlier[1]
-
-
-def _split_shift(builder: Builder, expression: Tree) -> tuple[str, int] | None:
-    """Return the column and the microseconds of ``time ± constant interval``."""
-    if column := column_of(expression):
-        return (column, 0) if is_time(builder.types[column]) else None
-    sign = {"+": 1, "-": -1}.get(function_of(expression))
-    arguments = arguments_of(expression)
-    if sign is None or len(arguments) != 2:
-        return None
-    time = _split_shift(builder, arguments[0])
-    shift = measure_interval(arguments[1])
-    return None if time is None or shift is None else (time[0], time[1] + sign * shift)

@@ -19,6 +19,7 @@ from fluvial.stream_apps.plan.views.syntax import (
     parse_expression,
     print_expression,
 )
+from fluvial.stream_apps.plan.views.time_orders import find_time_series, list_filtered_orders
 
 # By column. A null counts as later than any bound.
 Bounds = Mapping[str, int]
@@ -154,8 +155,24 @@ def map_bounds(node: Map, bounds: Bounds, types: Mapping[str, str], move: MoveBo
     if node.source.startswith("hop("):
         windows = _print_outer_window(node.source, move)
         expressions = {column: windows.get(text, text) for column, text in expressions.items()}
+    bounds = _add_filtered_bounds(node, bounds, types, move)
+    if node.multiplies and (series := find_time_series(node)) and series[0] in expressions:
+        column, first, last = series
+        expressions[column] = first if move is find_least_value else last
     moved = {column: move_bound(text, bounds, types, move) for column, text in expressions.items()}
     return {column: bound for column, bound in moved.items() if bound is not None}
+
+
+def _add_filtered_bounds(node: Map, bounds: Bounds, types: Mapping[str, str], move: MoveBound) -> Bounds:
+    """Add the times that a filter keeps near a bounded one, as in ``WHERE t - previous < INTERVAL 1 DAY``."""
+    found = dict(bounds)
+    orders = list_filtered_orders(node, types)
+    for earlier, later, slack in orders * len(orders):  # they may form a chain
+        if move is find_least_value and earlier in found:
+            found.setdefault(later, found[earlier] - slack)
+        elif move is find_next_value and later in found:
+            found.setdefault(earlier, found[later] + slack)
+    return found
 
 
 def _print_outer_window(hop: str, move: MoveBound) -> dict[str, str]:

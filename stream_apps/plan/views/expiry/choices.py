@@ -1,6 +1,7 @@
 """Decides whether a view can run while its events expire, and which values of ``on_expiry`` a refusal offers."""
 
 from collections.abc import Callable, Iterator, Sequence
+from textwrap import shorten
 
 from fluvial.base.formats.durations import format_duration
 from fluvial.errors import PipelineError
@@ -10,7 +11,7 @@ from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.plan.views.expiry.event_times import list_freezable_sides
 from fluvial.stream_apps.plan.views.expiry.kept_events import list_kept_columns
 from fluvial.stream_apps.plan.views.expiry.lifetimes import SAMPLE_CLOCK_MS, Lifetimes
-from fluvial.stream_apps.plan.views.nodes import ClockFilter, Recompute
+from fluvial.stream_apps.plan.views.nodes import SUMMARIZING_KINDS, ClockFilter, Recompute, Total, is_time
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 # Plans the same view with another option.
@@ -29,6 +30,9 @@ _REASONS = {
 }
 _AGGREGATE_REASON = "its aggregates{by} are computed from single events of any age"
 _CLOCK_REASON = "its comparison with the current time lets older events pass"
+_EXACT = ("count", "sum")
+# Beside another aggregate, these are not the cause.
+_MERGED = ("count", "sum(", "avg(", "min(", "max(")
 _SERIES_OFFER = "for a counter or a time-weighted value, read from increase(…) or hold(…), which need no option"
 
 
@@ -50,17 +54,41 @@ def choose_plan(view: PlannedView, replan: Replan, list_readers: Callable[[], Se
     offers = [] if freezing is None else [_offer_freeze(view.declared)]
     if view.declared.on_expiry and find_suitable_plan(replan(None)) is not None:
         offers.append("remove on_expiry: the view needs no option to stay exact")
-    if _compares_neighbours(view):
-        offers.append(_SERIES_OFFER)
+    offers += _offer_other_queries(*_find_first_need(view))
     raise _build_refusal(view, [*offers, _offer_keep(view.declared, replan("keep"))], readers)
 
 
-def _compares_neighbours(view: PlannedView) -> bool:
-    """Return whether it has a window function such as ``lag``, as queries have that do by hand what `time_series` does."""
-    windows = (
-        node for node in view.nodes if isinstance(node, Recompute) and node.kind == "window" and not node.lookahead_us
+def _find_first_need(view: PlannedView) -> tuple[PlannedView, Recompute]:
+    return next((part, node) for part in reversed(view.compact.parts) if (node := find_need(part)))
+
+
+def _offer_other_queries(view: PlannedView, need: Recompute) -> Iterator[str]:
+    """Yield the edits of a query that compares neighbours by hand, the smallest one first."""
+    windows = [node for node in view.nodes if isinstance(node, Recompute) and node.kind == "window"]
+    has_gaps = any(
+        text.startswith((f"lag({node.accesses[0].position})", f"lead({node.accesses[0].position})"))
+        for node in windows
+        for text in node.select.values()
     )
-    return any(access.before.rows or access.after.rows for node in windows for access in node.accesses)
+    if has_gaps and need.kind in SUMMARIZING_KINDS and any(is_time(view.types[one]) for one in need.accesses[0].scope):
+        yield "limit the gap between neighbours, as in WHERE later - earlier < INTERVAL 7 DAY"
+    if isinstance(need, Total) and need.double_sums and len(_list_calls(need)) == len(need.double_sums):
+        yield "cast the whole argument of each such sum to DECIMAL(18, 6), so that the view keeps only a total for each group"
+    if any(one.before.rows or one.after.rows for node in windows if not node.lookahead_us for one in node.accesses):
+        yield _SERIES_OFFER
+
+
+def _list_calls(node: Recompute) -> list[str]:
+    """Return the aggregates or window functions for which a node stores its input."""
+    if isinstance(node, Total):
+        partials = (
+            one for column, one in node.partials.items() if one.function not in _EXACT or column in node.double_sums
+        )
+        return [f"{one.function}({one.argument})" for one in partials]
+    if node.kind not in ("aggregate", "window"):
+        return []
+    calls = [text.partition(" OVER ")[0] for text in node.select.values() if "(" in text]
+    return [call for call in calls if not call.startswith(_MERGED)] or calls
 
 
 def describe_unused_option(view: PlannedView) -> Iterator[str]:
@@ -93,7 +121,7 @@ def _build_refusal(view: PlannedView, offers: Sequence[str], readers: Sequence[s
     declared = view.declared
     expiring = [table for table in view.tables.values() if table.retention_ms]
     tables = " and ".join(f"{table.name} ({format_duration(table.retention_ms)})" for table in expiring)
-    part, node = next((part, node) for part in reversed(view.compact.parts) if (node := find_need(part)))
+    part, node = _find_first_need(view)
     problem = f"view {view.name} needs events beyond the retention of {tables}: {_describe_need(part, node)}"
     if readers:
         problem += f". Its own rows expire in time, but view {readers[0]} reads them for ever"
@@ -107,7 +135,9 @@ def _describe_need(view: PlannedView, node: Recompute) -> str:
     if isinstance(node, ClockFilter):
         return _CLOCK_REASON
     columns = [view.describe_column(column) for column in dict.fromkeys(node.accesses[0].scope)]
-    return _REASONS.get(node.kind, _AGGREGATE_REASON).format(by=f" by {', '.join(columns)}" if columns else "")
+    reason = _REASONS.get(node.kind, _AGGREGATE_REASON).format(by=f" by {', '.join(columns)}" if columns else "")
+    calls = dict.fromkeys(shorten(view.describe_column(call), 80, placeholder=" …") for call in _list_calls(node))
+    return f"{reason}, for {' and '.join(calls)}" if calls else reason
 
 
 def _explain_unfrozen(view: PlannedView, node: Recompute) -> str:

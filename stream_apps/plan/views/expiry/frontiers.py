@@ -8,6 +8,7 @@ This follows from the plan and the horizons alone. A changed declaration must no
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.expiry.bounds import (
     Bounds,
@@ -31,6 +32,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     KeptEvents,
     Map,
     Node,
+    Reach,
     Recompute,
     RunningWindow,
     Scan,
@@ -76,6 +78,9 @@ class Frontiers:
             return scan_bounds(node, self.bounds[node.view.nodes[-1]])
         if isinstance(node, KeptEvents):  # an erasure can remove any of them
             return {}
+        if type(node) is Recompute and (cutoffs := self._follow_last_rows(node)):
+            self.cutoffs[node] = cutoffs
+            return {}
         if not inputs or not all(inputs):
             return {}
         if isinstance(node, Map):
@@ -95,6 +100,26 @@ class Frontiers:
         if node.sorts_backlogs and node.kind in ("window", "ranking"):  # plans before version 6 keep their cutoffs
             return {**find_source_bounds(node.inputs[0], frontier, part.types), **frontier}
         return frontier
+
+    def _follow_last_rows(self, node: Recompute) -> NodeCutoffs | None:
+        """Return the cutoffs of a window after one that looks ahead, whose last rows of each scope can change at any age."""
+        source = node.inputs[0] if node.kind == "window" else None
+        while isinstance(source, Map) and not source.multiplies:
+            source = source.inputs[0]
+        if not isinstance(source, Recompute) or source.kind != "window" or source not in self.cutoffs:
+            return None
+        access, changing = node.accesses[0], self.cutoffs[source].output
+        if changing is None or not changing.kept_rows or access.position in self.bounds[source]:
+            return None
+        rows_only = replace(
+            source.accesses[0], before=Reach(rows=access.before.rows), after=Reach(rows=access.after.rows)
+        )
+        if access != rows_only:
+            return None
+        output = replace(changing, kept_rows=tuple(filter(None, (*changing.kept_rows, access.after.rows))))
+        return NodeCutoffs(
+            (replace(output, kept_rows=tuple(filter(None, (*output.kept_rows, access.before.rows)))),), output
+        )
 
     def _follow_clock(self, node: ClockFilter, bounds: Bounds, types: Mapping[str, str]) -> Bounds:
         column = node.accesses[0].position or ""
@@ -119,10 +144,18 @@ class Frontiers:
         time = min(times)
         self.cutoffs.setdefault(node, _choose_cutoffs(node, link, time))
         if link.sides[0].after.rows and not node.lookahead_us:
-            return {}  # the last row of a scope changes with the next one, however old it is
+            # The last row of a scope changes with the next one, however old it is. Only the time of that one is new.
+            return dict.fromkeys(_list_next_times(node), time) if link.is_position else {}
         time -= node.lookahead_us
         outputs = list_output_times(node, link)
         return {column: time - earlier.distance for column, earlier, _ in outputs if earlier.distance < UNLIMITED}
+
+
+def _list_next_times(node: Recompute) -> list[str]:
+    """Return the columns with the time of the last row that a window reads ahead."""
+    position, rows = node.accesses[0].position, node.accesses[0].after.rows
+    calls = (f"lead({position}, {rows}) OVER", *([f"lead({position}) OVER"] if rows == 1 else []))
+    return [column for column, text in node.select.items() if text.startswith(calls)]
 
 
 def bound_event_time(view: PlannedView, scan: Scan, horizons: Mapping[str, int]) -> Bounds:

@@ -4,7 +4,7 @@ import random
 import statistics
 from collections import defaultdict
 from datetime import UTC, datetime, timedelta
-from itertools import groupby
+from itertools import groupby, pairwise
 from pathlib import Path
 
 import duckdb
@@ -64,6 +64,17 @@ def list_cases(hours, days):
         areas = add_up((start, value * seconds, seconds) for start, value, seconds in rows)
         return [(start, area / seconds) for start, area, seconds in areas]
 
+    def weigh_short_gaps(rows, _):
+        spans = ((since, until, value) for (since, value), (until, _) in pairwise(rows) if until - since <= SHORT_GAP)
+        return weigh(
+            (start, value, seconds) for since, until, value in spans for start, seconds in Grid(1).cut(since, until)
+        )
+
+    def subtract_plausible(rows, _):
+        plausible = [row for row, following in pairwise([*rows, None]) if not following or row[1] <= following[1]]
+        return [(time, value - before) for (_, before), (time, value) in pairwise(plausible)]
+
+    by_meter = "OVER (PARTITION BY meter ORDER BY t)"
     counted = (
         "SELECT meter, window_start, sum(increase) AS used, sum(seconds) AS seconds "
         "FROM increase(readings, meter, t, litres"
@@ -80,6 +91,18 @@ def list_cases(hours, days):
             f"{known} SELECT meter, window_start, weighted_avg(litres, seconds) AS mean "
             f"FROM hold(known, meter, t, {hours}, {gap}) GROUP BY ALL",
             lambda rows, now: weigh(series_loops.hold(rows, hours, now, SHORT_GAP)),
+        ),
+        "means_by_hand": (
+            f"""{known}, spans AS (SELECT *, lead(t) {by_meter} AS till FROM known)
+            SELECT meter, hour, weighted_avg(litres, epoch(least(till, hour + INTERVAL 1 HOUR) - greatest(t, hour))) AS mean
+            FROM spans, unnest(range(date_trunc('hour', t), till, INTERVAL 1 HOUR)) AS u(hour)
+            WHERE till - t <= INTERVAL 20 HOUR GROUP BY ALL""",
+            weigh_short_gaps,
+        ),
+        "steps_by_hand": (
+            f"""{known}, plausible AS (FROM known QUALIFY litres <= coalesce(lead(litres) {by_meter}, litres))
+            SELECT meter, t, litres - lag(litres) {by_meter} AS step FROM plausible QUALIFY step IS NOT NULL""",
+            subtract_plausible,
         ),
         "held": (
             f"{known} SELECT meter, window_start, litres, seconds FROM hold(known, meter, t, {days})",
@@ -158,7 +181,9 @@ def query_duckdb(view, rows, now):
 @pytest.mark.extended
 def test_state_does_not_grow_with_time():
     cases = list_cases(Grid(1), Grid(zone="Europe/Madrid"))
-    catalog = Catalog([declare(**{name: cases[name][0] for name in ("daily", "means", "lines")})])
+    catalog = Catalog(
+        [declare(**{name: cases[name][0] for name in ("daily", "means", "lines", "means_by_hand", "steps_by_hand")})]
+    )
     cluster = Resizable(catalog, 1)
     readings = draw_readings(random.Random(0), STARTS[0], 10 * RETENTION, "abcdefghijkl")
     sizes = []

@@ -14,6 +14,17 @@ LEDGER = """SELECT account, sum(units) AS units
 FROM (SELECT meter AS account, -1 AS units FROM readings UNION ALL SELECT 'grid', 1 FROM readings) GROUP BY account"""
 BY_METER = "OVER (PARTITION BY meter ORDER BY t"
 NEARBY = "b.t BETWEEN a.t - INTERVAL 20 MINUTE AND a.t + INTERVAL 30 MINUTE"
+
+
+def interpolate(aggregate, neighbours, where):
+    return f"""SELECT meter, q, {aggregate} AS a FROM (SELECT *, {neighbours} FROM readings),
+        unnest(range(time_bucket(INTERVAL 5 MINUTE, since), till, INTERVAL 5 MINUTE)) AS u(q) WHERE {where} GROUP BY ALL"""
+
+
+BACKWARDS = f"lag(t) {BY_METER}) AS since, t AS till"
+FORWARDS = f"t AS since, lead(t) {BY_METER}) AS till"
+SHORT_GAPS = interpolate("sum(power / 3)", BACKWARDS, "till - since < INTERVAL 25 MINUTE")
+PLAUSIBLE = f"(FROM readings QUALIFY n <= median(n) {BY_METER} ROWS BETWEEN 1 PRECEDING AND 2 FOLLOWING))"
 # Each with the most rows that it stores when all events have expired. Three meters report for up to six hours.
 VIEWS = [
     ("SELECT h, max(p) AS p, sum(c) AS c FROM hours GROUP BY h", 16),
@@ -37,6 +48,15 @@ VIEWS = [
     ("SELECT window_start, window_end, median(n) AS n FROM tumble(readings, t, INTERVAL 30 MINUTE) GROUP BY ALL", 0),
     ("SELECT a.t, b.n FROM readings a FULL JOIN (FROM readings WHERE n > 3) b ON a.t = b.t AND a.site = b.site", 0),
     ("SELECT c FROM hours QUALIFY row_number() OVER (PARTITION BY h ORDER BY meter) = 1", 16),
+    (SHORT_GAPS, 12),
+    (interpolate("median(n)", BACKWARDS, "q > till - INTERVAL 20 MINUTE"), 12),
+    (interpolate("weighted_avg(power, epoch(till - q))", FORWARDS, "till <= since + INTERVAL 30 MINUTE"), 12),
+    (f"SELECT meter, t, lag(n) {BY_METER}) AS a FROM {PLAUSIBLE}", 60),
+    (
+        f"SELECT t, lag(a, 2) {BY_METER}) AS b FROM (SELECT *, lead(n) {BY_METER}) AS a FROM {PLAUSIBLE}) WHERE a > 1",
+        120,
+    ),
+    (f"SELECT date_trunc('hour', till) AS h, median(n) AS m FROM (SELECT n, {FORWARDS} FROM readings) GROUP BY h", 18),
 ]
 
 
@@ -96,6 +116,7 @@ def test_erasure_keeps_the_expired_events_of_others(select, expected):
         (LEDGER, 1),
         (HOURS, 1),
         (HOURS, 0),
+        (SHORT_GAPS, 1),
         (f"SELECT b.t, a.n FROM readings a JOIN readings b ON a.meter = b.meter AND {NEARBY.replace('0', '')}", 0),
     ],
 )

@@ -9,6 +9,7 @@ from fluvial.cli.explain_views import describe_view, format_view
 from fluvial.errors import PipelineError
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.expiry.lifetimes import Lifetimes
 from support.seeds import split_seeds
 
 TABLES = """
@@ -90,10 +91,26 @@ def test_freeze_for_events_on_the_optional_side_is_refused_even_if_the_view_need
 
 def test_refusal_names_the_need_and_the_kept_columns():
     error = refuse(declare(MEDIANS, "key = 'meter'"))
-    assert error.message.endswith("readings (7 d): its aggregates by meter are computed from single events of any age")
+    assert error.message.endswith(
+        "(7 d): its aggregates by meter are computed from single events of any age, for median(power)"
+    )
     assert error.hint == (
         "add on_expiry = 'keep' to its options, so that it stays exact and stores meter, power of all readings for ever"
     )
+
+
+@pytest.mark.parametrize("neighbour", ["lag(t) OVER w AS earlier, t AS later", "t AS earlier, lead(t) OVER w AS later"])
+def test_refusal_of_interpolated_hours_names_the_sum_and_edits_that_work(neighbour):
+    def interpolate(share="power / 2", where="true"):
+        return declare(f"""WITH pairs AS (SELECT *, {neighbour} FROM readings WINDOW w AS (PARTITION BY meter ORDER BY t))
+            SELECT meter, hour, count(*) AS c, sum({share}) AS used
+            FROM pairs, unnest(range(date_trunc('hour', earlier), later, INTERVAL 1 HOUR)) AS u(hour) WHERE {where} GROUP BY ALL""")
+
+    error = refuse(interpolate())
+    assert re.search(r"of any age, for sum\(\(?power / 2\)?\)$", error.message)
+    assert plan(interpolate(share=f"(power / 2)::{re.search(r'DECIMAL\(.*?\)', error.hint)[0]}")).views
+    [view] = plan(interpolate(where=re.search(r"WHERE (.*?);", error.hint)[1])).views
+    assert not any("for ever" in (Lifetimes(view).describe(node) or "") for node in view.nodes)
 
 
 def test_reader_of_a_frozen_view_needs_its_own_option_for_its_own_needs():
