@@ -3,9 +3,8 @@ WITH (key = 'machine', time = 'event_time', identity = 'machine, event_time');
 
 -- A state lasts until the next one, and is divided among the hours that it covers.
 CREATE MATERIALIZED VIEW state_hour WITH (key = 'machine') AS
-WITH spans AS (SELECT *, lead(event_time) OVER (PARTITION BY machine ORDER BY event_time) AS till FROM states)
-SELECT machine, hour, state, sum(epoch(least(till, hour + INTERVAL 1 HOUR)) - epoch(greatest(event_time, hour))) AS seconds
-FROM spans, unnest(range(time_bucket(INTERVAL 1 HOUR, event_time), till, INTERVAL 1 HOUR)) AS u(hour) GROUP BY ALL;
+SELECT machine, window_start AS hour, state, sum(seconds) AS seconds
+FROM hold(states, machine, event_time, INTERVAL 1 HOUR) WHERE state <> 'off' GROUP BY ALL;
 
 -- Shifts start at 6, 14 and 22 o'clock local time, also after a clock change.
 CREATE MATERIALIZED VIEW state_shift WITH (key = 'machine', order = 'shift DESC, state', bucket = 'year') AS
