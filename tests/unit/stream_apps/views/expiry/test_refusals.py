@@ -104,7 +104,8 @@ def test_refusal_of_interpolated_hours_names_the_sum_and_edits_that_work(neighbo
     def interpolate(share="power / 2", where="true"):
         return declare(f"""WITH pairs AS (SELECT *, {neighbour} FROM readings WINDOW w AS (PARTITION BY meter ORDER BY t))
             SELECT meter, hour, count(*) AS c, sum({share}) AS used
-            FROM pairs, unnest(range(date_trunc('hour', earlier), later, INTERVAL 1 HOUR)) AS u(hour) WHERE {where} GROUP BY ALL""")
+            FROM pairs, unnest(range(date_trunc('hour', earlier), later, INTERVAL 1 HOUR)) AS u(hour)
+            WHERE {where} GROUP BY ALL""")
 
     error = refuse(interpolate())
     assert re.search(r"of any age, for sum\(\(?power / 2\)?\)$", error.message)
