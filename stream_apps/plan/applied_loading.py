@@ -18,8 +18,8 @@ from fluvial.stream_apps.plan.applied import AppliedDeclarations, list_sql_sourc
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import (
     Declared,
-    list_names,
     list_own_declarations,
+    list_python_names,
     list_sql_files,
     load_declaration,
     plan_declarations,
@@ -57,7 +57,7 @@ def read_applied_declarations(settings: Settings) -> Declared:
 def read_legacy_declarations(settings: Settings) -> Declared:
     """Return the SQL files that were only recorded for snapshots, if any, with the Python files of this machine."""
     return with_sql(
-        read_files(settings, names=_list_python_names(settings)), list_sql_sources(read_applied_files(settings))
+        read_files(settings, names=list_python_names(settings)), list_sql_sources(read_applied_files(settings))
     )
 
 
@@ -91,7 +91,7 @@ def combine_with_files(settings: Settings, applied: AppliedDeclarations) -> Decl
     """Return applied declarations with the Python files that the settings name, and note which files differ from them."""
     local: list[Declaration] = []
     unapplied_files = [path.name for path in list_sql_files(settings) if not _has_applied_text(applied, path)]
-    for name in _list_python_names(settings):
+    for name in list_python_names(settings):
         try:
             local.append(load_declaration(name))
         except Exception:  # the user's code may raise anything
@@ -130,11 +130,6 @@ def _combine(applied: AppliedDeclarations, local: Sequence[Declaration]) -> Decl
     declarations = [replace(one, functions=()) for one in local if needs_python(one)]
     declarations += [Declaration(functions=functions)] if functions else []
     return with_sql(Declared(tuple(declarations), table_digests=applied.python_tables), applied.sql)
-
-
-def _list_python_names(settings: Settings) -> list[str]:
-    sql_files = list_sql_files(settings)
-    return [name for name in list_names(settings) if Path(name) not in sql_files]
 
 
 def _has_applied_text(applied: AppliedDeclarations, path: Path) -> bool:

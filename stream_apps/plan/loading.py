@@ -93,8 +93,12 @@ def plan_declarations(settings: Settings, declared: Declared) -> Catalog:
 
 def list_python_files(settings: Settings) -> list[Path]:
     """Return the Python files among the loaded declarations."""
-    names = [name for name in list_names(settings) if not _is_sql_file(name)]
-    return [Path(_locate_module(name) or name) for name in names]
+    return [Path(_locate_module(name) or name) for name in list_python_names(settings)]
+
+
+def list_python_names(settings: Settings) -> list[str]:
+    """Return the Python files and modules of ``worker.declarations``."""
+    return [name for name in list_names(settings) if not _is_sql_file(name)]
 
 
 def _locate_module(name: str) -> str | None:

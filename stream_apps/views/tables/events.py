@@ -139,23 +139,23 @@ class EventTable(StoredTable):
     def _replace(self, identified: _Identified) -> Received:
         """Store the new events, and the duplicates that replace their originals."""
         assert identified.duplicates is not None
-        found = find_replacements(self.declared, identified.duplicates, self._read_originals(identified))
-        if not len(found.events):
+        replacements = find_replacements(self.declared, identified.duplicates, self._read_originals(identified))
+        if not len(replacements.events):
             self._write(identified)
-            return Received(_with_offsets(identified.new), found.conflicts)
-        added = pa.concat_tables([identified.new, found.events]).sort_by(ID)
-        replaced_ids = np.sort(numbers_of(found.replaced, ID))
+            return Received(_with_offsets(identified.new), replacements.conflicts)
+        added = pa.concat_tables([identified.new, replacements.events]).sort_by(ID)
+        replaced_ids = np.sort(numbers_of(replacements.replaced, ID))
 
         def is_replaced(events: pa.Table) -> Mask:
             return is_among_sorted(numbers_of(events, ID), replaced_ids)
 
-        times = self._find_times(found.replaced)
+        times = self._find_times(replacements.replaced)
         stored = self.erase(is_replaced, range(int(times.min()), int(times.max()) + 1))
         unstored = match_names(with_sign(take_rows(added, is_replaced(added)), REMOVED), stored.schema)
         self._write(self._identify(take_rows(added, ~is_replaced(added)), None))
-        least, last = offset_of_event(np.array([replaced_ids[0], numbers_of(found.events, ID)[-1]])).tolist()
+        least, last = offset_of_event(np.array([replaced_ids[0], numbers_of(replacements.events, ID)[-1]])).tolist()
         self.history = self.history.with_replacement(self.offset_of(least), self.offset_of(last))
-        return Received(_with_offsets(added), found.conflicts, pa.concat_tables([stored, unstored]))
+        return Received(_with_offsets(added), replacements.conflicts, pa.concat_tables([stored, unstored]))
 
     def compare(self, records: pa.Table, offsets: I64) -> Received:
         """Return what `receive` would for records without retry ids, but store nothing."""

@@ -54,8 +54,8 @@ def remember_keys(table: SqlTable, rows: pa.Table, until_ms: int) -> pa.Table:
     """Return the hidden rows that take the place of stored deletions and expiring rows."""
     has_expired = ~find_deletions(table, rows)
     # Hidden columns have no values of the user. Those that are no longer declared do.
-    kept = {*table.primary_key, *table.version}
-    cleared = [name for name in rows.schema.names if name not in kept and not name.startswith("__")]
+    key_and_version = {*table.primary_key, *table.version}
+    cleared = [name for name in rows.schema.names if name not in key_and_version and not name.startswith("__")]
     columns = {name: pa.nulls(len(rows), rows[name].type) for name in cleared}
     # A row may be deleted before its own time has come.
     times = positions_of(rows, Access(position=table.time))

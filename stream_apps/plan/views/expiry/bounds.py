@@ -165,14 +165,14 @@ def map_bounds(node: Map, bounds: Bounds, types: Mapping[str, str], move: MoveBo
 
 def _add_filtered_bounds(node: Map, bounds: Bounds, types: Mapping[str, str], move: MoveBound) -> Bounds:
     """Add the times that a filter keeps near a bounded one, as in ``WHERE t - previous < INTERVAL 1 DAY``."""
-    found = dict(bounds)
+    extended = dict(bounds)
     orders = list_filtered_orders(node, types)
     for earlier, later, slack in orders * len(orders):  # they may form a chain
-        if move is find_least_value and earlier in found:
-            found.setdefault(later, found[earlier] - slack)
-        elif move is find_next_value and later in found:
-            found.setdefault(earlier, found[later] + slack)
-    return found
+        if move is find_least_value and earlier in extended:
+            extended.setdefault(later, extended[earlier] - slack)
+        elif move is find_next_value and later in extended:
+            extended.setdefault(earlier, extended[later] + slack)
+    return extended
 
 
 def _print_outer_window(hop: str, move: MoveBound) -> dict[str, str]:
