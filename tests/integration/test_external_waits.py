@@ -31,7 +31,8 @@ def test_no_reader_that_waits_misses_a_record_of_the_source(cluster_settings, tm
             assert producer.flush(60) == 0
 
             waiting = f"table orders is not up to date after 1 s: it waits for the copier of {source.name}"
-            assert waiting in run("sql", "--wait", "--timeout", "1", "FROM orders", code=1).err
+            hurried = run("sql", "--wait", "--timeout", "0.001", "FROM orders", code=1)
+            assert waiting.replace("1 s", "0.001 s", 1) in hurried.err
             for query in ("FROM saved", 'FROM "raw:orders" JOIN shops USING (id)'):
                 assert waiting in api.post("/v1/sql", json={"sql": query, "wait": 1}).json()["detail"]
             assert api.post("/v1/sql", json={"sql": "FROM shops", "wait": 1}).is_success

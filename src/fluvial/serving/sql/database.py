@@ -58,6 +58,8 @@ from fluvial.stream_apps.plan.views.built_in_macros import BUILT_IN_MACROS
 
 log = logging.getLogger(__name__)
 
+# Finding out what a statement must wait for can include the start of a process, which a short time limit does not allow.
+MIN_LISTING_SECONDS = 30.0
 TABLES_SECONDS = 1.0
 # A table that is read more quickly shows no progress.
 QUIET_SECONDS = 1.0
@@ -269,8 +271,9 @@ class Database:
         """Return what a statement would read that can be behind: results, and external tables as ``raw:NAME``."""
         check_text(statement)
         statement = expand_series_calls(statement, self._saved.own_names)
+        deadline = Deadline(max(self.settings.timeout_seconds, MIN_LISTING_SECONDS))
         with self._sandboxes.borrow() as sandbox:
-            _, demands, _ = self._plan(sandbox, statement, options, Deadline(self.settings.timeout_seconds, None))
+            _, demands, _ = self._plan(sandbox, statement, options, deadline)
         stored = {
             name: table.permission for name, table in self._stored.tables.items() if self._tables[1][name] is table
         }
