@@ -1,34 +1,26 @@
 """Create missing topics, subjects, keyspaces and tables, and verify existing ones."""
 
 from collections.abc import Collection
-from pathlib import Path
 
 from fluvial.base.cassandra import cassandra_errors, connected
-from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.registry import COMPATIBILITY, Registry, open_registry
 from fluvial.deployment.provision import Finding, ProvisioningReport, SettingDifference, compared_finding
 from fluvial.deployment.provision.tables import (
     CqlSession,
-    Migration,
     TableDefinitions,
     apply_migrations,
-    created_tables,
     ensure_keyspace,
     ensure_table,
-    migrations_in,
-    verify_table,
+    list_migrations,
 )
 from fluvial.deployment.provision.topic_settings import find_unsafe_topics, raise_settings
 from fluvial.deployment.provision.topics import ensure_topics, topic_specs
 from fluvial.errors import SchemaError, TransportError
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
-from fluvial.stream_apps.declare.topics import SHIPPED_TABLES, Topic
-from fluvial.stream_apps.plan.engine import PlanFacet
+from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.plan.graph import Catalog, KafkaTopic
-
-SHIPPED_SCOPE = "fluvial"
 
 
 def provision(
@@ -39,7 +31,7 @@ def provision(
     catalog: Catalog,
     settled_topics: Collection[str] = (),
 ) -> ProvisioningReport:
-    """Create everything that the declared pipelines need; report what was created, is correct or differs.
+    """Create everything that the declarations need; report what was created, is correct or differs.
 
     Repeatable; existing objects are not changed, except by `raise_settings` and `ensure_table`. Hold the command lease,
     because Cassandra does not order concurrent schema changes.
@@ -119,36 +111,15 @@ def _subject(registry: Registry, topic: KafkaTopic) -> Finding:
     return Finding("subject", subject, "created" if known is None else "verified")
 
 
-def provision_keyspace(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog) -> list[Finding]:
-    """Create the keyspace and the tables of CQL files, and let the session use it."""
+def provision_keyspace(session: CqlSession, cassandra: CassandraSettings) -> list[Finding]:
+    """Create the keyspace and the tables that every deployment has, and let the session use it."""
     findings = [ensure_keyspace(session, cassandra)]
     # The name has been checked by the settings' pattern.
     session.execute(f"USE {cassandra.keyspace}", timeout=60.0)
-    return [*findings, *apply_migrations(session, cassandra.keyspace, declared_migrations(catalog))]
+    return [*findings, *apply_migrations(session, cassandra.keyspace, list_migrations())]
 
 
 def _tables(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog) -> list[Finding]:
-    findings = provision_keyspace(session, cassandra, catalog)
-    # Tables with CQL files are only verified: whoever maintains the files changes the tables.
-    own = created_tables(declared_migrations(catalog))
-    specs = [result.spec for result in catalog.select_results()]
+    findings = provision_keyspace(session, cassandra)
     tables = TableDefinitions(session, cassandra.keyspace)
-    return findings + [
-        verify_table(tables, spec) if spec.name in own else ensure_table(session, tables, spec) for spec in specs
-    ]
-
-
-def declared_migrations(catalog: Catalog) -> tuple[Migration, ...]:
-    """Return the CQL files of the declarations, the shipped ones first. Those of undeclared shipped pipelines are left out."""
-    directories = dict.fromkeys([SCHEMA_DIR, *(d.schema_dir for d in catalog.declarations)])
-    shipped = catalog.load_facet(PlanFacet).list_shipped_names(catalog.declarations)
-
-    def is_needed(migration: Migration) -> bool:
-        tables = created_tables([migration]) & SHIPPED_TABLES
-        return migration.scope != SHIPPED_SCOPE or not tables or not shipped.isdisjoint(tables)
-
-    return tuple(m for d in directories for m in migrations_in(d, _scope(d)) if is_needed(m))
-
-
-def _scope(directory: Path) -> str:
-    return SHIPPED_SCOPE if directory == SCHEMA_DIR else directory.resolve().name
+    return findings + [ensure_table(session, tables, result.spec) for result in catalog.select_results()]

@@ -1,6 +1,7 @@
-"""Create the keyspace and the tables of pipelines where they are missing, and compare existing ones.
+"""Create the keyspace and the tables of views where they are missing, and compare existing ones.
 
-The ``.cql`` files of a directory are applied once each, by name; their checksums are recorded.
+The tables that every deployment has come from the shipped ``.cql`` files. These are applied once each, and their checksums
+are recorded. A keyspace may also have the records of files that no longer exist, which are ignored.
 """
 
 import hashlib
@@ -9,13 +10,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from pathlib import Path
 from typing import Any, Protocol
 
 from cassandra.metadata import protect_value
 from cassandra.protocol import ConfigurationException
 
 from fluvial.base.cassandra.names import protect_name
+from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.base.query.views.bucket_index import mark_complete
 from fluvial.base.results.layout import ViewLayout
 from fluvial.base.transport.deployment import APPLY_HINT
@@ -41,11 +42,8 @@ CREATE TABLE IF NOT EXISTS schema_migrations (
 ) WITH comment = 'Which CQL files fluvial init has applied.'
 """
 DDL_SECONDS = 60.0
-_TABLE = r"(?:\w+\.)?\"?(\w+)\"?"
-_ABOUT = re.compile(
-    rf"(CREATE TABLE|ALTER TABLE|DROP TABLE|CREATE (?:CUSTOM )?INDEX .*? ON)(?: IF (?:NOT )?EXISTS)? {_TABLE}", re.I
-)
-
+_MIGRATION_SCOPE = "fluvial"
+_CREATION = re.compile(r"CREATE TABLE IF NOT EXISTS (\w+)")
 
 # New in Cassandra 5.0. With these parameters, it works like the size-tiered strategy of older releases.
 _UNIFIED = re.compile(r"'UnifiedCompactionStrategy', 'scaling_parameters': 'T4'")
@@ -54,9 +52,8 @@ _SIZE_TIERED = "'SizeTieredCompactionStrategy'"
 
 @dataclass(frozen=True, slots=True)
 class Migration:
-    """One CQL file. ``scope`` distinguishes the shipped files from those of other declarations."""
+    """One CQL file. Each of its statements creates a table if that is missing."""
 
-    scope: str
     name: str
     text: str
 
@@ -66,23 +63,9 @@ class Migration:
         return hashlib.sha256("\n".join(statements(self.text)).encode()).hexdigest()
 
 
-def migrations_in(directory: Path, scope: str) -> tuple[Migration, ...]:
-    """Return the CQL files of a directory by name."""
-    return tuple(Migration(scope, p.name, p.read_text(encoding="utf-8")) for p in sorted(directory.glob("*.cql")))
-
-
-def created_tables(migrations: Iterable[Migration]) -> frozenset[str]:
-    """Return the tables that migrations create and do not drop."""
-    created = set[str]()
-    for statement in (s for m in migrations for s in statements(m.text)):
-        if about := _ABOUT.match(statement):
-            (created.discard if about[1].upper().startswith("DROP") else created.add)(about[2])
-    return frozenset(created)
-
-
-def missing_tables(session: CqlSession, keyspace: str, migrations: Iterable[Migration]) -> frozenset[str]:
-    """Return the tables that migrations create and do not drop, but that the keyspace does not have."""
-    return created_tables(migrations) - _list_tables(session, keyspace)
+def list_migrations() -> tuple[Migration, ...]:
+    """Return the shipped CQL files in the order of their names."""
+    return tuple(Migration(path.name, path.read_text(encoding="utf-8")) for path in sorted(SCHEMA_DIR.glob("*.cql")))
 
 
 def _list_tables(session: CqlSession, keyspace: str) -> set[str]:
@@ -93,10 +76,7 @@ def _list_tables(session: CqlSession, keyspace: str) -> set[str]:
 
 
 def apply_migrations(session: CqlSession, keyspace: str, migrations: tuple[Migration, ...]) -> list[Finding]:
-    """Apply new migrations. Their statements should be repeatable (IF NOT EXISTS), in case a run is interrupted.
-
-    A table that was dropped later is created again, by the statements about it. A file that has changed since it was applied
-    is reported, and neither applied nor recorded.
+    """Create the missing tables of migrations, also those that were dropped later.
 
     Raises:
         ProvisioningError: Cassandra rejects a statement.
@@ -104,14 +84,18 @@ def apply_migrations(session: CqlSession, keyspace: str, migrations: tuple[Migra
     existing = _list_tables(session, keyspace)
     if "schema_migrations" not in existing:  # even without an effect, the statement waits for all other schema changes
         session.execute(RECORD_TABLE, timeout=DDL_SECONDS)
-    missing = created_tables(migrations) - existing
+    query = "SELECT name FROM schema_migrations WHERE scope = %s"
+    recorded = {row.name for row in session.execute(query, (_MIGRATION_SCOPE,), timeout=DDL_SECONDS)}
     findings = []
-    for scope in dict.fromkeys(m.scope for m in migrations):
-        rows = session.execute(
-            "SELECT name, checksum FROM schema_migrations WHERE scope = %s", (scope,), timeout=DDL_SECONDS
+    for migration in migrations:
+        creations = {match[1]: text for text in statements(migration.text) if (match := _CREATION.match(text))}
+        pending = [statement for table, statement in creations.items() if table not in existing]
+        is_applied = migration.name in recorded and not pending
+        if not is_applied:
+            _apply_migration(session, migration, pending)
+        findings.append(
+            Finding("migration", f"{_MIGRATION_SCOPE}/{migration.name}", "verified" if is_applied else "created")
         )
-        applied: Mapping[str, str] = {row.name: row.checksum for row in rows}
-        findings += [_applied(session, m, applied.get(m.name), missing) for m in migrations if m.scope == scope]
     return findings
 
 
@@ -127,35 +111,21 @@ def change_schema(session: CqlSession, statement: str) -> None:
         session.execute(_UNIFIED.sub(_SIZE_TIERED, statement), timeout=DDL_SECONDS)
 
 
-def _applied(session: CqlSession, migration: Migration, recorded: str | None, missing: frozenset[str]) -> Finding:
-    name = f"{migration.scope}/{migration.name}"
-    pending = list(statements(migration.text))
-    if recorded == migration.checksum:
-        pending = [s for s in pending if (about := _ABOUT.match(s)) and about[2] in missing]
-        if not pending:
-            return Finding("migration", name, "verified")
-    elif recorded is not None:
-        hint = "restore the file and put the change into a new one with a higher number"
-        difference = SettingDifference(
-            "checksum", migration.checksum[:12], f"{recorded[:12]} when it was applied", hint
-        )
-        return Finding("migration", name, "differs", (difference,))
-    for number, statement in enumerate(pending, 1):
+def _apply_migration(session: CqlSession, migration: Migration, pending: Iterable[str]) -> None:
+    for statement in pending:
         try:
             change_schema(session, statement)
         except FluvialError:
             raise
         except Exception as e:
             raise ProvisioningError(
-                f"{name}, statement {number}: {type(e).__name__}: {e}",
-                hint="correct the file and run `fluvial init` again",
+                f"{migration.name}: {type(e).__name__}: {e}", hint="correct that, and run `fluvial init` again"
             ) from e
     session.execute(
         "INSERT INTO schema_migrations (scope, name, checksum, applied_at) VALUES (%s, %s, %s, toTimestamp(now()))",
-        (migration.scope, migration.name, migration.checksum),
+        (_MIGRATION_SCOPE, migration.name, migration.checksum),
         timeout=DDL_SECONDS,
     )
-    return Finding("migration", name, "created")
 
 
 @lru_cache(256)
@@ -232,13 +202,12 @@ def create_statement(spec: TableSpec) -> str:
     order = ", ".join(f"{protect_name(name)} {direction.upper()}" for name, direction in spec.clustering)
     # Time-window compaction would group rows by their write timestamps, which are offsets.
     compaction = "{'class': 'UnifiedCompactionStrategy', 'scaling_parameters': 'T4'}"
-    comment = spec.own_comment if spec.owns_comment else f"Rows of the pipeline {spec.name}. {spec.note}".strip()
     return (
         f"CREATE TABLE IF NOT EXISTS {protect_name(spec.name)} (\n    "
         + ",\n    ".join([*columns, f"PRIMARY KEY ({primary_key})"])
         + (f"\n) WITH CLUSTERING ORDER BY ({order})\n    AND " if order else "\n) WITH ")
         + f"compaction = {compaction}"
-        + f"\n    AND comment = {protect_value(comment)}"
+        + f"\n    AND comment = {protect_value(spec.own_comment)}"
     )
 
 
@@ -290,7 +259,7 @@ def ensure_table(session: CqlSession, tables: TableDefinitions, spec: TableSpec)
         statement = create_statement(spec)
     else:
         finding = verify_table(tables, spec)
-        if finding.state == "differs" or not spec.owns_comment or stored.note == spec.own_comment:
+        if finding.state == "differs" or stored.note == spec.own_comment:
             return finding
         finding = Finding(
             "table", spec.name, "altered", notes=("its comment has the view's order and time for readers",)
@@ -322,7 +291,7 @@ def stored_table(session: CqlSession, keyspace: str, table: str) -> TableSpec | 
 
 
 def verify_table(tables: TableDefinitions, spec: TableSpec) -> Finding:
-    """Compare a table with what the pipeline's rows need."""
+    """Compare a table with what the view's rows need."""
     stored = tables.find(spec.name)
     if stored is None:
         hint = "run `fluvial init` to create it"
@@ -340,10 +309,7 @@ def verify_table(tables: TableDefinitions, spec: TableSpec) -> Finding:
         differences.append(SettingDifference("clustering", *orders, APPLY_HINT))
     differences += _check_compaction(tables.name_compaction(spec.name))
     if spec.note not in stored.note:
-        hint = "readers would limit its quantiles to columns of other values: ALTER TABLE … WITH comment"
-        differences.append(
-            SettingDifference("comment", stored.note, spec.note, APPLY_HINT if spec.owns_comment else hint)
-        )
+        differences.append(SettingDifference("comment", stored.note, spec.note, APPLY_HINT))
     return compared_finding("table", spec.name, differences)
 
 

@@ -5,12 +5,11 @@ from typing import Any
 import pytest
 from cassandra.protocol import ConfigurationException
 
-from fluvial.base.formats.avro.schema import SCHEMA_DIR
-from fluvial.deployment.provision.tables import change_schema, migrations_in, statements
+from fluvial.deployment.provision.tables import change_schema, list_migrations, statements
 
 UNIFIED = "UnifiedCompactionStrategy"
 SIZE_TIERED = "SizeTieredCompactionStrategy"
-SHIPPED = [statement for migration in migrations_in(SCHEMA_DIR, "fluvial") for statement in statements(migration.text)]
+SHIPPED = [statement for migration in list_migrations() for statement in statements(migration.text)]
 
 
 class Session:

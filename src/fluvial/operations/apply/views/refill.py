@@ -48,7 +48,7 @@ def refill_tables(settings: Settings, catalog: Catalog, refills: Sequence[Refill
     """Write the rows, and return a note for each table. The tables count as lost until `confirm_refills`."""
     cassandra = settings.cassandra
     with cassandra_errors(), connected(cassandra, "write") as session:
-        provision_keyspace(session, cassandra, catalog)
+        provision_keyspace(session, cassandra)
         for refill in refills:
             if not refill.is_only_behind:  # the next plan finds that gap again
                 begin_refill(session, cassandra.keyspace, refill.view, refill.generation)
