@@ -1,4 +1,4 @@
-"""Events for all shipped and example pipelines, and the SQL of each of their tables."""
+"""Events for all shipped results and Python examples, and independent SQL for each of their tables."""
 
 import math
 import random
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from support.sql import Row, differences, query
 
 # The shop reads the topics of other systems and joins them, which have trials of their own.
@@ -126,8 +126,7 @@ def _trends(item: str, count: int) -> str:
 
 
 _VALUES = """count(*) AS count, sum(value) AS sum, avg(value) AS mean, min(value) AS min, max(value) AS max,
-    arg_min(value, event_time) AS first, arg_max(value, event_time) AS last, stddev_pop(value) AS stddev,
-    sum(copies - 1) AS duplicates"""
+    arg_min(value, event_time) AS first, arg_max(value, event_time) AS last, stddev_pop(value) AS stddev"""
 _QUANTILES = ", ".join(f"list_sort(list(value))[1 + floor(0.{q} * (count(*) - 1))::INT] AS p{q}" for q in (50, 95, 99))
 _AUTHORS = 'count(*) AS count, count(DISTINCT author_id) AS "distinct"'
 _TAGGED = "(SELECT *, unnest(hashtags) AS hashtag FROM posts)"
@@ -195,19 +194,17 @@ def expected_tables(
     events: Mapping[str, Sequence[Event]], statements: Mapping[str, str] = STATEMENTS
 ) -> dict[str, list[dict[str, Any]]]:
     """Return the rows of all tables for the events of each topic, which may be in any order and have duplicates."""
-    distinct = {
-        name: query("SELECT *, count(*) AS copies FROM events GROUP BY ALL", events=events[topic])
-        for name, topic in _NAMES.items()
-    }
+    distinct = {name: query("SELECT DISTINCT * FROM events", events=events[topic]) for name, topic in _NAMES.items()}
     tables = {table: query(statement, **distinct) for table, statement in statements.items()}
     for row in (row for rows in tables.values() for row in rows):
         row |= {name: pytest.approx(row[name], **_TOLERANCES[name]) for name in row.keys() & _TOLERANCES.keys()}
     return tables
 
 
-def table_differences(pipeline: Pipeline, rows: Iterable[Row], expected: Sequence[Row]) -> list[str]:
-    """Compare a table, all of whose windows have closed, with its rows from `expected_tables`."""
+def table_differences(view: PlannedView, rows: Iterable[Row], expected: Sequence[Row]) -> list[str]:
+    """Compare a table with its rows from `expected_tables`. These lack ``final``, which depends on the clock."""
+    names = list(expected[0])
     lists = [name for name, value in expected[0].items() if isinstance(value, list)]
     stored = [{**row, **{name: list(row[name] or ()) for name in lists}} for row in rows]
-    final = [{**row, "final": pipeline.window.becomes_final} for row in expected]
-    return [f"{pipeline.name}: {line}" for line in differences(pipeline.key, stored, final)]
+    key = tuple(names[: names.index("window_start")])
+    return [f"{view.name}: {line}" for line in differences(key, stored, expected)]

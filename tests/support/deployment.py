@@ -1,18 +1,19 @@
-"""Deploy pipelines with their own topics, so that tests on shared servers do not affect each other."""
+"""Deploy views with their own topics, so that tests on shared servers do not affect each other."""
 
 import asyncio
 import json
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from confluent_kafka.admin import AdminClient
 
+from fluvial import Pipeline, Session, Topic, Tumbling
 from fluvial.base.cassandra import connected
-from fluvial.base.formats.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
+from fluvial.base.formats.avro.schema import DatumWriter, load_schema
 from fluvial.base.formats.columnar.records import RowError
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.dead_letters import dead_letters
@@ -22,20 +23,9 @@ from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.dead_letters.letters import RecordId, StoredDeadLetter, records_of
 from fluvial.deployment.ledger.balance import LedgerLine, read_ledger
-from fluvial.deployment.provision.tables import (
-    TableDefinitions,
-    ensure_keyspace,
-    ensure_table,
-    migrations_in,
-    statements,
-)
+from fluvial.deployment.provision.deployment import provision_keyspace
+from fluvial.deployment.provision.tables import TableDefinitions, ensure_table
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, ensure_topics, topic_specs
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.declare.windows import Session
-from fluvial.pipelines.plan.result_table import table_spec
-from fluvial.pipelines.replay.plan import ReplayRequest
-from fluvial.pipelines.replay.run import ReplayRun
-from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.services.lifecycle import run_apps
 from fluvial.services.together import run_until_caught_up
 from fluvial.services.worker import build_worker
@@ -43,6 +33,7 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from support.commands import variables
 from support.fake_registry import FakeRegistry, fake_registry
 from support.messages import read_to_end
@@ -55,19 +46,19 @@ BASE = 1_700_000_000_000 // MINUTE * MINUTE
 READING = load_schema("fluvial.iot.SensorReading")
 
 
-def declare(pipelines: Sequence[Pipeline], folder: Path) -> tuple[dict[str, str], Catalog]:
-    """Write a declaration. Return the worker's settings for it, and its catalog without the shipped pipelines."""
+def declare(pipelines: Sequence[Pipeline], folder: Path) -> tuple[dict[str, Any], Catalog]:
+    """Write a declaration. Return the worker's settings for it, and its catalog without the shipped views."""
     file = folder / "declaration.py"
     file.write_text(
         "from pathlib import Path\nfrom fluvial import *\n"
         f"DECLARATION = Declaration({tuple(pipelines)!r}, schema_dir=Path({str(folder)!r}))\n"
     )
     catalog = Catalog([Declaration(tuple(pipelines), schema_dir=folder)])
-    return {"declarations": str(file), "pipelines": ",".join(p.name for p in pipelines)}, catalog
+    return {"declarations": str(file), "shipped": False}, catalog
 
 
 def create_topics(settings: Settings, catalog: Catalog) -> list[str]:
-    """Create the topics and register the schemas of a catalog. Return the topics that only its pipelines use."""
+    """Create the topics and register the schemas of a catalog. Return the topics that only it uses."""
     specs = topic_specs(catalog, settings.kafka, settings.worker.group)
     ensure_topics(AdminClient(librdkafka_config(settings.kafka)), specs)
     with Registry(settings.registry) as registry:
@@ -110,25 +101,25 @@ def separate_deployment(cluster: Settings, purpose: str) -> Iterator[Settings]:
 
 @dataclass(frozen=True)
 class Deployment:
-    """Deployed pipelines. The first one computes ``minute`` windows of the readings in ``topic``."""
+    """Deployed views. The first one computes ``minute`` windows of the readings in ``topic``."""
 
     settings: Settings
     catalog: Catalog
     registry: FakeRegistry
 
     @property
-    def minute(self) -> Pipeline:
-        """The first pipeline."""
-        return self.catalog.engine.pipelines[0]
+    def minute(self) -> PlannedView:
+        """The view of minutes."""
+        return next(view for view in self.catalog.views if view.name.endswith("_minute"))
 
     @property
     def topic(self) -> str:
-        """The source topic."""
-        return self.minute.source
+        """The topic of the readings."""
+        return next(iter(self.minute.tables.values())).topic
 
     @property
     def environment(self) -> dict[str, str]:
-        """The settings with which ``fluvial`` commands use the pipelines."""
+        """The settings with which ``fluvial`` commands use the deployment."""
         return variables(self.settings)
 
     def publish(self, records: Sequence[ProducerRecord], topic: str | None = None) -> None:
@@ -164,18 +155,14 @@ class Deployment:
         self.publish([ProducerRecord(d.key, writer.write(d.fields)) for d in letters], topic)
 
     def process(self) -> LedgerLine:
-        """Run a worker until it has processed the whole topic, and return its ledger."""
-        (line,) = process_topic(self.settings, self.catalog, self.topic)
+        """Run a worker until it has processed the whole topic, and return the ledger of its table."""
+        lines = process_topic(self.settings, self.catalog, self.topic)
+        (line,) = (line for line in lines if line.topic == self.topic and line.pipeline.startswith("table:"))
         return line
 
     def run(self) -> None:
         """Run worker and sink until everything is in Cassandra."""
         asyncio.run(run_until_caught_up(self.settings, self.catalog))
-
-    def replay(self, begin: int, end: int) -> None:
-        """Replay a time range of the minute pipeline with its late events. The sink must run afterwards to write the rows."""
-        request = ReplayRequest(self.minute.name, begin, end)
-        asyncio.run(ReplayRun(self.settings, self.catalog, request).run())
 
     def execute(self, *statements: str) -> None:
         """Execute CQL statements in the keyspace."""
@@ -209,16 +196,25 @@ def process_topic(settings: Settings, catalog: Catalog, topic: str) -> Sequence[
     return read_ledger(settings, catalog)
 
 
-def _minute_of(name: str) -> Pipeline:
-    table = replace(SENSOR_MINUTE.table, name=f"{name}_minute")
-    return replace(SENSOR_MINUTE, source=f"{name}.readings", table=table)
+def _readings_of(name: str) -> Topic:
+    return Topic(
+        f"{name}.readings", "fluvial.iot.SensorReading", "sensor_id", identity=("metric", ("sequence", "value"))
+    )
+
+
+def minute_pipeline(name: str) -> Pipeline:
+    """Return the statistics of each sensor's minutes, over a topic ``NAME.readings`` that is declared like ``iot.readings``."""
+    return Pipeline(
+        _readings_of(name), key=("sensor_id", "metric"), window=Tumbling(MINUTE), value="value",
+        aggregates=("count", "sum", "mean", "min", "max"), table=Table(f"{name}_minute", ("sensor_id", "metric"), bucket="day"),
+    )  # fmt: skip
 
 
 @contextmanager
 def isolated_pipeline(kafka: KafkaSettings, folder: Path) -> Iterator[Deployment]:
-    """Deploy a pipeline with topics of one partition, for tests without Cassandra."""
+    """Deploy a view with topics of one partition, for tests without Cassandra."""
     name = unique_keyspace("aside")
-    worker, catalog = declare([_minute_of(name)], folder)
+    worker, catalog = declare([minute_pipeline(name)], folder)
     with fake_registry() as registry, absent_cassandra() as cassandra:
         settings = configured(
             Settings(kafka=kafka, cassandra=cassandra),
@@ -232,12 +228,12 @@ def isolated_pipeline(kafka: KafkaSettings, folder: Path) -> Iterator[Deployment
 
 @contextmanager
 def deployment(cluster: Settings, folder: Path, replicas: int = 1) -> Iterator[Deployment]:
-    """Deploy two pipelines, minutes and sessions, on a topic of two partitions and with their own keyspace."""
+    """Deploy two views, minutes and sessions, on a topic of two partitions and with their own keyspace."""
     name = unique_keyspace("audit")
-    minute = _minute_of(name)
-    sessions = replace(
-        minute, key=("sensor_id",), window=Session(MINUTE), time="partition", aggregates=("count",), value=None,
-        identity=("sequence",), early_ms=0, table=Table(f"{name}_sessions", ("sensor_id",), bucket="month"),
+    minute = minute_pipeline(name)
+    sessions = Pipeline(
+        _readings_of(name), key=("sensor_id",), window=Session(MINUTE), aggregates=("count",),
+        table=Table(f"{name}_sessions", ("sensor_id",), bucket="month"),
     )  # fmt: skip
     worker, catalog = declare([minute, sessions], folder)
     with fake_registry() as registry:
@@ -252,21 +248,14 @@ def deployment(cluster: Settings, folder: Path, replicas: int = 1) -> Iterator[D
 
 @contextmanager
 def _created_tables(settings: Settings, catalog: Catalog) -> Iterator[None]:
-    """Create the keyspace with the tables of the pipelines and of replays, but not the other shipped ones."""
+    """Create the keyspace with its tables, and drop it afterwards."""
     keyspace = settings.cassandra.keyspace
     with connected(settings.cassandra, "write") as session:
-        ensure_keyspace(session, settings.cassandra)
+        provision_keyspace(session, settings.cassandra)
         try:
-            session.set_keyspace(keyspace)
-            for p in catalog.engine.pipelines:
-                ensure_table(
-                    session,
-                    TableDefinitions(session, keyspace, p.name),
-                    table_spec(p, catalog.schema_of(p.result_topic)),
-                )
-            for migration in migrations_in(SCHEMA_DIR, "tests"):
-                for statement in statements(migration.text) if "replays" in migration.name else ():
-                    session.execute(statement, timeout=60)
+            tables = TableDefinitions(session, keyspace)
+            for result in catalog.select_results():
+                ensure_table(session, tables, result.spec)
             yield
         finally:
             session.execute(f"DROP KEYSPACE {keyspace}", timeout=60)
@@ -289,7 +278,7 @@ def reading_schema() -> str:
 
 
 def sample_records() -> list[ProducerRecord]:
-    """Return readings of 4 sensors over 4 minutes, 2 duplicates, 2 late events, 3 bad records and a tick of each kind."""
+    """Return readings of 4 sensors over 4 minutes, 2 duplicates, 2 late events, 3 bad records and 2 ticks of earlier releases."""
     records = [reading_record(f"s{i % 4}", BASE + i * 2_500, 0.1 * i, i, i % 2) for i in range(96)]
     records += [reading_record(f"s{i - 92}", BASE + i * 2_500, i / 10, i, i - 92) for i in (92, 93)]
     records += [reading_record("s0", BASE + 5, 1.0, 1_000, 0), reading_record("s3", BASE + 6, 1.0, 1_001, 1)]

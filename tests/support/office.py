@@ -14,11 +14,11 @@ from fluvial.settings import Settings
 from support.container_engine import IMAGE, ROOT, Engine
 from support.servers import drop_keyspace
 
-SERVICES = ("worker", "sink", "ticker", "copier", "gateway", "api")
+SERVICES = ("worker", "sink", "copier", "gateway", "api")
 KEY_OPTIONS = (
     "--publish=room.readings",
     "--publish=tenants",
-    "--publish=fluvial.lookup.rooms",
+    "--publish=rooms",
     "--read=all",
     "--show-only-key",
 )
