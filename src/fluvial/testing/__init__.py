@@ -1,4 +1,4 @@
-"""Tests of pipelines without servers.
+"""Tests of views without servers.
 
 from fluvial.testing import run, simulate
 
@@ -8,20 +8,20 @@ def test_revenue_per_hour():
     assert run(DECLARATION, ORDERS).rows[0]["sum"] == 24.9
 
 def test_rows_are_correct_after_failures():
-    simulate(DECLARATION, ORDERS, seed=7, until="2026-03-03")
+    simulate(DECLARATION, ORDERS, seed=7)
 """
 
 from typing import TYPE_CHECKING, Any
 
 from fluvial.testing.inputs import ExternalRecord, InvalidEvent
-from fluvial.testing.memory import LateEvent, Result
+from fluvial.testing.memory import Result
 from fluvial.testing.running import run
 from fluvial.testing.timeline import At
 
 if TYPE_CHECKING:
     from fluvial.testing.checks import simulate
 
-__all__ = ["At", "ExternalRecord", "InvalidEvent", "LateEvent", "Result", "run", "simulate"]
+__all__ = ["At", "ExternalRecord", "InvalidEvent", "Result", "run", "simulate"]
 
 
 def __getattr__(name: str) -> Any:

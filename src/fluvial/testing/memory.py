@@ -4,34 +4,29 @@ import json
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from itertools import pairwise
 from operator import itemgetter
-from pathlib import Path
 from typing import Any
 
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.encoder import Encoder
-from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas, read_datum
+from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.columnar.records import Column, DoubleLists, Spans, StringLists
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
-from fluvial.base.formats.record_batches import TICK_HEADER
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.partitioner import NO_KEY, partition_for
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.stream_apps.declare.alerts import ALERT_ROW, ALERTS_TOPIC, WITHDRAWN
-from fluvial.stream_apps.declare.declaration import Declaration
-from fluvial.stream_apps.declare.opaque import Pipeline
+from fluvial.stream_apps.declare.alerts import ALERT_ROW, ALERTS_TOPIC
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.stream_apps.worker.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, EngineTables, StageOutput
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, StageOutput
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
 from fluvial.testing.view_tables import MemoryViewTable
@@ -44,13 +39,11 @@ PARTITIONS = 3
 
 
 class Deployment:
-    """What the workers and sinks of some pipelines need: plans, tables, encoders and decoders."""
+    """What the workers and sinks of a catalog need: plans, tables, encoders and decoders."""
 
-    def __init__(self, catalog: Catalog, pipelines: Sequence[PipelineOutline] | None = None) -> None:
-        """``pipelines`` are those that run, by default all of the catalog."""
+    def __init__(self, catalog: Catalog) -> None:
         self.catalog = catalog
-        self.pipelines = tuple(catalog.engine.pipelines if pipelines is None else pipelines)
-        self.plans = catalog.plans_with(self.pipelines)
+        self.plans = catalog.plans()
         self.schemas = {t.name: dict(t.schema) for t in catalog.topics}
         self.ids = {name: number for number, name in enumerate(self.schemas, 1)}
         self._registered = StaticSchemas({self.ids[name]: schema for name, schema in self.schemas.items()})
@@ -60,8 +53,7 @@ class Deployment:
             for name, schema in self.schemas.items()
             if roles[name] not in ("events", "dead-letter")
         }
-        names = [pipeline.name for pipeline in self.pipelines] + [view.name for view in catalog.views]
-        self.tables = tuple(catalog.results[name].spec for name in names)
+        self.tables = tuple(result.spec for result in catalog.results.values())
         self.writers = TopicEncoders(encoders, self.writer(next(n for n, r in roles.items() if r == "dead-letter")))
 
     def writer(self, topic: str) -> DatumWriter:
@@ -73,23 +65,29 @@ class Deployment:
         table = self.catalog.routed_tables.get(topic)
         return Decoder(self.schemas[table.topic if table else topic], self._registered)
 
-    def source(self, topic: str | None) -> str:
-        """Return the topic of the events: ``topic``, or the only one.
+    def source(self, name: str | None) -> str:
+        """Return the topic of a table or topic. None stands for the only table that views read, or the only one of events.
 
         Raises:
-            PipelineError: no pipeline reads the topic, or there are several and none is named.
+            PipelineError: nothing has the name, or there is none and several tables come into question.
         """
-        sources = [name for name, plan in self.plans.items() if plan.upstream is None]
-        with_readers = [name for name in sources if self.plans[name].steps != self.plans[name].tables] or sources
-        if topic is None and len(with_readers) == 1:
-            return with_readers[0]
-        if table := self.catalog.tables.get(topic or ""):
-            return table.topic
-        if topic not in sources:
-            what = f"no pipeline reads {topic}" if topic else "the pipelines read several topics"
-            sources += dict.fromkeys(copy.source.topic for copy in self.catalog.external_topics() if copy.source)
-            raise PipelineError(what, hint=f"give the events as a dict by topic: {', '.join(sources)}")
-        return topic
+        tables = self.catalog.tables
+        if name is None:
+            read = [table for table in tables.values() if any(table.name in view.tables for view in self.catalog.views)]
+            candidates = read or list(tables.values())
+            if len(candidates) > 1:
+                candidates = [table for table in candidates if not table.primary_key]
+            if len(candidates) == 1:
+                return candidates[0].topic
+        elif name in tables:
+            return tables[name].topic
+        elif name in self.catalog.table_topics:
+            return name
+        names = [*tables, *dict.fromkeys(copy.source.topic for copy in self.catalog.external_topics() if copy.source)]
+        raise PipelineError(
+            f"there is no table or topic {name}" if name else "the declaration has several topics",
+            hint=f"give the events as a dict by table or topic: {', '.join(names)}",
+        )
 
     def read_inputs(
         self, inputs: Mapping[Any, TopicInput], partitions: int = PARTITIONS
@@ -136,51 +134,37 @@ class Deployment:
 
 
 @dataclass(frozen=True, slots=True)
-class LateEvent:
-    """An event that came after its windows were closed."""
-
-    pipeline: str
-    event: Event
-    late_by: timedelta
-
-
-@dataclass(frozen=True, slots=True)
 class Result:
-    """What a run made. ``tables`` has the rows of each view and pipeline by its name, as Cassandra would hold them.
+    """What a run made. ``tables`` has the rows of each view by its name, as Cassandra would hold them.
 
-    A row has all columns but the bucket; times are in UTC. Rows are in the order of their keys and windows, and those of
-    windows that are still open have ``final=False``. The rows of a view have the columns of its ``SELECT``.
+    A row has the columns of the view's ``SELECT``; times are in UTC. Rows are in the order of their keys and times.
 
     ``alerts`` has the stored alerts, in the order of ``rule``, ``key`` and ``window_start``. Their ``state`` is
-    "firing", "resolved" or, of a view, "suppressed"; those that a repair has withdrawn are left out.
+    "firing", "resolved" or "suppressed".
     """
 
     tables: dict[str, list[dict[str, Any]]]
-    late: list[LateEvent] = field(default_factory=list)
     dead_letters: list[InvalidEvent] = field(default_factory=list)
     alerts: list[dict[str, Any]] = field(default_factory=list)
+    #: The view that `run` was given, if it was not given a whole declaration.
+    subject: str | None = field(default=None, repr=False)
 
     @property
     def rows(self) -> list[dict[str, Any]]:
-        """The rows of the only view or pipeline.
+        """The rows of the view that `run` was given, or of the only one.
 
         Raises:
-            PipelineError: there are several.
+            PipelineError: the declaration has several.
         """
+        if self.subject is not None:
+            return self.tables[self.subject]
         if len(self.tables) != 1:
             raise PipelineError(f"there are {len(self.tables)} tables", hint=f"use tables[…]: {', '.join(self.tables)}")
         return next(iter(self.tables.values()))
 
 
-def declaration_of(declared: Pipeline | Declaration, schema_dir: Path) -> Declaration:
-    """Return a declaration, or that of a single pipeline."""
-    return declared if isinstance(declared, Declaration) else Declaration((declared,), schema_dir=schema_dir)
-
-
-def encoded(
-    deployment: Deployment, topic: str, events: Iterable[object], noun: str = "event"
-) -> Iterator[tuple[Event, bytes]]:
-    """Yield events with all times in epoch milliseconds, and their record values. Errors call each one ``noun``.
+def encoded(deployment: Deployment, topic: str, events: Iterable[object]) -> Iterator[tuple[Event, bytes]]:
+    """Yield events with all times in epoch milliseconds, and their record values.
 
     Raises:
         SchemaError: an event does not fit its schema.
@@ -193,33 +177,26 @@ def encoded(
         hint += f'; for raw records, add topic="{declared.source.topic}"'
     for number, event in enumerate(events):
         if not isinstance(event, Mapping):
-            raise SchemaError(f"{noun} {number}: a {type(event).__name__}, not a dict of fields", hint=hint)
+            raise SchemaError(f"event {number}: a {type(event).__name__}, not a dict of fields", hint=hint)
         if unknown := [name for name in event if name not in fields]:
-            raise SchemaError(f"{noun} {number}: {topic} has no field {unknown[0]}", hint=hint)
+            raise SchemaError(f"event {number}: {topic} has no field {unknown[0]}", hint=hint)
         plain = {k: milliseconds(v) if k in times else v for k, v in event.items()}
         try:
             yield plain, writer.write(plain)
         except SchemaError as e:
-            raise SchemaError(f"{noun} {number}: {e.message}", hint=e.hint) from None
+            raise SchemaError(f"event {number}: {e.message}", hint=e.hint) from None
 
 
 class MemoryWorker:
     """All partitions of every topic with their logs, processed like a backlog by ``fluvial run --until-caught-up``."""
 
-    def __init__(
-        self,
-        deployment: Deployment,
-        lookups: EngineTables | None = None,
-        clock_ms: int | None = None,
-        partitions: int = PARTITIONS,
-    ) -> None:
+    def __init__(self, deployment: Deployment, clock_ms: int | None = None, partitions: int = PARTITIONS) -> None:
         self._partitions = partitions
         self._deployment = deployment
         clock_ms = int(1000 * time.time()) if clock_ms is None else clock_ms
         #: The broker time of the next records. Views read it as ``now()``.
         self.now_ms = clock_ms if self._needs_clock() else ANY_TIME_MS
         self._max_ahead_ms = ANY_TIME_MS - self.now_ms
-        self._lookups = lookups
         self._stages = {
             (topic, partition): self._new_stage(topic, partition)
             for topic in deployment.plans
@@ -228,11 +205,9 @@ class MemoryWorker:
         self._logs: dict[tuple[str, int], list[PlainRecord]] = {place: [] for place in self._stages}
         # The given events with their numbers, by topic, partition and offset.
         self._events: dict[tuple[str, int, int], tuple[int, Event]] = {}
-        self._tables: dict[str, dict[tuple[Any, ...], dict[str, Any]]] = {p.name: {} for p in deployment.pipelines}
         self._views = {view.name: MemoryViewTable(view, clock_ms) for view in deployment.catalog.views}
         # By rule, key and the start of the window.
         self._alerts: dict[tuple[str, str, datetime], dict[str, Any]] = {}
-        self._late: list[tuple[int, LateEvent]] = []
         self._invalid: list[tuple[int, InvalidEvent]] = []
 
     def publish_events(self, topic: str, events: Sequence[Event]) -> None:
@@ -248,38 +223,24 @@ class MemoryWorker:
             self._events[*place, len(self._logs[place])] = number, event.event
             self._append(place, event.key, event.value)
 
-    def publish_ticks(self, until_ms: int) -> None:
-        """Advance the time of every key and partition of the event topics."""
-        headers = ((TICK_HEADER, b"%d" % until_ms),)
-        for place, log in self._logs.items():
-            if self._deployment.plans[place[0]].upstream is None:
-                for key in dict.fromkeys([*(record.key for record in log if record.key is not None), None]):
-                    self._append(place, key, None, headers)
-
     def catch_up(self) -> None:
         """Process every topic until no new records result from it."""
         while True:
             while unread := [place for place, log in self._logs.items() if len(log) > self._stages[place].next_offset]:
                 for place in unread:
                     self._process(place)
-            if not self._repair() and not self._correct_alerts() and not self._mark_views():
+            if not self._mark_views():
                 break
 
     def run(self) -> Result:
-        """Catch up, and return all results, including those of open windows."""
+        """Catch up, and return all results."""
         self.catch_up()
         for stage in self._stages.values():
             self._write_rows(stage.flush(Flush(FlushReason.END_OF_RUN)))
-        self._repair()
         return Result(
-            {
-                p.name: sorted(self._tables[p.name].values(), key=itemgetter(*p.key, "window_start"))
-                for p in self._deployment.pipelines
-            }
-            | {name: table.list_rows() for name, table in self._views.items()},
-            [late for _, late in sorted(self._late, key=itemgetter(0))],
+            {name: table.list_rows() for name, table in self._views.items()},
             [invalid for _, invalid in sorted(self._invalid, key=itemgetter(0))],
-            [alert for _, alert in sorted(self._alerts.items()) if alert["state"] != WITHDRAWN],
+            [alert for _, alert in sorted(self._alerts.items())],
         )
 
     def _needs_clock(self) -> bool:
@@ -295,7 +256,6 @@ class MemoryWorker:
             limit=DeadLetterLimit(ratio=2.0, run=ANY_TIME_MS),
             max_ahead_ms=self._max_ahead_ms,
             upstream_partitions=self._partitions * len(plan.upstream_topics),
-            lookups=self._lookups,
             partitions=dict.fromkeys(self._deployment.plans, self._partitions),
         )
 
@@ -304,12 +264,6 @@ class MemoryWorker:
         output = stage.process(columns_of(*place, log[stage.next_offset :], len(log)))
         self._write_rows(output)
         self._write_alerts(output)
-        for _, columns in output.late:
-            for late in _rows(columns, {}):
-                number, event = self._event_at(place, late["source_offset"])
-                self._late.append(
-                    (number, LateEvent(late["pipeline"], event, timedelta(milliseconds=late["late_by_ms"])))
-                )
         for letter in output.dead:
             number, event = self._event_at(place, letter.fields["offset"])
             self._invalid.append(
@@ -342,18 +296,9 @@ class MemoryWorker:
     def _append_output(self, stage: PartitionStage, output: StageOutput) -> None:
         """Publish the part of an output that workers read."""
         plain = [records for records in output.plain if records.topic in self._deployment.plans]
-        copies = StageOutput(rekeyed=output.rekeyed, plain=plain, marks=output.marks)
+        copies = StageOutput(plain=plain, marks=output.marks)
         counts = dict.fromkeys(self._deployment.plans, self._partitions)
         self._append_copies(encode_output(copies, stage.plan, self._deployment.writers, counts))
-
-    def _repair(self) -> bool:
-        """Run the repairs of all partitions; return whether any was due."""
-        assert not self._deployment.pipelines, "pipelines need the worker of `KitFacet`"
-        return False
-
-    def _correct_alerts(self) -> bool:
-        """Answer the requests that repairs have made for corrections of alerts; return whether there were any."""
-        return False
 
     def _write_alerts(self, output: StageOutput) -> None:
         topic = self._deployment.catalog.kafka.topic(ALERTS_TOPIC)
@@ -377,15 +322,8 @@ class MemoryWorker:
                     self._append((records.topic, record.partition or 0), record.key, record.value, record.headers)
 
     def _event_at(self, place: tuple[str, int], offset: int) -> tuple[int, Event]:
-        """Return the given event of a record and its number; for the copy of a result row, that copy."""
-        if (*place, offset) in self._events:
-            return self._events[*place, offset]
-        copy = read_datum(self._logs[place][offset].value or b"", self._deployment.schemas[place[0]])
-        source = next(rekey.source for rekey in self._deployment.catalog.engine.rekeys if rekey.topic == place[0])
-        partition = copy["upstream_partition"]
-        if (plan := self._deployment.plans[place[0]]).is_joined:
-            source, partition = plan.upstream_topics[partition % 2], partition // 2
-        return self._events.get((source, partition, copy["upstream_offset"]), (len(self._events), copy))
+        """Return the number and the given event of a record. One that a view has written comes last, and has no fields."""
+        return self._events.get((*place, offset), (len(self._events), {}))
 
     def _append(
         self, place: tuple[str, int], key: bytes | None, value: bytes | None, headers: Sequence[tuple[str, Any]] = ()
@@ -394,26 +332,9 @@ class MemoryWorker:
         log.append(PlainRecord(len(log), self.now_ms, key, value, headers))
 
     def _write_rows(self, output: StageOutput) -> None:
-        """Keep the row with the greatest write timestamp of every primary key, as a table does."""
-        for pipeline, columns in output.rows:
-            table = self._tables[pipeline.name]
-            for row in _rows(columns, self._deployment.schemas[pipeline.result_topic]):
-                key = _primary_key(pipeline, row)
-                if key not in table or table[key]["source_offset"] <= row["source_offset"]:
-                    table[key] = row
-        for pipeline, columns in output.deleted:
-            self._delete_rows(pipeline, columns)
         for changes in output.changes:
             for view_table in self._views.values():
                 view_table.apply(changes)
-
-    def _delete_rows(self, pipeline: PipelineOutline, deleted: Mapping[str, Column]) -> None:
-        for row in _rows(deleted, self._deployment.schemas[pipeline.result_topic]):
-            self._tables[pipeline.name].pop(_primary_key(pipeline, row), None)
-
-
-def _primary_key(pipeline: PipelineOutline, row: Mapping[str, Any]) -> tuple[Any, ...]:
-    return tuple(row[name] for name in (*pipeline.table.partition_key, *pipeline.table.clustering_columns()))
 
 
 def _key_bytes(value: Any) -> bytes | None:

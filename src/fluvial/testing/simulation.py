@@ -17,10 +17,9 @@ from cassandra import ConsistencyLevel
 from faust.types import TP
 
 from fluvial.base.diagnostics import failpoints
-from fluvial.base.formats.record_batches import TICK_HEADER
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.fetch import FetchedBatch, batch_of
-from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.messages import columns_of
 from fluvial.base.transport.reading import OffsetGoneError
 from fluvial.errors import PublishError
 from fluvial.services.sink import ALERTS_TABLE
@@ -46,7 +45,6 @@ from fluvial.testing.cassandra import (
     SimulatedSession,
     VersionWatch,
 )
-from fluvial.testing.engine import KitFacet
 from fluvial.testing.kafka import FencedError, Group, NetworkConditions, SimulatedKafka, SimulatedPublisher, one_span
 from fluvial.testing.loop import NO_PROCESS, Process, ProcessKilled, StuckError, Trace, VirtualLoop, current_process
 from fluvial.testing.memory import Deployment
@@ -60,7 +58,6 @@ CHECKPOINTS = checkpoint_topic(WORKERS_GROUP)
 SEGMENTS = segment_topic(CHECKPOINTS)
 PARTITIONS, WORKERS, SINKS = 2, 2, 2
 REQUEST_SECONDS, RESPONSE_SECONDS, RECOVERY_SECONDS = 2.0, 3.0, 240.0
-TICK_DELAY_MS, FAR_MS = 2_000, 3_600_000
 SLOW_LAP_PROBABILITY = 0.004
 SLOW_LAP_SECONDS = 1.5
 
@@ -97,8 +94,7 @@ class Fault:
 class Plan:
     """Everything but the messages that determines a run. Times are virtual seconds.
 
-    ``failpoint_probability`` is that of a kill at each failpoint. At ``corrected_at``, workers of generation 1 replace the
-    others. Without ``repairs``, late events stay pending, and each table is a function of the log bit by bit.
+    ``failpoint_probability`` is that of a kill at each failpoint.
     """
 
     seed: int
@@ -112,13 +108,10 @@ class Plan:
     failpoint_probability: float
     network_conditions: NetworkConditions
     replica_conditions: ReplicaConditions
-    corrected_at: float | None
-    repairs: bool
 
     def __str__(self) -> str:
         kinds = ", ".join(f"{f.kind} {f.target} at {f.at:.1f} s".replace("  ", " ") for f in self.faults)
-        correction = "" if self.corrected_at is None else f"; generation 1 from {self.corrected_at:.1f} s"
-        return f"{self.duration:.0f} s{' with repairs' * self.repairs}{correction}; {kinds or 'no faults'}"
+        return f"{self.duration:.0f} s; {kinds or 'no faults'}"
 
 
 def draw_plan(seed: int) -> Plan:
@@ -152,8 +145,6 @@ def draw_plan(seed: int) -> Plan:
             lost=rng.choice([0.05, 0.4]) if unreliable else 0.0,
             hot=rng.choice([0.0, 0.0, 0.3]) if unreliable else 0.0,
         ),
-        corrected_at=rng.uniform(0.3, 0.9) * duration if not fault_free and rng.random() < 0.25 else None,
-        repairs=rng.random() < 0.6,
     )
 
 
@@ -200,7 +191,6 @@ class Service:
 
     name: str
     kind: str
-    generation: int
     process: Process | None = None
     app: Any = None
     should_run: bool = True
@@ -216,10 +206,7 @@ class Service:
 
 
 class Simulation:
-    """The run of a plan: ``messages`` are sent to ``topic``, whose time begins at ``start_ms``.
-
-    ``close_ms`` is the event time of a last tick, which closes windows. ``corrected`` is the deployment of generation 1.
-    """
+    """The run of a plan: ``messages`` are sent to ``topic``, whose time begins at ``start_ms``."""
 
     def __init__(
         self,
@@ -229,21 +216,17 @@ class Simulation:
         messages: Sequence[Message],
         *,
         start_ms: int,
-        corrected: Deployment | None = None,
-        ticks: Sequence[float] = (),
-        close_ms: int | None = None,
         trace: Trace | None = None,
         consistency: int = ConsistencyLevel.LOCAL_QUORUM,
         other_topics: Sequence[str] = (),
     ) -> None:
-        """Prepare the servers; ``consistency`` is the level of the sinks' writes, ``ticks`` are the times of ticks.
+        """Prepare the servers; ``consistency`` is the level of the sinks' writes.
 
-        ``other_topics`` get the ticks too, and the messages that name them.
+        ``other_topics`` get the messages that name them.
         """
-        self._engine = (corrected or deployment).catalog.load_facet(KitFacet)
         self.topics = (topic, *other_topics)
-        self.plan, self.deployment, self.corrected = plan, deployment, corrected or deployment
-        self.topic, self.messages, self.ticks, self.close_ms = topic, messages, ticks, close_ms
+        self.plan, self.deployment = plan, deployment
+        self.topic, self.messages = topic, messages
         self.trace = trace or Trace(keep=False)
         self.loop = VirtualLoop(self.trace, max_steps=80_000 + 500 * len(messages))
         self.rng = random.Random(plan.seed + 1)  # noqa: S311 -- repeatable
@@ -254,8 +237,7 @@ class Simulation:
         for name in (*deployment.schemas, CHECKPOINTS, SEGMENTS):
             self.kafka.create(name, PARTITIONS)
         #: The table of each topic that the sinks read.
-        self.written = {p.result_topic: result_target(p.table) for p in deployment.pipelines}
-        self.written |= {view.result_topic: declared_target(ViewResult(view)) for view in deployment.catalog.views}
+        self.written = {view.result_topic: declared_target(ViewResult(view)) for view in deployment.catalog.views}
         tables = list(deployment.tables)
         if ALERTS_TOPIC in deployment.schemas:
             self.written[ALERTS_TOPIC] = result_target(ALERTS_TABLE)
@@ -266,7 +248,6 @@ class Simulation:
         self.services: list[Service] = []
         self.processes: list[Process] = []
         self.zombies: list[Process] = []
-        self.generation = 0
         self.faults_ended = False
         self._clock_limit_ms = math.inf
         self.acknowledged: list[Message] = []
@@ -276,7 +257,7 @@ class Simulation:
         self.at_one: Views = {}
         self.at_quorum: Views = {}
         self.repaired: Views = {}
-        self._workers: list[tuple[Process, int, Worker]] = []
+        self._workers: list[tuple[Process, Worker]] = []
         self._groups: dict[str, Group] = {}
         self._requests: asyncio.Queue[tuple[Message, asyncio.Future[None]]] = asyncio.Queue()
 
@@ -298,10 +279,9 @@ class Simulation:
                 self.loop.shut_down()
 
     def ledgers(self) -> Iterator[tuple[StateId, int, Mapping[str, Mapping[str, int]]]]:
-        """Yield the covered offset and the ledger of the newest checkpoint of each partition and generation."""
-        generations = range(self.generation + 1)
+        """Yield the covered offset and the ledger of the newest checkpoint of each partition."""
         counts = {topic: len(self.kafka.topics.get(topic, ())) for topic in self.deployment.plans}
-        ids = [StateId(t, p, g) for t, count in counts.items() for p in range(count) for g in generations]
+        ids = [StateId(t, p, 0) for t, count in counts.items() for p in range(count)]
         read = partial(self.kafka.read, CHECKPOINTS)
         for state_id, (covers, ledger) in CheckpointStore(KAFKA, CHECKPOINTS, PARTITIONS, read).ledgers(ids).items():
             yield state_id, covers, ledger
@@ -313,21 +293,17 @@ class Simulation:
             for i in range(count):
                 self._start(f"{kind}{i}", kind)
         self._start("gateway", "gateway")
-        faults, operating, *background = [
-            asyncio.create_task(c)
-            for c in (self._inject_faults(), self.operate(), self._tick_regularly(), self.read_tables())
+        faults, operating, reading = [
+            asyncio.create_task(c) for c in (self._inject_faults(), self.operate(), self.read_tables())
         ]
         sending = asyncio.create_task(self._send_all())
         await asyncio.sleep(self.plan.duration)
         self.end_faults()
         await asyncio.wait_for(sending, RECOVERY_SECONDS)
         await asyncio.gather(faults, operating)
-        if self.close_ms is not None:
-            self._tick(self.close_ms)
         self._clock_limit_ms = self.kafka.now_ms  # or a view with a clock might never come to rest
         await self._wait_until_processed()
-        for task in background:
-            task.cancel()
+        reading.cancel()
         await self._stop_all()
         self.at_one, self.at_quorum = self.cassandra.views(1), self.cassandra.views(2)
         self.cassandra.repair()
@@ -352,11 +328,11 @@ class Simulation:
             self.watch.read_tables()
 
     async def _wait_until_processed(self) -> None:
-        """Wait until all published records are processed and committed, and nothing is left to repair."""
+        """Wait until all published records are processed and committed, and no view has work left."""
         deadline = self.loop.time() + RECOVERY_SECONDS
         while self.loop.time() < deadline:
             await asyncio.sleep(2.0)
-            lagging = self._lagging_partitions() or self._unfinished_repairs()
+            lagging = self._lagging_partitions() or self._unfinished_partitions()
             if not lagging:
                 return
         self.stuck = f"consumer lag after {RECOVERY_SECONDS:.0f} s without faults: {', '.join(lagging)}"
@@ -370,9 +346,9 @@ class Simulation:
             if self.group(group).committed.get(TP(topic, p), 0) != log.end
         ]
 
-    def _unfinished_repairs(self) -> list[str]:
-        """Describe the partitions whose worker is still catching up, or has rows or alerts to correct or refresh."""
-        workers = [w for process, generation, w in self._workers if process.alive and generation == self.generation]
+    def _unfinished_partitions(self) -> list[str]:
+        """Describe the partitions whose worker is still catching up, or has rows to refresh."""
+        workers = [worker for process, worker in self._workers if process.alive]
         # A process may have replaced a failed worker.
         stages = [
             (tp, stage) for worker in workers if worker.app.failure is None for tp, stage in worker.stages.items()
@@ -389,13 +365,11 @@ class Simulation:
             for branch in stage.branches
             if branch.is_suspended
         ]
-        for topic in self.deployment.plans if self.plan.repairs else ():
+        for topic in self.deployment.plans:
             for partition, log in enumerate(self.kafka.topics[topic]):
                 current = [s for tp, s in stages if tp == TP(topic, partition) and s.next_offset == log.end]
                 if log.end and not current:
                     unfinished.append(f"no worker has processed {topic}[{partition}]")
-                elif any(s.count_open_requests() or self._engine.has_due_repairs(s) for s in current):
-                    unfinished.append(f"{topic}[{partition}] has pending repairs")
         return unfinished
 
     async def _stop_all(self) -> None:
@@ -445,22 +419,10 @@ class Simulation:
         if not response.done():
             response.set_result(None) if error is None else response.set_exception(error)
 
-    async def _tick_regularly(self) -> None:
-        for at in self.ticks:
-            await asyncio.sleep(max(0.0, at - self.loop.time()))
-            self._tick(self.kafka.now_ms - TICK_DELAY_MS)
-
-    def _tick(self, event_ms: int) -> None:
-        """Publish a tick, which advances the watermark, to every partition."""
-        header = ((TICK_HEADER, str(event_ms).encode()),)
-        for topic in self.topics:
-            for p in range(PARTITIONS):
-                self.kafka.append(topic, p, [PlainRecord(-1, 0, None, None, header)])
-
     # --- services
 
     def _start(self, name: str, kind: str) -> Service:
-        service = Service(name, kind, self.generation)
+        service = Service(name, kind)
         self.services.append(service)
         service.supervisor = self.loop.create_task(self._supervise(service), context=NO_PROCESS.copy())
         return service
@@ -528,27 +490,23 @@ class Simulation:
         records, next_offset = self.kafka.fetch(tp.topic, tp.partition, offset, 4 * self.fetching.max_records)
         return batch_of(columns_of(tp.topic, tp.partition, records, next_offset), offset)
 
-    def new_stage_factory(self, generation: int = 0, instance_id: str | None = None) -> StageFactory:
+    def new_stage_factory(self, instance_id: str | None = None) -> StageFactory:
         """Return what creates the stages of a worker."""
         settings = WorkerSettings(
-            group=WORKERS_GROUP,
-            instance_id=instance_id,
-            generation=generation,
-            checkpoint_seconds=self.plan.checkpoint_seconds,
+            group=WORKERS_GROUP, instance_id=instance_id, checkpoint_seconds=self.plan.checkpoint_seconds
         )
-        deployment = self.corrected if generation else self.deployment
-        decoders = {topic: deployment.decoder(topic) for topic in deployment.plans}
+        plans = self.deployment.plans
+        decoders = {topic: self.deployment.decoder(topic) for topic in plans}
         partitions = dict.fromkeys(self.kafka.topics, PARTITIONS)
-        return StageFactory(settings, deployment.plans, decoders, partitions, DeploymentRecord(generation))
+        return StageFactory(settings, plans, decoders, partitions, DeploymentRecord(0))
 
     async def _worker(self, service: Service, process: Process) -> None:
         """Run a worker. It takes nothing over from an earlier process, as if each start had lost its disk."""
-        d = self.corrected if service.generation else self.deployment
-        factory = self.new_stage_factory(service.generation, self._instance_id(service))
-        services = WorkerServices(extensions=(ViewTasks, *self._engine.list_extensions(self)))
-        worker = Worker(KAFKA.with_clients(self._clients(process)), factory, d.writers, services)
+        factory = self.new_stage_factory(self._instance_id(service))
+        services = WorkerServices(extensions=(ViewTasks,))
+        worker = Worker(KAFKA.with_clients(self._clients(process)), factory, self.deployment.writers, services)
         service.app = worker.app
-        self._workers.append((process, service.generation, worker))
+        self._workers.append((process, worker))
         await worker.app.run()
 
     async def _sink(self, service: Service, process: Process) -> None:
@@ -608,7 +566,7 @@ class Simulation:
                 self._pause(process, fault.seconds)
                 self.zombies.append(process)
                 service.process = None
-                self._start(f"{service.name}'", service.kind).generation = service.generation
+                self._start(f"{service.name}'", service.kind)
                 service.name = f"{service.name} (zombie)"
             case "stop" if service is not None and service.app is not None:
                 service.restart_seconds = fault.seconds
@@ -649,29 +607,4 @@ class Simulation:
                     return
 
     async def operate(self) -> None:
-        """Do the operator's work, for which the run waits.
-
-        It replaces the workers with corrected ones of a higher generation. Paused workers may later resume as zombies.
-        """
-        if self.plan.corrected_at is None:
-            return
-        await asyncio.sleep(self.plan.corrected_at)
-        old = [s for s in self.services if s.kind == "worker"]
-        self.generation = 1
-        self.trace.note("generation 1 starts")
-        for service in old:
-            process = service.process
-            if process is not None and process.paused:
-                service.should_run = False
-                self.zombies.append(process)
-            elif process is not None and self.rng.random() < 0.5:
-                service.should_run = False
-                process.kill()
-            else:
-                service.stop()
-        for i in range(WORKERS):
-            self._start(f"corrected{i}", "worker")
-        await asyncio.sleep(max(0.0, self.plan.duration - self.loop.time()) + 20.0)
-        for process in [s.process for s in old if s.process is not None] + self.zombies:
-            if process.name.startswith(("worker", "extra-worker")):
-                process.kill()
+        """Do the operator's work, for which the run waits. There is none, unless a subclass has some."""

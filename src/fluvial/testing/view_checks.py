@@ -62,7 +62,7 @@ class ViewChecks:
         # Whether the alert is active, by offset.
         histories: dict[tuple[Any, ...], dict[int, bool]] = defaultdict(dict)
         for record, alert in self._read_topic(ALERTS_TOPIC):
-            if alert["rule"] != view.name:
+            if alert["rule"] != view.declared.rule_name:
                 continue
             identity = (alert["key"], view.time and alert["window_start"])
             histories[identity][alert["source_offset"]] = alert["resolved_at"] is None
