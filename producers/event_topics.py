@@ -10,7 +10,6 @@ from fluvial.base.formats.avro.schema import SCHEMA_DIR, has_schema, load_schema
 from fluvial.base.formats.avro.sql_types import (
     IGNORES_UNKNOWN_FIELDS,
     MICROS,
-    RECORD_TIME,
     SQL_DEFAULT,
     SQL_TABLE,
     SQL_TYPE,
@@ -23,8 +22,6 @@ from fluvial.base.transport.registry import Registry
 from fluvial.producers.files.source_files import ImportFileError
 from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.lineage import event_topics_of
-from fluvial.stream_apps.plan.outlines import PipelineOutline
 
 # "typed" are the SQL types that none of the others has: decimals, dates, times of day, UUID, BLOB, JSON, enums,
 # intervals and nested ones.
@@ -156,10 +153,9 @@ class EventIdentity:
 
 @dataclass(frozen=True, slots=True)
 class EventTopic:
-    """An event topic: its schema, record key and time field, and whether a pipeline reads it.
+    """An event topic: its schema, record key and time field, and whether it is declared.
 
-    ``labels`` are the fields by which events are grouped or identified. ``identities`` are those of the topic and its pipelines,
-    and ``table_identity`` is the one by which its table drops repetitions.
+    ``labels`` are the fields by which events are identified. By the ``identity``, its table drops repetitions.
     """
 
     topic: str
@@ -169,11 +165,10 @@ class EventTopic:
     not_empty: frozenset[str]
     declared: bool
     labels: frozenset[str] = frozenset()
-    identities: tuple[EventIdentity, ...] = ()
-    table_identity: EventIdentity | None = None
+    identity: EventIdentity | None = None
 
     def schema_id(self, registry: Registry) -> int:
-        """Return the schema's id. For a topic that no pipeline reads, register the schema.
+        """Return the schema's id. For a topic that is not declared, register the schema.
 
         Raises:
             SchemaError: `fluvial init` was not run for a declared topic, or the schema is incompatible.
@@ -185,7 +180,7 @@ class EventTopic:
 
 
 def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str | None = None) -> EventTopic:
-    """Return a topic's event: the declared one, or the given one if no pipeline reads the topic.
+    """Return a topic's event: the declared one, or else the given one.
 
     By default, record key and time field are those of the declared topic, or of another one with the same event.
 
@@ -211,13 +206,11 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
         if key not in (None, declared.key):
             raise ImportFileError(f"--key {key}: the table {topic} declares its record key", hint="remove --key")
         first_key = (*table.record_key, *fields)[0]
-        identities = _find_identities(declared, (), {*fields, MICROS})
-        return EventTopic(
-            topic, schema, first_key, declared.event_time, frozenset(), True, frozenset(), identities, *identities
-        )
+        identity = _find_identity(declared, {*fields, MICROS})
+        return EventTopic(topic, schema, first_key, declared.event_time, frozenset(), declared=True, identity=identity)
     key = key or (model.key if model else None)
     if key is None and declared is not None:
-        # All of its pipelines are repartitioned, so any field spreads the events well enough.
+        # Its events may be in any partition, so any field spreads the events well enough.
         key = next((name for name, field in fields.items() if field.kind == "text" and field.required), None)
     if key is None:
         hint = f"set --key to one of {', '.join(fields)}, or state it in the Topic"
@@ -227,48 +220,19 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
     labels = {name for name in fields if name.endswith("_id")}
     if model is None:
         return EventTopic(topic, schema, key, "event_time", not_empty, declared=False, labels=frozenset(labels))
-    readers = [
-        p for p in catalog.engine.pipelines if {topic, model.name} & set(event_topics_of(p, catalog.engine.pipelines))
-    ]
-    identities = _find_identities(model, readers, set(fields))
-    labels.update(name for pipeline in readers for name in pipeline.label_fields)
-    labels.update(name for identity in identities for name in (*identity.scope, *identity.choices))
+    if identity := _find_identity(model, set(fields)):
+        labels.update(identity.scope, identity.choices)
     return EventTopic(
-        topic,
-        schema,
-        key,
-        model.event_time,
-        not_empty,
-        declared is not None,
-        frozenset(labels),
-        identities,
-        *_find_identities(model, (), set(fields)),
+        topic, schema, key, model.event_time, not_empty, declared is not None, frozenset(labels), identity
     )
 
 
-def _find_identities(topic: Topic, readers: Sequence[PipelineOutline], fields: set[str]) -> tuple[EventIdentity, ...]:
-    """Return the identities that consist of an event's own fields."""
-    rules = [(topic.identity_scope, topic.identity_choices, topic.identity_has_time)]
-    rules += [((*p.key, *p.identity_scope), p.identity, p.identity_has_time) for p in readers]
-    identities = [
-        EventIdentity(frozenset((*scope, topic.event_time) if has_time else scope), tuple(choices))
-        for scope, choices, has_time in rules
-        if choices and {*scope, *choices} <= fields
-    ]
-    return tuple(dict.fromkeys(identities))
-
-
-def completing_pipelines(catalog: Catalog, into: EventTopic) -> tuple[PipelineOutline, ...]:
-    """Return the pipelines whose windows an import can complete: all declared ones.
-
-    Raises:
-        ImportFileError: no pipeline reads the topic.
-    """
-    if not into.declared:
-        raise ImportFileError(
-            f"--complete: no pipeline reads topic {into.topic}, so it has no windows", hint="remove --complete"
-        )
-    return () if into.event_time == RECORD_TIME else catalog.engine.pipelines
+def _find_identity(topic: Topic, fields: set[str]) -> EventIdentity | None:
+    """Return the identity of a topic, if it consists of the event's own fields."""
+    scope, choices = topic.identity_scope, topic.identity_choices
+    if not choices or not {*scope, *choices} <= fields:
+        return None
+    return EventIdentity(frozenset((*scope, topic.event_time) if topic.identity_has_time else scope), tuple(choices))
 
 
 def _directory(catalog: Catalog, event: str) -> Path:

@@ -44,6 +44,8 @@ DID = re.compile(rb"did:[a-z0-9]+:")
 ALL_POSTS = b"/*"
 
 DELETIONS = "social.deletions"
+# The texts that a deletion repeats from its post.
+DELETION_FIELDS = ("post_id", "author_id", "network")
 
 
 class PseudonymKeyError(SettingsError):
@@ -201,12 +203,19 @@ def _create_key_file(path: Path) -> None:
 
 
 def fields_of_topic(setting: str, topic: str) -> tuple[str, ...]:
-    """Return the fields of one topic in a setting of the form ``topic:field,topic:field``."""
+    """Return the fields of one topic in a setting of the form ``topic:field,topic:field``.
+
+    A field that is private in posts is so in their deletions too, which would otherwise reveal it, and match no post.
+    """
     pairs = [p.strip().rpartition(":") for p in setting.split(",") if p.strip()]
     for place, _, name in pairs:
         if not place or not name:
             raise SettingsError(f"{setting!r}: not topic:field", hint="e.g. social.posts:author_id")
-    return tuple(name for place, _, name in pairs if place == topic)
+    names = [name for place, _, name in pairs if place == topic]
+    if topic.endswith(DELETIONS):
+        posts = topic.removesuffix(DELETIONS) + POSTS.name
+        names += [name for place, _, name in pairs if place == posts and name in DELETION_FIELDS and name not in names]
+    return tuple(names)
 
 
 def _replace_texts(column: Column, change: Callable[[bytes], bytes]) -> Spans:
@@ -250,7 +259,7 @@ def _cleared(column: Column, field: EventField) -> Column:
 def check_private_fields(gateway: GatewaySettings, catalog: Catalog, undeclared: str = "") -> None:
     """Check the topics of private fields: with a misspelt name, personal data would be stored in clear.
 
-    ``undeclared`` is another valid topic, which no pipeline reads.
+    ``undeclared`` is another valid topic, which is not declared.
 
     Raises:
         SettingsError: a name is not an event topic.

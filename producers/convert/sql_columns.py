@@ -252,7 +252,7 @@ class _Conversion:
                 self.invalid.mark_row(row, reason, kind=f"{UNKNOWN_FIELD} in {self.where}")
 
     def _convert_numbers(self, cells: pa.Array) -> Doubles:
-        """Unlike the numbers of pipelines, these may be NaN or infinite."""
+        """Unlike the numbers of an event with its own Avro schema, these may be NaN or infinite."""
         cells = decoded_array(cells)
         is_special = np.zeros(len(cells), np.bool_)
         if pa.types.is_floating(cells.type):

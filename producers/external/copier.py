@@ -1,8 +1,7 @@
 """Copy one external topic into its event topic, exactly once.
 
 Each transaction has events, dead letters and the position after their records. After any failure the copier forgets what it
-has in memory, fences its predecessor, and continues from the last committed position. Ticks follow the copy and not the clock,
-so neither a backlog nor a stopped copier makes events late.
+has in memory, fences its predecessor, and continues from the last committed position.
 """
 
 import asyncio
@@ -21,7 +20,7 @@ from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.election import Election
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.gaps import AcceptedGaps
-from fluvial.base.transport.publisher import ProducerRecord, Publisher, open_publisher
+from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.base.transport.reading import LogReader, is_topic_denied, open_log_reader
 from fluvial.base.transport.transactions import TransactionalPublisher
 from fluvial.errors import (
@@ -37,14 +36,13 @@ from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.external.positions import CopyPosition, read_position
-from fluvial.producers.external.progress import CopyCounts, SourceWatermark, offsets_between
+from fluvial.producers.external.progress import CopyCounts, CopyProgress, offsets_between
 from fluvial.producers.external.resuming import continue_history, resume
 from fluvial.producers.external.start_time import find_start_offsets
 from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.producers.external.time_order import Portion, TimeOrder
 from fluvial.producers.external.vanished_fields import VanishedFields
-from fluvial.producers.ticks import DELAY_MS, Ticker, broker_clock, partition_tick
-from fluvial.settings import KafkaSettings, Settings
+from fluvial.settings import Settings
 from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
 from fluvial.stream_apps.plan.copy_names import copier_id, letter_topic, position_topic
 
@@ -59,6 +57,8 @@ COMMIT_SECONDS = 0.2
 TRANSACTION_SECONDS = 60.0
 # How often the topics are checked for new partitions, and the position for a change by `fluvial apply`.
 WATCH_SECONDS = 5.0
+# How often the source is asked for its end offsets, for the metrics of the lag.
+ENDS_SECONDS = 1.0
 RETRY_SECONDS = 2.0
 # A fenced transaction succeeds at the next attempt, one that Kafka refuses never does.
 MAX_FAILED_TRANSACTIONS = 5
@@ -78,7 +78,7 @@ class _Session:
     shapes: Mapping[str, TopicShape]
     position: CopyPosition
     order: TimeOrder
-    progress: SourceWatermark
+    progress: CopyProgress
 
 
 class _Converted(NamedTuple):
@@ -103,8 +103,8 @@ class Copier:
         """``accepted`` are the gaps in the source that may be skipped."""
         self.topic, self.source = converter.topic.name, converter.source.topic
         self.counts = CopyCounts(converter, settings.clients.now_ms)
-        self.progress: SourceWatermark | None = None
-        self._kafka, self._worker = settings.kafka, settings.worker
+        self.progress: CopyProgress | None = None
+        self._kafka = settings.kafka
         self._converter = converter
         self._declared = CopyDeclaration.of(converter.topic, converter.schema)
         self._letter_writer = letter_writer
@@ -117,7 +117,6 @@ class Copier:
         self._admin = KafkaAdmin.connect(settings.kafka)
         self._failure: str | None = None
         self._failed_transactions = 0
-        self._writes_ticks = not converter.is_changing
         self._has_warned = False
         self._suspension: str | None = None
 
@@ -181,7 +180,7 @@ class Copier:
                 await first_of(election.wait_for_change(), *work)
 
     async def catch_up(self, report: Callable[[int], None]) -> None:
-        """Run until this copier or another one has copied the current records. Only then write one tick to each partition.
+        """Run until this copier or another one has copied the current records.
 
         ``report`` gets the number that remain.
 
@@ -189,11 +188,8 @@ class Copier:
             FluvialError: it cannot continue without an operator, as at a bad range.
         """
         self._is_bounded = True
-        self._writes_ticks = False
-        started_ms, shapes = self._kafka.clients.now_ms(), await asyncio.to_thread(self.check_topics)
+        shapes = await asyncio.to_thread(self.check_topics)
         await first_of(self._take_part(), self._wait_until_copied(shapes, report))
-        if not self._converter.is_changing:
-            await announce_copied(self._kafka, self.topic, shapes[self.topic].partitions, started_ms)
 
     async def _wait_until_copied(self, shapes: Mapping[str, TopicShape], report: Callable[[int], None]) -> None:
         async with open_log_reader(self._kafka, {self.source}) as reader:
@@ -256,9 +252,7 @@ class Copier:
             reader.start({(self.source, partition): offset for partition, offset in position.offsets.items()})
             await self.limit.begin(position.offsets)
             order = TimeOrder(position.offsets, ends)
-            session = _Session(
-                publisher, reader, election, shapes, position, order, SourceWatermark(self._kafka.clients.now_ms)
-            )
+            session = _Session(publisher, reader, election, shapes, position, order, CopyProgress())
             # A changed history is stored with the first records that it concerns.
             if stored is None or not stored.history.declarations or replace(position, history=stored.history) != stored:
                 await self._commit(session, Portion(None, (), position.offsets))
@@ -269,9 +263,7 @@ class Copier:
             )
             self.progress, self._failure = session.progress, None
             try:
-                await first_of(
-                    self._copy(session), self._follow_ends(session), self._tick(session), self._watch(shapes)
-                )
+                await first_of(self._copy(session), self._follow_ends(session), self._watch(shapes))
             finally:
                 self.progress = None
 
@@ -326,7 +318,7 @@ class Copier:
         return session.order.take()
 
     async def _commit(self, session: _Session, portion: Portion) -> None:
-        publisher, events = session.publisher, portion.events
+        publisher = session.publisher
         await publish_portion(
             publisher, self.topic, session.shapes[self.topic].partitions, portion, self._letter_writer
         )
@@ -345,7 +337,7 @@ class Copier:
         failpoints.hit("copier.after-commit")
         self._failed_transactions = 0
         self.counts.note_commit(portion)
-        session.progress.note_commit(portion.offsets, None if events is None else int(events.time[-1]))
+        session.progress.note_commit(portion.offsets)
         session.election.report(portion.offsets)
 
     async def _follow_ends(self, session: _Session) -> NoReturn:
@@ -353,19 +345,7 @@ class Copier:
             asked_ms = self._kafka.clients.now_ms()
             _, ends = await self._bounds(session.reader, session.shapes)
             session.progress.note_ends(asked_ms, ends)
-            await asyncio.sleep(self._worker.tick_seconds)
-
-    async def _tick(self, session: _Session) -> None:
-        if not self._writes_ticks:
-            await asyncio.Event().wait()
-        while session.progress.copied_until_ms is None:  # noqa: ASYNC110 — `SourceWatermark` is pure
-            await asyncio.sleep(COMMIT_SECONDS)
-        async with open_publisher(self._kafka) as publisher:
-            partitions = {self.topic: session.shapes[self.topic].partitions}
-            ticker = Ticker(
-                publisher, partitions, tick_seconds=self._worker.tick_seconds, now_ms=session.progress.tick_ms
-            )
-            await ticker.run(asyncio.Event())
+            await asyncio.sleep(ENDS_SECONDS)
 
     async def _watch(self, shapes: Mapping[str, TopicShape]) -> None:
         while True:
@@ -384,10 +364,3 @@ async def publish_portion(
         await publisher.publish(topic, events.keys, events.values)
     letters = [ProducerRecord(letter.key, letter_writer.write(letter.fields)) for letter in portion.letters]
     await publisher.publish_records(letter_topic(topic), letters)
-
-
-async def announce_copied(kafka: KafkaSettings, topic: str, partitions: int, until_ms: int) -> None:
-    """Write one tick to each partition of a copy that has all that its source had at a time."""
-    async with open_publisher(kafka) as publisher:
-        instant = min(until_ms, (await broker_clock(publisher, topic))()) - DELAY_MS
-        await publisher.publish_records(topic, [partition_tick(partition, instant) for partition in range(partitions)])

@@ -71,10 +71,6 @@ _EPOCH_UNITS: tuple[TimeUnit, ...] = ("s", "ms", "us", "ns")
 ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"})
 # A sample of these may have only whole numbers by chance.
 _MEASURE_WORDS = frozenset({"amount", "price", "total", "value", "cost", "weight", "temperature", "temp", "rate"})
-CHANGES_NOTE = (
-    "in change data, a sum over the records adds up every version of a row, also of deleted rows. So this pipeline only "
-    "counts changes. For current totals, declare a table with a PRIMARY KEY: docs/ingest.md#read-an-existing-kafka-topic"
-)
 UNTYPED_NOTE = (
     "these records may not name their logical types: a DATETIME column then looks like a time in UTC, a DATE like a "
     "number, and a DECIMAL like a text. Declare such columns with logical_types="
@@ -164,8 +160,6 @@ def suggest(
     documents, keys, timestamps = _decode(source, record_format, batches)
     notes: list[str] = []
     kind = _find_topic_kind(documents, batches, cleanup_policy)
-    if kind.has_changes:
-        notes.append(CHANGES_NOTE)
     if kind.has_logical_types and name != "avro" and not any(map(is_envelope, documents)):
         notes.append(UNTYPED_NOTE)
     fields = _infer_fields([{PAYLOAD: d[PAYLOAD]} if is_envelope(d) else d for d in documents], notes)
@@ -184,7 +178,7 @@ def suggest(
     proposal = _propose(fields, time, timestamps)
     key = record_key.name if record_key else proposal.key
     if record_key is None:
-        notes.append(f"the records have no usable keys, so key is {key}: choose the field that most pipelines group by")
+        notes.append(f"the records have no usable keys, so key is {key}: choose the field that most views group by")
     if time_zone is None and (local := next((f for f in fields if f.kind == "time" and _is_local(f.texts)), None)):
         notes.append(f"{local.path!r} has times without a zone: correct time_zone, or use --timezone")
         time_zone = "UTC"

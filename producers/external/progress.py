@@ -15,23 +15,19 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Events that are older when they are copied are history. More of it is expected until none has arrived for `QUIET_MS`.
-HISTORY_MS, QUIET_MS = 60_000, 10_000
 WARNING_MS = 60_000
 # After so many events or skipped records, a field that was always null, or a filter that always applied, is suspicious.
 SAMPLE_RECORDS = 1_000
 
 
-class SourceWatermark:
-    """The time before which no more events are expected. Ticks announce it; all times are epoch ms."""
+class CopyProgress:
+    """How far a copy is. It has all records that the source had at ``copied_until_ms`` (epoch ms)."""
 
-    def __init__(self, now_ms: Callable[[], int]) -> None:
+    def __init__(self) -> None:
         self.offsets: Mapping[int, int] = {}
         self.ends: Mapping[int, int] = {}
         self.copied_until_ms: int | None = None
-        self._now_ms = now_ms
         self._awaited: tuple[int, Mapping[int, int]] | None = None
-        self._newest_ms = self._history_until_ms = 0
 
     @property
     def lag(self) -> int:
@@ -44,19 +40,10 @@ class SourceWatermark:
         self._awaited = self._awaited or (asked_ms, ends)
         self._advance()
 
-    def note_commit(self, offsets: Mapping[int, int], newest_ms: int | None = None) -> None:
-        """Note the committed offsets, and the time of the newest event in their transaction."""
-        self.offsets, now_ms = offsets, self._now_ms()
-        if newest_ms is not None:
-            is_history = newest_ms < now_ms - HISTORY_MS
-            self._newest_ms, self._history_until_ms = newest_ms, now_ms + QUIET_MS if is_history else 0
+    def note_commit(self, offsets: Mapping[int, int]) -> None:
+        """Note the committed offsets."""
+        self.offsets = offsets
         self._advance()
-
-    def tick_ms(self) -> int:
-        """Return the time to announce, once `copied_until_ms` is known."""
-        assert self.copied_until_ms is not None
-        is_history_arriving = self._now_ms() < self._history_until_ms
-        return min(self.copied_until_ms, self._newest_ms) if is_history_arriving else self.copied_until_ms
 
     def _advance(self) -> None:
         if self._awaited is not None and not offsets_between(self.offsets, self._awaited[1]):
@@ -122,7 +109,7 @@ class CopyCounts:
         self.dead_letters += len(portion.letters)
 
 
-def copier_metrics(counts: Sequence[CopyCounts], active: Mapping[str, SourceWatermark]) -> Iterator[MetricFamily]:
+def copier_metrics(counts: Sequence[CopyCounts], active: Mapping[str, CopyProgress]) -> Iterator[MetricFamily]:
     """Return the metrics of some copiers; ``active`` has the progress of those that do not stand by, by topic."""
     yield MetricFamily(metrics.COPIER_EVENTS, {(c.topic,): c.events for c in counts})
     yield MetricFamily(metrics.COPIER_DEAD_LETTERS, {(c.topic,): c.dead_letters for c in counts})

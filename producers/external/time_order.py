@@ -1,7 +1,7 @@
-"""Merge the partitions of a source by event time, so that no part of its history is late in the copy. Pure.
+"""Merge the partitions of a source by event time, so that the copy has its history in order. Pure.
 
 What is taken is a beginning of each partition, so one offset per partition says what is copied.
-For events, the order only saves repairs.
+For events, the order only saves work: views change few of their earlier rows.
 
 Changes keep the order of their partition, and are merged by the timestamps of their records. That decides between the versions of
 a key that has moved to another partition, as when the source has got more of them.

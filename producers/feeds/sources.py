@@ -298,7 +298,7 @@ class NdjsonSource:
         except ValueError as e:
             raise FeedBrokenError(f"{self._command}: a line of more than {MAX_MESSAGE_BYTES:,} bytes") from e
         finally:
-            # Including the shell's child processes: a pipeline must not continue without its reader.
+            # Including the shell's child processes: a chain of commands must not continue without its reader.
             for stop_signal in (signal.SIGTERM, signal.SIGKILL):
                 if process.returncode is None:
                     with suppress(ProcessLookupError, TimeoutError):

@@ -22,7 +22,7 @@ from fluvial.producers.files.events import EncodedEvents
 from fluvial.producers.files.import_plan import ImportPlan
 from fluvial.producers.files.source_files import Chunk, SourceFile
 
-# 56 MB per identity. Beyond that, a part of all hash values is kept, so that equal ones stay together.
+# That takes 56 MB. Beyond that, a part of all hash values is kept, so that equal ones stay together.
 MAX_EVENTS = 1 << 21
 _ENTRY = np.dtype([("identity", np.uint64), ("content", np.uint64), ("file", np.int32), ("line", np.int64)])
 
@@ -30,17 +30,17 @@ _ENTRY = np.dtype([("identity", np.uint64), ("content", np.uint64), ("file", np.
 class EventNotes:
     """Observes all events of an import."""
 
-    def __init__(self, plan: ImportPlan, identities: Sequence[EventIdentity]) -> None:
-        # `ConflictFinder` compares readings.
-        finder = _CorrectionFinder if plan.replaces else _DuplicateFinder
-        self._finders = [] if identity_fields(plan) else [finder(identity) for identity in identities]
+    def __init__(self, plan: ImportPlan, identity: EventIdentity | None) -> None:
+        self._finder: _DuplicateFinder | None = None
         if plan.table is not None and plan.table.primary_key:
-            self._finders = [_ReplacementFinder(plan.table)]
+            self._finder = _ReplacementFinder(plan.table)
+        elif identity is not None and not identity_fields(plan):  # `ConflictFinder` compares readings
+            self._finder = _CorrectionFinder(identity) if plan.replaces else _DuplicateFinder(identity)
         self._column_notes = ColumnNotes(plan)
         self._file_numbers: dict[Path, int] = {}
         self._text_fields = [field.name for field in plan.fields if field.kind in ("text", "texts")]
         self._text_note = ""
-        key_names = {plan.key, *(name for identity in identities for name in (*identity.scope, *identity.choices))}
+        key_names = {plan.key, *((*identity.scope, *identity.choices) if identity else ())}
         key_names.update(() if plan.table is None else plan.table.record_key)
         key_fields = (f for f in plan.fields if f.name in key_names and f.kind == "text" and not plan.repair_text)
         self._key_columns = [column for field in key_fields for column in plan.columns_of(field.name)]
@@ -51,8 +51,8 @@ class EventNotes:
         path = source.file.path
         self._column_notes.add(source, chunk, events.accepted)
         file_number = self._file_numbers.setdefault(path, len(self._file_numbers))
-        for finder in self._finders:
-            finder.add(file_number, chunk.line[events.accepted.row], events)
+        if self._finder is not None:
+            self._finder.add(file_number, chunk.line[events.accepted.row], events)
         for name in self._text_fields:
             if not self._text_note and (word := find_mojibake(events.accepted.columns[name])):
                 self._text_note = (
@@ -76,15 +76,13 @@ class EventNotes:
     @property
     def conflicts(self) -> int:
         """After `finish`: how many events were seen with the identity of an earlier one, but other values."""
-        return sum(finder.conflicts for finder in self._finders if not isinstance(finder, _ReplacementFinder))
+        return 0 if self._finder is None or isinstance(self._finder, _ReplacementFinder) else self._finder.conflicts
 
     def finish(self) -> list[str]:
-        """Return the notes. Lines that are duplicates by several identities are reported once."""
-        notes_by_lines: dict[str, str] = {}
-        for finder in self._finders:
-            for where, note in finder.describe(list(self._file_numbers)):
-                notes_by_lines.setdefault(where, f"{where}: {note}")
-        notes = [*notes_by_lines.values(), self._text_note, self._accent_note, *self._column_notes.finish()]
+        """Return the notes."""
+        repeated = self._finder.describe(list(self._file_numbers)) if self._finder else ()
+        notes = [f"{where}: {note}" for where, note in repeated]
+        notes += [self._text_note, self._accent_note, *self._column_notes.finish()]
         return list(filter(None, notes))
 
 

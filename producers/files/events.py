@@ -424,7 +424,7 @@ class EventEncoder:
         privacy: PrivacyRules = NO_PRIVACY_RULES,
         check: WorkerCheck | None = None,
     ) -> None:
-        """``privacy`` has the rules for private fields. ``check`` is None if no pipeline reads the topic."""
+        """``privacy`` has the rules for private fields. ``check`` is None if the topic is not declared."""
         self.plan = plan
         self._encoder = encoder
         self._privacy = privacy

@@ -22,7 +22,6 @@ from fluvial.producers.files.import_plan import METRIC, UNIT, VALUE
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import ReasonCounts, RejectedFile, RejectedLine
 from fluvial.producers.files.source_files import Chunk, SourceFile
-from fluvial.producers.ticks import CompletionTicks, LatestTimes, publish_completion
 
 _COMPACT_ROWS = 1 << 18
 # How the figures of a series are combined. The names of fields have no spaces.
@@ -138,17 +137,13 @@ class Importer:
         publisher: Publisher,
         topic: str,
         preparation: EventEncoder,
-        event_time: str | None = None,
         *,
         order: EventSorter | None = None,
         check: DataCheck | None = None,
         observe: Callable[[Spans, Spans], None] = lambda keys, values: None,
         notes: EventNotes | None = None,
     ) -> None:
-        """``event_time`` is the field whose latest value per key is collected in ``latest``, for `complete`.
-
-        With ``order``, the events of all files are published by `publish_sorted`, and added to ``check`` before.
-        """
+        """With ``order``, the events of all files are published by `publish_sorted`, and added to ``check`` before."""
         self._check = check
         self._notes = notes
         self._order = order
@@ -156,8 +151,6 @@ class Importer:
         self._publisher = publisher
         self._topic = topic
         self._preparation = preparation
-        self._event_time = event_time
-        self.latest = LatestTimes()
 
     async def import_file(
         self, source: SourceFile, rejected: RejectedFile, report: Callable[[FileProgress], None]
@@ -194,14 +187,6 @@ class Importer:
         self._observe(keys, values)
         await self._publisher.publish(self._topic, keys, values)
 
-    async def complete(self, completion: CompletionTicks) -> int:
-        """Publish ticks, the keyed ones first. Return how many were acknowledged.
-
-        Raises:
-            PublishError: a tick was not acknowledged.
-        """
-        return await publish_completion(self._publisher, self._topic, completion)
-
     def _next(self, source: SourceFile, chunks: Iterator[Chunk], rejected: RejectedFile) -> EncodedEvents | None:
         chunk = next(chunks, None)
         if chunk is None:
@@ -214,10 +199,6 @@ class Importer:
         if self._order is not None:
             self._order.add(prepared.values, prepared.columns)
         rejected.write(sorted([*prepared.rejected, *prepared.dropped], key=lambda r: r.line))
-        if self._event_time is not None:
-            times = prepared.columns[self._event_time]
-            assert isinstance(times, Longs)
-            self.latest.add(prepared.keys, times.values)
         return prepared
 
 

@@ -56,7 +56,6 @@ from fluvial.producers.gateway.ingest import (
 )
 from fluvial.producers.gateway.metrics import BridgeCounts, ingest_metrics
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.stream_apps.declare.topics import LOOKUP_PREFIX
 
 log = logging.getLogger(__name__)
 
@@ -165,10 +164,6 @@ def http_app(
             return cloud_events_consent(request) or await wrong_method(request, Exception())
         return await respond("http", _published(request), rejection_response, failure_response)
 
-    async def store_versions(request: Request) -> Response:
-        request.path_params["topic"] = LOOKUP_PREFIX + request.path_params["name"]
-        return await publish(request)
-
     async def _published(request: Request) -> Response:
         headers = read_headers(request)
         CALLER.set(headers.get(TRACEPARENT, ""))
@@ -246,16 +241,13 @@ def http_app(
         response = problem_response(
             405, "unknown-method", f"{request.method} is not allowed for this path; see /openapi.json"
         )
-        response.headers["Allow"] = (
-            "POST" if request.url.path.endswith(("/events", "/versions", "/write")) else "GET, HEAD"
-        )
+        response.headers["Allow"] = "POST" if request.url.path.endswith(("/events", "/write")) else "GET, HEAD"
         return response
 
     return Starlette(
         routes=[
             Route("/v1/topics/{topic}/events", publish, methods=["POST", "OPTIONS"]),
             Route("/v1/topics/{topic}/events/", publish, methods=["POST"]),  # AWS IoT appends "/?confirmationToken=…"
-            Route("/v1/lookups/{name}/versions", store_versions, methods=["POST"]),
             *influx_routes(ingest, authenticate, max_body_bytes),
             Route("/healthz", healthz),
             Route("/readyz", readyz),

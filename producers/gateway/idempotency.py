@@ -1,6 +1,6 @@
 """The responses to requests with an idempotency key, each kept for at least ten minutes. No clock of its own, and no I/O.
 
-Tables recognise a retry by themselves; see `record_notes`. This store keeps it out of the topic, for pipelines and other readers.
+Tables recognise a retry by themselves; see `record_notes`. This store keeps it out of the topic, for its other readers.
 
 Nothing is evicted early: that would publish a retry twice. Instead, memory is reserved before a batch is published, and a sender
 whose share is used up is refused. The share is a dynamic threshold, as in the shared buffers of network switches: a sender may

@@ -105,7 +105,7 @@ class EventValidator:
     """Validates the events of one topic. Thread-safe.
 
     ``fingerprint`` is the schema's CRC-64-AVRO as in single-object encoding (8 bytes, little-endian). ``not_empty`` are
-    the fields that must be neither null nor empty (the key fields of all pipelines).
+    the fields that must be neither null nor empty (the record key, and the required fields of the identity).
     """
 
     def __init__(
@@ -419,7 +419,7 @@ def event_validator(
         encoder=Encoder(into.schema, into.schema_id(registry)),
         decoder=Decoder(into.schema, schemas),
         max_ahead_ms=int(settings.worker.max_ahead_seconds * 1000),
-        identity=into.table_identity,
+        identity=into.identity,
         privacy=topic_privacy_rules(
             settings.gateway, into.topic, into.schema, pseudonyms, key=key, refusal=key_refusal
         ),

@@ -50,7 +50,7 @@ class TableCoverage(Enum):
     NEWEST = auto()
 
 
-# The view of a topic may be a pipeline, in which an event with a null key is a dead letter.
+# The key of a topic's table is NOT NULL, so a record without it is a dead letter.
 _MIN_FILLED_SHARES = {TableCoverage.WHOLE: MIN_FILLED_SHARE, TableCoverage.NEWEST: 0.98}
 
 

@@ -96,7 +96,7 @@ class UnknownListFormatError(UnknownFormatError, StorageError):
 
 
 class PipelineError(FluvialError):
-    """A pipeline's declaration is contradictory."""
+    """A declaration is invalid, or contradicts another."""
 
 
 class SinkError(FluvialError):

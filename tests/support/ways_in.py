@@ -90,7 +90,7 @@ class Destination:
             encoder=self.encoder,
             decoder=Decoder(self.schema, StaticSchemas({1: self.schema})),
             max_ahead_ms=300_000,
-            identity=self.topic.table_identity,
+            identity=self.topic.identity,
         )
         self.publisher = HeldPublisher()
         self.idempotency_key = None

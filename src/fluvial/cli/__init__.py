@@ -22,10 +22,9 @@ from fluvial.base.diagnostics.logs import is_server_unavailable
 from fluvial.base.diagnostics.running_code import hanging_call_listeners
 from fluvial.base.transport.client_pool import CLIENT_POOL, TOPIC_POOL
 from fluvial.cli.console import print_error
-from fluvial.cli.engine import EXTENDED_GROUPS, CommandsFacet
 from fluvial.cli.forced_exit import schedule_exit
 from fluvial.cli.garbage import postpone_collections
-from fluvial.cli.options import is_file_name
+from fluvial.cli.options import reads_topic
 from fluvial.cli.settings import CURRENT_COMMAND
 from fluvial.errors import ClusterError, FluvialError
 from fluvial.version import __version__
@@ -77,18 +76,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Send events": ("gateway", "push", "feed", "simulate"),
     "Read results": ("api", "query", "plot", "tables", "series", "alerts"),
     "Check and correct": ("doctor", "audit", "ledger", "dead-letters", "erase", "storage"),
-    "Deploy on your own servers": (
-        "init",
-        "config",
-        "keys",
-        "compile",
-        "worker",
-        "sink",
-        "ticker",
-        "copier",
-        "archive",
-    ),
-    "Only for Python pipelines, not for SQL views": ("lookups", "replay", "promote"),
+    "Deploy on your own servers": ("init", "config", "keys", "compile", "worker", "sink", "copier", "archive"),
 }
 
 NOTHING: "Servers" = ()
@@ -100,14 +88,13 @@ ALL: "Servers" = ("kafka", "registry", "cassandra")
 # All commands. A function returns the servers needed with the given options. `status` and `doctor` report missing
 # servers.
 NEEDS: "dict[str, Needs]" = {
-    "alerts check": lambda given: ALL if given["correct"] else CASSANDRA,
     "alerts list": CASSANDRA,
     "alerts notify": EVENTS,
     "api": CASSANDRA,
     "apply": ALL,
     "archive": lambda given: EVENTS if given["decoded"] else KAFKA,
     "audit": lambda given: ALL if given["recompute"] else EVENTS,
-    "compare": lambda given: CASSANDRA if given.get("suffix") else ALL,
+    "compare": ALL,
     "compile": NOTHING,
     "config": NOTHING,
     "copier": EVENTS,
@@ -123,23 +110,16 @@ NEEDS: "dict[str, Needs]" = {
     "feed": EVENTS,
     "gateway": lambda given: NOTHING if given.get("test_message") else EVENTS,
     "import": lambda given: NOTHING if given["dry_run"] else ALL if given.get("wait") or given.get("show") else EVENTS,
-    "infer": lambda given: NOTHING if is_file_name(given["topic"]) else KAFKA,
+    "infer": lambda given: KAFKA if reads_topic(given["topic"], given["sample"]) else NOTHING,
     "init": lambda given: NOTHING if given.get("rights") == "show" else ALL,
     "keys add": NOTHING,
     "keys list": NOTHING,
     "keys revoke": NOTHING,
     "ledger": KAFKA,
-    "lookups delete": EVENTS,
-    "lookups history": EVENTS,
-    "lookups load": EVENTS,
-    "lookups set": EVENTS,
-    "lookups show": EVENTS,
     "plan": ALL,
     "plot": CASSANDRA,
-    "promote": ALL,
     "push": NOTHING,
     "query": CASSANDRA,
-    "replay": ALL,
     "run": ALL,
     "series": CASSANDRA,
     "simulate": EVENTS,
@@ -152,13 +132,12 @@ NEEDS: "dict[str, Needs]" = {
     "storage snapshots": lambda options: NOTHING if options.get("source") else KAFKA,
     "storage verify": KAFKA,
     "tables": CASSANDRA,
-    "ticker": KAFKA,
     "up": NOTHING,
     "worker": EVENTS,
 }
 
 # Services are started by supervisors, so they wait longer for a slow server.
-SERVICES = frozenset({"alerts notify", "api", "copier", "feed", "gateway", "run", "sink", "ticker", "worker"})
+SERVICES = frozenset({"alerts notify", "api", "copier", "feed", "gateway", "run", "sink", "worker"})
 SLOW_SECONDS = 30.0
 
 # If exit code 1 is a result of a command, it uses another one for unreachable servers.
@@ -186,9 +165,7 @@ class GroupedCommands(TyperGroup):
 
 def build_app() -> typer.Typer:
     """Return the application with all commands."""
-    app = _register(COMMAND_FILES)
-    CommandsFacet.load().register(app)
-    return app
+    return _register(COMMAND_FILES)
 
 
 def _register(files: Iterable[str]) -> typer.Typer:
@@ -221,8 +198,6 @@ def main(arguments: list[str] | None = None) -> None:
 
         reuse_batch_memory()  # before the check of the servers starts threads
     app = _register([own_command] if own_command in QUERY_COMMANDS else COMMAND_FILES)
-    if name in EXTENDED_GROUPS or not any(_find_commands(app, name)):
-        CommandsFacet.load().register(app)
     _drop_other_commands(app, name)
     command = typer.main.get_command(app)
     if isinstance(command, TyperGroup):
@@ -255,18 +230,12 @@ def main(arguments: list[str] | None = None) -> None:
         CURRENT_COMMAND.reset(command_token)
 
 
-def _find_commands(app: typer.Typer, name: str) -> tuple[list[CommandInfo], list[TyperInfo]]:
-    """Return the commands and the groups of a name."""
+def _drop_other_commands(app: typer.Typer, name: str) -> None:
+    """Spare Typer the analysis of all their options. Help and suggestions need them if no command has this name."""
     named_commands = [
         one for one in app.registered_commands if (one.name or getattr(one.callback, "__name__", "")) == name
     ]
     named_groups = [group for group in app.registered_groups if group.name == name]
-    return named_commands, named_groups
-
-
-def _drop_other_commands(app: typer.Typer, name: str) -> None:
-    """Spare Typer the analysis of all their options. Help and suggestions need them if no command has this name."""
-    named_commands, named_groups = _find_commands(app, name)
     if named_commands or named_groups:
         app.registered_commands = named_commands
         app.registered_groups = named_groups

@@ -10,7 +10,7 @@ import typer
 
 from fluvial.cli.consent import AcceptDataLossOption, Consent
 from fluvial.cli.console import progress
-from fluvial.cli.options import TextOrJsonOption, YesOption, existing_file
+from fluvial.cli.options import TextOrJsonOption, YesOption, declarations_file
 from fluvial.cli.settings import check_local_cluster, settings_for
 from fluvial.errors import ClusterError, SettingsError
 
@@ -33,7 +33,10 @@ def register(app: typer.Typer) -> None:
 def up(
     files: Annotated[
         list[Path] | None,
-        typer.Argument(parser=existing_file, help="SQL or Python files with the tables and views to create."),
+        typer.Argument(
+            parser=declarations_file,
+            help="SQL or Python files with the tables and views to create; iot and social are the shipped applications.",
+        ),
     ] = None,
     brokers: Annotated[
         int | None, typer.Option(help="Kafka brokers: 1 or 3, 0 for none. [default: 1, or the current number]")
@@ -67,6 +70,8 @@ def up(
     servers automatically. The first run downloads Java and the servers, and caches them.
 
     Example: fluvial up views.sql
+
+    Example: fluvial up iot social
 
     Example: fluvial up --brokers 3 --nodes 3
     """

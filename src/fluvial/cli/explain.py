@@ -1,22 +1,19 @@
-"""``fluvial explain``: the graph of topics, pipelines and tables."""
+"""``fluvial explain``: the tables with their topics, and the plans of the views."""
 
 import json
 from collections.abc import Collection
-from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from fluvial.base.formats.durations import format_duration
 from fluvial.base.output.text_tables import aligned_lines
-from fluvial.cli.engine import CommandsFacet
 from fluvial.cli.notices import print_notices
 from fluvial.cli.options import TextOrJsonOption
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.declare.topics import Topic
     from fluvial.stream_apps.plan.graph import Catalog
-    from fluvial.stream_apps.plan.outlines import PipelineOutline
 
 
 def register(app: typer.Typer) -> None:
@@ -25,11 +22,11 @@ def register(app: typer.Typer) -> None:
 
 
 def explain(
-    pipelines: Annotated[
+    arguments: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="names",
-            help="Only these tables, views or pipelines, and their sources. Files replace worker.declarations. "
+            help="Only these tables or views, and their sources. Files replace worker.declarations. "
             "[default: all that are declared]",
         ),
     ] = None,
@@ -41,8 +38,8 @@ def explain(
 ) -> None:
     """Check the declarations and show what follows from them.
 
-    Prints each event topic with its record key, and below it the pipelines that read it: their repartitions, windows and
-    Cassandra tables. Then each view follows, with its steps, what a change costs, and a CQL statement that reads it. Only
+    Prints each event topic with its record key and its table. Then each view follows, with its steps, what a change costs,
+    and a CQL statement that reads it. A view that you name is also printed as SQL, even if it is declared in Python. Only
     --analyze needs a server: Kafka.
 
     Example: fluvial explain building_day
@@ -54,44 +51,57 @@ def explain(
     from fluvial.cli.explain_views import analyze_views, describe_view, format_view
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
-    from fluvial.stream_apps.plan.loading import try_user_code
 
-    files = [name for name in pipelines or () if name.lower().endswith((".sql", ".py"))]
-    pipelines = [name for name in pipelines or () if name not in files]
+    files = [name for name in arguments or () if name.lower().endswith((".sql", ".py"))]
+    requested = [name for name in arguments or () if name not in files]
     settings = merge_settings({"worker.declarations": ",".join(files) or None})
     catalog = load_proposed_catalog(settings)
-    try_user_code(catalog)
-    saved = describe_saved(catalog, pipelines)
+    saved = describe_saved(catalog, requested)
     saved_names = {*catalog.saved_views, *catalog.macros} - {
         name.lower() for name in (*catalog.results, *catalog.tables)
     }
-    names = ",".join(name for name in pipelines if name.lower() not in saved_names)
+    names = ",".join(name for name in requested if name.lower() not in saved_names)
     graph = []
     described = []
-    if names or not pipelines:
-        graph = describe_graph(catalog, catalog.select(names), [table.topic for table in catalog.select_tables(names)])
+    if names or not requested:
+        catalog.check_names(names)
+        graph = describe_graph(catalog, [table.topic for table in catalog.select_tables(names)])
         keyspace = settings.cassandra.keyspace
         views = catalog.select_views(names)
         if analyze:
             described = analyze_views(views, settings)
         else:
             described = [describe_view(view, settings.worker, keyspace) for view in views]
+        described = [view | {"sql": find_statement(catalog, view["view"])} for view in described]
     if output == "json":
         typer.echo(json.dumps([*graph, *described, *saved], indent=2))
     else:
-        sections = [*map(_topic_lines, graph), *map(format_view, described), *map(format_saved, saved)]
+        view_sections = [[*format_view(view), *(("", view["sql"]) if requested else ())] for view in described]
+        sections = [*map(_topic_lines, graph), *view_sections, *map(format_saved, saved)]
         typer.echo("\n\n".join(map("\n".join, sections)))
-    notices = catalog.select_notices([name.strip() for name in names.split(",")]) if pipelines else catalog.notices
+    notices = catalog.select_notices([name.strip() for name in names.split(",")]) if requested else catalog.notices
     shown = tuple(f"view {view['view']} {warning}" for view in described for warning in view["table_warnings"])
     print_notices(notice for notice in notices if not notice.endswith(shown))
 
 
-def describe_graph(
-    catalog: "Catalog", pipelines: "tuple[PipelineOutline, ...]", table_topics: Collection[str] = ()
-) -> list[dict[str, Any]]:
-    """Return ``table_topics`` and the event topics that the pipelines read, each with a tree of its readers, as plain values."""
+def find_statement(catalog: "Catalog", name: str) -> str:
+    """Return the statement that creates a view, as it is written or as Python declarations are translated."""
+    from fluvial.stream_apps.declare.sql.definitions import Location
+    from fluvial.stream_apps.declare.sql.tokens import Cursor, replace_backticks
 
-    readers = partial(catalog.load_facet(CommandsFacet).describe_readers, catalog, pipelines)
+    declaration, view = next((one, view) for one in catalog.declarations for view in one.views if view.name == name)
+    if declaration.sql is not None:
+        cursor = Cursor(replace_backticks("\n".join(declaration.sql.lines)), Location(declaration.sql.file))
+        while not cursor.is_at_end:
+            tokens = cursor.take_until(";")
+            cursor.accept(";")
+            if any(token.location == view.location for token in tokens):
+                return f"{cursor.text_of(tokens)};"
+    return f"CREATE MATERIALIZED VIEW {name} AS\n{view.select};"
+
+
+def describe_graph(catalog: "Catalog", table_topics: Collection[str]) -> list[dict[str, Any]]:
+    """Return some event topics with their tables, as plain values."""
     return [
         {
             "topic": name,
@@ -101,10 +111,9 @@ def describe_graph(
             **_describe_table_keys(catalog, name),
             "stored_tables": _describe_stored_tables(catalog, name),
             "source": topic.source and _describe_source(catalog, topic),
-            "readers": readers(name),
         }
         for name, topic in catalog.event_topics.items()
-        if readers(name) or name in table_topics
+        if name in table_topics
     ]
 
 
@@ -160,13 +169,13 @@ def _topic_lines(topic: dict[str, Any]) -> list[str]:
     head = f"topic {topic['topic']}: {topic['event']}, record key {key}, {kind}"
     lines = [head, *(_source_lines(topic["source"]) if topic["source"] else ())]
     for table in topic["stored_tables"]:
-        is_last = table is topic["stored_tables"][-1] and not topic["readers"]
+        is_last = table is topic["stored_tables"][-1]
         views = ", ".join(table["views"]) or "no view"
         lifetime = format_duration(table["retention_ms"]) if table["retention_ms"] else "ever"
         lines.append(
             f"{'└─' if is_last else '├─'} table {table['table']}: all columns are stored for {lifetime}, read by {views}"
         )
-    return [*lines, *(CommandsFacet.load().format_readers(topic["readers"]) if topic["readers"] else ())]
+    return lines
 
 
 def _source_lines(source: dict[str, Any]) -> list[str]:

@@ -140,17 +140,8 @@ def import_(
     delimiter: DelimiterOption = None,
     encoding: EncodingOption = None,
     header_line: HeaderLineOption = None,
-    event: Annotated[str | None, typer.Option(help="The event of a topic that no pipeline reads.")] = None,
-    key: Annotated[
-        str | None, typer.Option(help="Field of the record key. [default: the pipelines' first key field]")
-    ] = None,
-    complete: Annotated[
-        bool,
-        typer.Option(
-            "--complete",
-            help="Afterwards advance the watermark, so that all windows with imported events become final.",
-        ),
-    ] = False,
+    event: Annotated[str | None, typer.Option(help="The event of a topic that is not declared.")] = None,
+    key: Annotated[str | None, typer.Option(help="Field of the record key. [default: that of the topic]")] = None,
     rejected: Annotated[
         Path | None,
         typer.Option(
@@ -180,12 +171,11 @@ def import_(
     Example: fluvial import readings /srv/archive
 
     Example: fluvial import iot.readings weather.csv.gz --map sensor_id=site --map event_time=date_time
-    --melt ambient_temperature,wind_speed --complete
+    --melt ambient_temperature,wind_speed
     """
     import asyncio
 
     from fluvial.cli.import_archive import import_archive, refuse_file_options, try_out_archive
-    from fluvial.cli.import_view import late_event_lines
     from fluvial.operations.imports.archives.finding import find_archive, names_archive
     from fluvial.operations.imports.importing import adapt_file_options, import_files, import_plan
     from fluvial.operations.imports.importing import dry_run as try_out
@@ -193,7 +183,7 @@ def import_(
     from fluvial.producers.convert.time_formats import check_format
     from fluvial.producers.convert.times import TimeRules
     from fluvial.producers.convert.values import DEFAULT_NULLS
-    from fluvial.producers.event_topics import completing_pipelines, event_topic
+    from fluvial.producers.event_topics import event_topic
     from fluvial.producers.files.formats import FileOptions, open_sources
     from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.input_files import input_files
@@ -262,7 +252,6 @@ def import_(
                 _wait_for_results(settings, catalog, into.topic, show)
         _exit_unless_complete(archive_summary.events, archive_summary.reasons.total() + archive_summary.conflicts)
         return
-    completing = completing_pipelines(catalog, into) if complete else ()
     inputs = input_files(paths, member)
     options = adapt_file_options(options, into, request)
     sources = open_sources(inputs, options)
@@ -279,12 +268,10 @@ def import_(
         raise
     for note in plan.notes:
         typer.echo(f"Note: {note}", err=True)
-    for line in late_event_lines(catalog, into.topic):
-        typer.echo(line, err=True)
     if dry_run:
         warn_without_effect({"--wait": wait, "--show": show}, "with --dry-run")
         with file_progress() as report:
-            summary = asyncio.run(try_out(settings, catalog, into, plan, sources, completing=completing, report=report))
+            summary = asyncio.run(try_out(settings, catalog, into, plan, sources, report=report))
         _print_events(summary.files, into)
         _print_dry_run(summary, into, settings.gateway.pseudonym_keys)
         _exit_unless_complete(summary.events, summary.rejected)
@@ -301,7 +288,6 @@ def import_(
                 into,
                 plan,
                 sources,
-                completing=completing,
                 rejected_directory=rejected,
                 report=report,
                 protect=protect,
@@ -446,9 +432,8 @@ def _print_summary(summary: "ImportSummary", topic: str, keys: Path) -> None:
         if f.reasons:
             typer.echo(f"  kept in {f.rejected_path}")
     seconds = max(summary.seconds, 1e-9)
-    ticks = f" and {count_of(summary.ticks, 'tick')}" if summary.ticks else ""
     pace = f"{seconds:.1f} s, {summary.events / seconds:,.0f} events/s"
-    typer.echo(f"{count_of(summary.events, 'event')}{ticks} acknowledged in {topic}, {pace}")
+    typer.echo(f"{count_of(summary.events, 'event')} acknowledged in {topic}, {pace}")
     _print_notes(summary, keys)
 
 

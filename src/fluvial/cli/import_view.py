@@ -14,11 +14,9 @@ from fluvial.producers.convert.times import format_time
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.events import EventRows
 from fluvial.producers.files.importing import ImportedSeries
-from fluvial.stream_apps.plan.lineage import event_topics_of
 
 if TYPE_CHECKING:
     from fluvial.producers.files.suggest.commands import ImportSuggestion
-    from fluvial.stream_apps.plan.graph import Catalog
 
 MAX_WIDTH = 40
 MAX_SERIES = 20
@@ -34,13 +32,6 @@ def suggestion_text(command: Sequence[str], suggestions: Sequence["ImportSuggest
         lines = [*map(_printable, condition), shlex.join([*command, *suggestion.options, "--dry-run"])]
         paragraphs.append("\n".join([*lines, *(_printable(r) for r in suggestion.remarks if r not in shared)]))
     return "\n\n".join([*paragraphs, *(["\n".join(map(_printable, shared))] if shared else [])])
-
-
-def late_event_lines(catalog: "Catalog", topic: str) -> Iterator[str]:
-    """Yield a note if pipelines of a topic would leave out imported events whose windows are closed."""
-    readers = [p for p in catalog.engine.pipelines if topic in event_topics_of(p, catalog.engine.pipelines)]
-    if dropping := [p.name for p in readers if p.window.becomes_final and not p.is_repaired]:
-        yield f"Note: late events are dropped by {', '.join(dropping)}. `fluvial ledger` counts them, `fluvial replay` adds them."
 
 
 def series_lines(series: Sequence[ImportedSeries], per_second: int) -> Iterator[str]:

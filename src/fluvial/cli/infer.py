@@ -1,12 +1,11 @@
 """``fluvial infer``: a declaration for a file, or for a topic of another system."""
 
-import json
 import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -23,14 +22,13 @@ from fluvial.cli.file_options import (
     list_given_options,
 )
 from fluvial.cli.import_ import parse_zone_option, print_findings
-from fluvial.cli.options import existing_file, is_file_name, warn_without_effect
+from fluvial.cli.options import existing_file, find_shipped_application, is_file_name, warn_without_effect
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
     from fluvial.producers.external.inference import Suggestion
     from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.source_files import SourceFile
-    from fluvial.producers.inference.measures import Measure
     from fluvial.producers.inference.proposals import FirstView
     from fluvial.stream_apps.declare.sql.definitions import SqlTable
 
@@ -52,12 +50,14 @@ def infer(
         ),
     ],
     sample: Annotated[
-        int, typer.Option(min=1, help="The number of records to read, from the end of a topic.")
-    ] = SAMPLED_RECORDS,
+        int | None,
+        typer.Option(
+            min=1, help=f"The number of records to read, from the end of a topic. [default: {SAMPLED_RECORDS}]"
+        ),
+    ] = None,
     timezone: Annotated[
         str | None, typer.Option(metavar="ZONE", help="The zone of times that have none, e.g. Europe/Berlin.")
     ] = None,
-    sql: Annotated[bool, typer.Option("--sql", help="For a topic, print SQL instead of Python.")] = False,
     time_format: TimeFormatOption = "auto",
     decimal: DecimalOption = None,
     null: NullOption = None,
@@ -70,14 +70,18 @@ def infer(
 ) -> None:
     """Write a table and a first view for your file or topic.
 
-    Reads the file or a sample of the topic, and prints a declaration to start from.
-    For a topic without --sql, that is a Python file with a pipeline.
+    Reads the file or a sample of the topic, and prints SQL to start from.
     What you should check is printed to standard error. Nothing is written to Kafka, and a file needs no servers.
     The options from --time-format on are for files, as in `fluvial import`.
 
+    For the built-in topics iot.readings and social.posts, it prints the shipped views, as a copy to edit. That needs no
+    servers either. With --sample, it reads a topic of such a name like any other.
+
     Example: fluvial infer readings.csv > views.sql
 
-    Example: fluvial infer orders --sql > views.sql
+    Example: fluvial infer orders > views.sql
+
+    Example: fluvial infer iot.readings > iot.sql
     """
     from fluvial.producers.convert.time_formats import check_format
     from fluvial.producers.convert.times import TimeRules
@@ -89,14 +93,14 @@ def infer(
     from fluvial.producers.files.text_files import check_encoding
 
     if is_file_name(topic):
-        warn_without_effect({"--sample": sample != SAMPLED_RECORDS}, "for a file")
+        warn_without_effect({"--sample": sample}, "for a file")
         path = existing_file(topic)
         times = TimeRules(parse_zone_option(timezone) if timezone else None, time_format=check_format(time_format))
         request = ImportRequest(times=times, decimal=decimal, nulls=DEFAULT_NULLS if null is None else tuple(null))
         encoding = None if encoding is None else check_encoding(encoding)
         options = FileOptions(None, delimiter, encoding, header_line, sheet, decimal, tuple(explode or ()))
         files = input_files([path], member)
-        import_options = list(list_given_options(context, "--sample", "--sql"))
+        import_options = list(list_given_options(context, "--sample"))
         if row_list := find_row_list(files[0], options):
             options = replace(options, explode=(row_list,))
             import_options += ["--explode", row_list]
@@ -104,21 +108,36 @@ def infer(
             typer.echo(f"Note: {note}", err=True)
         _infer_file(path, open_sources(files, options), request, import_options)
         return
-    if file_option := next(list_given_options(context, "--sample", "--sql", "--timezone"), None):
+    if file_option := next(list_given_options(context, "--sample", "--timezone"), None):
         raise typer.BadParameter(f"it is for files, and {topic} is taken for a topic", param_hint=file_option)
-    _infer_topic(topic, sample, timezone, "sql" if sql else "python")
+    if application := find_shipped_application(topic, sample):
+        warn_without_effect({"--timezone": timezone}, "for a built-in topic")
+        _print_shipped(application)
+        return
+    _infer_topic(topic, sample or SAMPLED_RECORDS, timezone)
 
 
-def _infer_topic(topic: str, sample: int, timezone: str | None, language: Literal["sql", "python"]) -> None:
+def _print_shipped(application: str) -> None:
+    from fluvial.stream_apps.declare.shipped import load_shipped
+
+    source = load_shipped(application).sql
+    assert source is not None
+    typer.echo(source.text, nl=False)
+    typer.echo(
+        f"These are the shipped views. With your version in {application}.sql, run: fluvial up {application}.sql",
+        err=True,
+    )
+
+
+def _infer_topic(topic: str, sample: int, timezone: str | None) -> None:
     import asyncio
 
     from fluvial.base.transport.registry import open_registry
     from fluvial.producers.external.change_inference import suggest_change_table
     from fluvial.producers.external.conversion import record_format
-    from fluvial.producers.external.inference import CHANGES_NOTE, suggest
+    from fluvial.producers.external.inference import suggest
     from fluvial.producers.external.sampling import detect_format, read_cleanup_policy, read_sample
 
-    sql = language == "sql"
     settings = settings_for({})
     batches = asyncio.run(read_sample(settings.kafka, topic, sample))
     cleanup_policy = read_cleanup_policy(settings.kafka, topic)
@@ -126,7 +145,7 @@ def _infer_topic(topic: str, sample: int, timezone: str | None, language: Litera
         name = detect_format(topic, batches, registry.schema_type)
         if change_table := suggest_change_table(topic, record_format("debezium", registry), batches, timezone, name):
             text = _format_statements(change_table.table, change_table.table.name, change_table.view)
-            typer.echo(text if sql else _wrap_in_python(text), nl=False)
+            typer.echo(text, nl=False)
             for note in (
                 f"{topic} seems to have change data of a database, as {name}",
                 *change_table.notes,
@@ -135,11 +154,10 @@ def _infer_topic(topic: str, sample: int, timezone: str | None, language: Litera
                 typer.echo(f"note: {note}", err=True)
             return
         suggestion = suggest(topic, name, record_format(name, registry), batches, timezone, cleanup_policy)
-    typer.echo(sql_text(suggestion) if sql else declaration_text(suggestion), nl=False)
+    typer.echo(sql_text(suggestion), nl=False)
     typer.echo(f"note: {topic} seems to have {suggestion.kind.description}, as {name}", err=True)
     for note in (*suggestion.view.list_notes(), *suggestion.notes):
-        if not sql or note != CHANGES_NOTE:
-            typer.echo(f"note: {note}", err=True)
+        typer.echo(f"note: {note}", err=True)
 
 
 def _infer_file(
@@ -170,94 +188,12 @@ def sql_text(suggestion: "Suggestion") -> str:
     return warning + _format_statements(table, name, view)
 
 
-def _wrap_in_python(sql: str) -> str:
-    escaped = sql.replace("\\", "\\\\").replace('""', '"\\"')
-    return f'from fluvial import Declaration\n\nDECLARATION = Declaration.from_sql("""\n{escaped}""")\n'
-
-
 def _format_statements(table: "SqlTable", name: str, view: "FirstView") -> str:
     """Return a table, and a view whose name begins with ``name``."""
     from fluvial.producers.inference.view_text import format_view
     from fluvial.producers.table_text import format_table
 
     return f"{format_table(table)}\n{format_view(view, name, table.name)}"
-
-
-def declaration_text(suggestion: "Suggestion") -> str:
-    """Return a Python file that declares a suggestion, and one pipeline."""
-    topic, source, view = suggestion.topic, suggestion.topic.source, suggestion.view
-    assert source is not None
-    table = _table_name(suggestion)
-    paths = [f"            {_literal(name)}: {_literal(path)}," for name, path in source.fields.items()]
-    aggregates = {"count": "Count()", **(_format_aggregates(view.measure) if view.measure else {})}
-    window = _format_window(view)
-    classes = {"Declaration", "External", "Pipeline", "Topic"}
-    classes |= {call.partition("(")[0] for call in (window, *aggregates.values())}
-    pipeline = f"PER_{view.grain.upper()}"
-    warning = f"# {_describe_changes(suggestion)}"
-    lines = [
-        *(["from datetime import timedelta", ""] if "timedelta" in window else []),
-        f"from fluvial import {', '.join(sorted(classes))}",
-        "",
-        "SCHEMA = {",
-        '    "type": "record",',
-        f'    "name": {_literal(topic.event)},',
-        '    "fields": [',
-        *(f"        {_literal(field)}," for field in suggestion.schema["fields"]),
-        "    ],",
-        "}",
-        "EVENTS = Topic(",
-        f"    {_literal(topic.name)},",
-        f"    event={_literal(topic.event)},",
-        f"    key={_literal(topic.key)},",
-        f"    event_time={_literal(topic.event_time)},",
-        *([f"    identity={_format_names(topic.identity)},"] if topic.identity else []),
-        *([] if topic.identity_has_time else ["    identity_has_time=False,"]),
-        "    source=External(",
-        f"        {_literal(source.topic)},",
-        f"        format={_literal(source.format)},",
-        *(["        fields={", *paths, "        },"] if paths else []),
-        *([f"        time_zone={_literal(source.time_zone)},"] if source.time_zone else []),
-        *([f"        time_unit={_literal(source.time_unit)},"] if source.time_unit != "auto" else []),
-        *([f"        logical_types={_literal(source.logical_types)},"] if source.logical_types else []),
-        "    ),",
-        ")",
-        *([warning] if suggestion.kind.has_changes else []),
-        f"{pipeline} = Pipeline(",
-        "    source=EVENTS,",
-        f"    key={_format_names(view.groups)},",
-        f"    window={window},",
-        "    aggregates={" + ", ".join(f'"{name}": {call}' for name, call in aggregates.items()) + "},",
-        f'    table="{table}_{view.grain}",',
-        ")",
-        f"DECLARATION = Declaration({pipeline}, schemas=SCHEMA)",
-    ]
-    return "\n".join(lines) + "\n"
-
-
-def _format_aggregates(measure: "Measure") -> dict[str, str]:
-    """Return the aggregates of a pipeline by the names of their columns."""
-    from fluvial.producers.inference.measures import MeasureKind
-
-    classes = {
-        MeasureKind.LEVEL: {"mean": "Mean"},
-        MeasureKind.AMOUNT: {"total": "Sum"},
-        MeasureKind.CUMULATIVE: {"increase": "Increase"},
-        MeasureKind.UNCLEAR: {"min": "Min", "max": "Max"},
-    }
-    return {column: f"{name}({_literal(measure.name)})" for column, name in classes[measure.kind].items()}
-
-
-def _format_window(view: "FirstView") -> str:
-    if not view.has_calendar_grain:
-        return f"Tumbling(timedelta({view.grain}s=1))"
-    # A calendar cannot have a fixed offset.
-    zone = view.zone if view.zone and view.zone[0] not in "+-" else "UTC"
-    return f"Calendar({_literal(view.grain)}, {_literal(zone)})"
-
-
-def _format_names(names: Sequence[Any]) -> str:
-    return _literal(names[0]) if len(names) == 1 else f"({', '.join(map(_literal, names))})"
 
 
 def _table_name(suggestion: "Suggestion") -> str:
@@ -273,12 +209,3 @@ def _as_name(text: str) -> str:
 
 def _describe_changes(suggestion: "Suggestion") -> str:
     return f"The topic has {suggestion.kind.description}: each change is an event, so sums count a row repeatedly."
-
-
-def _literal(value: Any) -> str:
-    """Return plain data as Python, with double quotes."""
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{_literal(name)}: {_literal(inner)}" for name, inner in value.items()) + "}"
-    if isinstance(value, list):
-        return f"[{', '.join(map(_literal, value))}]"
-    return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)

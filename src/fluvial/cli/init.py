@@ -75,7 +75,7 @@ def init(
     from fluvial.base.transport.connection import accepts_connections
     from fluvial.deployment.provision.lease import hold_command_lease
     from fluvial.settings import merge_settings
-    from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     settings = merge_settings()
     needed = _list_rights(settings, role) if rights else []
@@ -83,7 +83,7 @@ def init(
         _print_rights(settings, needed, output)
         return
     if not accepts_connections(settings.kafka):  # a mistake in the files is then reported first, and at once
-        try_user_code(load_catalog(settings))
+        load_catalog(settings)
     require_writable_generation(settings.cassandra, settings.worker.generation, "worker.generation")
     with hold_command_lease(settings, "fluvial init"):
         _provision(settings, needed, output, quiet)
@@ -102,15 +102,14 @@ def _provision(settings: "Settings", needed: "list[tuple[str, ServiceRights]]", 
     from fluvial.deployment.changes.declarations import choose_matching, load_service_catalog
     from fluvial.operations.apply.initializing import create_missing, store_first_declarations
     from fluvial.stream_apps.plan.applied import read_applied
-    from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
+    from fluvial.stream_apps.plan.loading import load_catalog
 
     applied = read_applied(settings)
-    # Pipelines are not stored, so the first SQL beside them is a beginning too.
+    # A record without any SQL says nothing about the views, so that is a beginning too.
     is_first = applied is None or not applied.sql
     catalog = (
         choose_matching(settings, load_catalog(settings)) if applied and is_first else load_service_catalog(settings)
     )
-    try_user_code(catalog)
     report = create_missing(settings, catalog)
     created = _create_rights(settings, needed) if needed else ""
     if output == "json":

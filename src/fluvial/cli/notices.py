@@ -23,7 +23,7 @@ def print_notices(notices: Iterable[str]) -> None:
 
 
 def warn_of_created(catalog: "Catalog", report: "ProvisioningReport") -> None:
-    """Print the warnings about the tables, views and pipelines whose topics are new."""
+    """Print the warnings about the tables and views whose topics are new."""
     new_topics = {finding.name for finding in report.findings if (finding.kind, finding.state) == ("topic", "created")}
     names = [name for name, table in catalog.tables.items() if table.topic in new_topics]
     names += [name for name, result in catalog.results.items() if result.result_topic in new_topics]

@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 # Only archives are read from object stores. Other files are refused without a request, which could need credentials.
 _DATA_FILE = re.compile(r"/(?!topic=)[^/]+\.(csv|tsv|txt|json|jsonl|ndjson|parquet|avro|xlsx?|ods|zip|tar|gz|zst)$")
+_SHIPPED_APPLICATIONS = {"iot.readings": "iot", "social.posts": "social"}
 
 
 def any_path(given: str | Path) -> Path:
@@ -115,9 +117,26 @@ def existing_file(given: str | Path) -> Path:
     return _readable(path)
 
 
+def declarations_file(given: str | Path) -> Path:
+    """Return the path of an `existing_file`, or else the SQL file of the shipped application with this name."""
+    if str(given) in _SHIPPED_APPLICATIONS.values() and not Path(given).is_file():
+        return Path(str(resources.files("fluvial") / "stream_apps" / f"{given}.sql"))
+    return existing_file(given)
+
+
 def is_file_name(name: str) -> bool:
     """Return whether a name means a file, not a topic: no topic can have it, or it has a suffix and the file exists."""
     return not re.fullmatch(r"[\w.-]+", name, re.ASCII) or ("." in name and Path(name).is_file())
+
+
+def find_shipped_application(topic: str, sample: int | None) -> str | None:
+    """Return the application that `fluvial infer` prints for a built-in topic. With ``--sample``, it reads the topic instead."""
+    return _SHIPPED_APPLICATIONS.get(topic) if sample is None else None
+
+
+def reads_topic(name: str, sample: int | None) -> bool:
+    """Return whether `fluvial infer` needs Kafka for its arguments."""
+    return not is_file_name(name) and find_shipped_application(name, sample) is None
 
 
 def _readable(path: Path) -> Path:

@@ -1,4 +1,4 @@
-"""The commands that run services: ``worker``, ``sink``, ``run``, ``ticker``, ``copier``, ``gateway`` and ``api``."""
+"""The commands that run services: ``worker``, ``sink``, ``run``, ``copier``, ``gateway`` and ``api``."""
 
 import logging
 import sys
@@ -23,9 +23,9 @@ log = logging.getLogger(__name__)
 
 EXIT_INTERRUPTED = 130
 
-PipelinesOption = Annotated[
+OnlyOption = Annotated[
     str | None,
-    typer.Option("--only", help="Run only these views or pipelines, and those that feed them, comma separated."),
+    typer.Option("--only", help="Run only these views, and the tables that they read, comma separated."),
 ]
 FromAvailableOption = Annotated[
     list[str] | None,
@@ -44,7 +44,6 @@ def register(app: typer.Typer) -> None:
     app.command()(run)
     app.command()(worker)
     app.command()(sink)
-    app.command()(ticker)
     app.command()(copier)
     app.command()(gateway)
     app.command()(api)
@@ -58,17 +57,15 @@ def run(
     serve: Annotated[
         bool, typer.Option("--serve", help="Also run the gateway and the API with its web page, for this machine only.")
     ] = False,
-    pipelines: PipelinesOption = None,
+    only: OnlyOption = None,
     from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
     processes: ProcessesOption = 1,
 ) -> None:
     """Keep all results up to date, with one command.
 
-    It combines worker, sink and ticker. The ticker advances the watermark of idle partitions, so that their windows close.
-    If topics of other systems are declared, a copier reads them. Runs until Ctrl-C or SIGTERM.
-    With --until-caught-up there is no ticker: windows that are still open are written as early rows (final = false).
-    If such a run is interrupted, the exit code is 130.
+    It combines worker and sink. If topics of other systems are declared, a copier reads them. Runs until Ctrl-C or SIGTERM.
+    If a run with --until-caught-up is interrupted, the exit code is 130.
 
     With --serve, it prints the address of the page, and a curl command that sends an event. The key in that command is
     stored nowhere, and is valid until the run ends.
@@ -78,19 +75,17 @@ def run(
     Example: fluvial run --until-caught-up
     """
     from fluvial.base.transport.gaps import AcceptedGaps
-    from fluvial.stream_apps.log.replays import check_generation
 
     if serve and until_caught_up:
         raise typer.BadParameter("it runs until Ctrl-C, so remove --until-caught-up", param_hint="--serve")
     stop_with_supervisor()
-    settings, catalog = _prepare_service({"worker.pipelines": pipelines, "watch.port": http_port})
-    check_generation(settings, catalog)
+    settings, catalog = _prepare_service({"worker.pipelines": only, "watch.port": http_port})
     accepted = AcceptedGaps(from_available or ())
     if serve:
-        _serve(settings, catalog, ["run", *_format_options(pipelines, from_available), f"--processes={processes}"])
+        _serve(settings, catalog, ["run", *_format_options(only, from_available), f"--processes={processes}"])
         return
     if processes > 1:
-        arguments = ["run", *_format_options(pipelines, from_available)]
+        arguments = ["run", *_format_options(only, from_available)]
         if not until_caught_up:
             _supervise(settings, catalog, arguments, processes)
             return
@@ -171,8 +166,7 @@ def _run_bounded(settings: "Settings", catalog: "Catalog", accepted: "AcceptedGa
         return
     if not caught_up:
         _exit_interrupted()
-    if catalog.tables:
-        remove_expired_snapshots(settings)
+    remove_expired_snapshots(settings)
 
 
 def _exit_interrupted() -> NoReturn:
@@ -180,17 +174,15 @@ def _exit_interrupted() -> NoReturn:
     raise typer.Exit(EXIT_INTERRUPTED)
 
 
-def _format_options(
-    pipelines: str | None, from_available: list[str] | None, generation: int | None = None
-) -> list[str]:
+def _format_options(only: str | None, from_available: list[str] | None, generation: int | None = None) -> list[str]:
     """Return the options that all processes of ``--processes`` get."""
-    options = [("pipelines", pipelines), ("generation", generation)]
+    options = [("only", only), ("generation", generation)]
     options += [("from-available", choice) for choice in from_available or ()]
     return [f"--{name}={value}" for name, value in options if value is not None]
 
 
 def worker(
-    pipelines: PipelinesOption = None,
+    only: OnlyOption = None,
     generation: Annotated[
         int | None, typer.Option(help="Generation of the results; rows replace those of lower generations.")
     ] = None,
@@ -201,7 +193,7 @@ def worker(
     http_port: HttpPortOption = None,
     processes: ProcessesOption = 1,
 ) -> None:
-    """Store tables, and compute views and pipelines.
+    """Store tables, and compute views.
 
     Results are exact across restarts. Ctrl-C or SIGTERM completes current batches, writes a checkpoint and stops the
     worker. Start several workers, or one with --processes, to distribute the work.
@@ -209,21 +201,19 @@ def worker(
     Example: fluvial worker --only meter_hour,building_day
     """
     from fluvial.base.transport.gaps import AcceptedGaps
-    from fluvial.stream_apps.log.replays import check_generation
 
     stop_with_supervisor()
     settings, catalog = _prepare_service(
         {
-            "worker.pipelines": pipelines,
+            "worker.pipelines": only,
             "worker.generation": generation,
             "worker.instance_id": instance_id,
             "watch.port": http_port,
         }
     )
-    check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
     if processes > 1:
-        _supervise(settings, catalog, ["worker", *_format_options(pipelines, from_available, generation)], processes)
+        _supervise(settings, catalog, ["worker", *_format_options(only, from_available, generation)], processes)
         return
     _run_worker(settings, catalog, accepted)
 
@@ -241,12 +231,9 @@ def _run_worker(settings: "Settings", catalog: "Catalog", accepted: "AcceptedGap
 
 
 def sink(
-    pipelines: Annotated[
+    only: Annotated[
         str | None,
-        typer.Option("--only", help="Write only the rows of these views or pipelines, comma separated."),
-    ] = None,
-    raw_readings: Annotated[
-        bool | None, typer.Option("--raw-readings/--no-raw-readings", help="Also write all raw readings.")
+        typer.Option("--only", help="Write only the rows of these views, comma separated."),
     ] = None,
     instance_id: Annotated[
         str | None, typer.Option(help="Static member id of this sink in its consumer group.")
@@ -269,8 +256,7 @@ def sink(
 
     settings, catalog = _prepare_service(
         {
-            "worker.pipelines": pipelines,
-            "sink.raw_readings": raw_readings,
+            "worker.pipelines": only,
             "sink.instance_id": instance_id,
             "watch.port": http_port,
         }
@@ -284,31 +270,10 @@ def sink(
     )
 
 
-def ticker(
-    topics: Annotated[
-        str | None, typer.Option(help="Event topics, comma separated. [default: all event topics of the pipelines]")
-    ] = None,
-    http_port: HttpPortOption = None,
-) -> None:
-    """Advance the watermark of idle partitions, for pipelines.
-
-    Windows can then close although no events arrive. One ticker per cluster is sufficient; `fluvial run` includes one.
-    The interval is worker.tick_seconds.
-
-    Example: fluvial ticker --topics iot.readings
-    """
-    from fluvial.services.lifecycle import run_service
-    from fluvial.services.ticker import run_ticker
-
-    settings, catalog = _prepare_service({"watch.port": http_port})
-    named = {settings.kafka.topic(t.strip()) for t in topics.split(",")} if topics else None
-    run_service(settings, run_ticker(settings, catalog, named))
-
-
 def copier(
-    pipelines: Annotated[
+    only: Annotated[
         str | None,
-        typer.Option("--only", help="Copy only the topics that these views or pipelines read, comma separated."),
+        typer.Option("--only", help="Copy only the topics that these views read, comma separated."),
     ] = None,
     from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
@@ -325,7 +290,7 @@ def copier(
     from fluvial.services.external import run_copier, wait_for_changed_copy
     from fluvial.services.lifecycle import run_service
 
-    settings, catalog = _prepare_service({"worker.pipelines": pipelines, "watch.port": http_port})
+    settings, catalog = _prepare_service({"worker.pipelines": only, "watch.port": http_port})
     copying = run_copier(settings, catalog, AcceptedGaps(from_available or ()))
     run_service(settings, copying, lambda: wait_for_changed_copy(settings, catalog))
 

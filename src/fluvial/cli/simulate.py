@@ -1,4 +1,4 @@
-"""``fluvial simulate``: made-up events for declared tables, or for the shipped pipelines."""
+"""``fluvial simulate``: made-up events for declared tables, or for the shipped applications."""
 
 import shlex
 import sys
@@ -32,7 +32,7 @@ def register(app: typer.Typer) -> None:
 def simulate(
     tables: Annotated[
         list[str] | None,
-        typer.Argument(help="Declared tables; or sensors or posts, for the events of the shipped pipelines."),
+        typer.Argument(help="Declared tables; or sensors or posts, for the events of the shipped applications."),
     ] = None,
     rate: Annotated[
         float | None,
@@ -94,7 +94,7 @@ def simulate(
 
 
 def _choose_kind(catalog: "Catalog", names: Sequence[str], topic: str | None) -> "SimulationKind":
-    """A table can be called sensors or posts too. Beside the shipped pipelines, it is only meant if ``--topic`` names it."""
+    """A table can be called sensors or posts too. Beside the built-in topic, it is only meant if ``--topic`` names it."""
     from fluvial.services.simulation import TOPICS
 
     kinds: list[SimulationKind] = ["sensors", "posts"]

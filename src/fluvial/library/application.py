@@ -14,13 +14,11 @@ import pyarrow as pa
 
 from fluvial.base.cassandra import close, connect
 from fluvial.base.formats.parsing.timestamps import EARLIEST, parse_time
-from fluvial.base.formats.quoting import part_text
 from fluvial.base.query import TimeRange, describe_table, plan, read
 from fluvial.base.query.key_lookups.statements import LoopSession
 from fluvial.base.query.key_lookups.views import KeyLookups
 from fluvial.base.query.plan import DroppedColumnError, Order, Query, QueryTable
 from fluvial.base.query.tables import reload_tables
-from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.results.key_names import name_value
 from fluvial.base.transport.connection import accepts_connections
 from fluvial.deployment.changes.declarations import choose_matching
@@ -41,7 +39,7 @@ from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.plan.applied import read_applied
 from fluvial.stream_apps.plan.applied_loading import adopt_applied, is_applied, load_applied_catalog
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import load_catalog, try_user_code
+from fluvial.stream_apps.plan.loading import load_catalog
 
 Key = str | int | Sequence[str | int | None] | None
 
@@ -66,7 +64,7 @@ class Fluvial:
 
     Attributes:
         settings: the complete settings.
-        catalog: the checked graph of all topics and pipelines.
+        catalog: the checked graph of all topics, tables and views.
 
     Raises:
         SettingsError: a setting is unknown or invalid.
@@ -83,7 +81,7 @@ class Fluvial:
             if not isinstance(declared, Declaration):
                 raise PipelineError(
                     f"Fluvial needs a Declaration, not a {type(declared).__name__}",
-                    hint="use Fluvial(Declaration(pipelines, schemas=…), settings)",
+                    hint="use Fluvial(Declaration.from_sql(text), settings)",
                 )
         self.settings = settings_from({"worker.shipped": False} if declarations else {}, settings or {})
         self.catalog = _load_own_catalog(self.settings, declarations)
@@ -118,9 +116,8 @@ class Fluvial:
         Raises:
             ProvisioningError: something exists, but differs from its declaration. It was not altered.
             ChangeError: an addition needs ``fluvial apply``, as for records that Kafka has deleted.
-            FluvialError: a server is unavailable, or a function of the declaration fails.
+            FluvialError: a server is unavailable.
         """
-        await asyncio.to_thread(try_user_code, self.catalog)
         report = None
         while report is None:
             with suppress(LeaseHeldError):  # a thread cannot be cancelled, so it only waits for a while
@@ -134,11 +131,11 @@ class Fluvial:
                 )
         return report
 
-    async def publish(self, topic: Topic | str, events: EventData) -> int:
+    async def publish(self, topic: Topic | Lookup | str, events: EventData) -> int:
         """Publish events in their order, and return their number when Kafka has acknowledged all of them.
 
         Args:
-            topic: a declared topic, or its name.
+            topic: the name of a table or topic, or a declared `Topic` or `Lookup`.
             events: dicts, or a table of PyArrow, pandas, polars or DuckDB. Times are datetimes with a zone, RFC 3339 texts
                 or epoch numbers.
 
@@ -149,19 +146,11 @@ class Fluvial:
         return await self._events.publish(_name_of(topic), events)
 
     async def backfill(self, topic: Topic | str, events: EventData) -> int:
-        """Publish past events by their time, and then close their windows, like ``fluvial import --complete``.
+        """Publish past events in the order of their times, like ``fluvial import``. Views then change few of their earlier rows.
 
-        Events that arrive for these windows afterwards are late. Arguments and errors are those of `publish`.
+        Arguments and errors are those of `publish`.
         """
         return await self._events.backfill(_name_of(topic), events)
-
-    async def update_lookup(self, lookup: Lookup | str, versions: EventData) -> int:
-        """Store versions of a lookup, and return their number when Kafka has acknowledged all of them.
-
-        Each has the key, the fields (missing ones are null), and optionally ``valid_from`` (default: now) and ``deleted``.
-        Their forms and the errors are those of `publish`.
-        """
-        return await self._events.update_lookup(_name_of(lookup), versions)
 
     async def run(self) -> None:
         """Run what ``fluvial run`` runs, until the task is cancelled. `close` also cancels it.
@@ -202,8 +191,6 @@ class Fluvial:
     async def catch_up(self) -> None:
         """Run the services until all published events are in the results, like ``fluvial run --until-caught-up``.
 
-        Windows that are still open get rows with ``final`` false.
-
         Raises:
             FluvialError: as in `run`.
         """
@@ -220,13 +207,13 @@ class Fluvial:
         limit: int = 0,
         wait: float | None = None,
     ) -> pa.Table:
-        """Return the rows of some keys, key after key, whose windows start in a range.
+        """Return the rows of some keys, key after key, whose times are in a range.
 
         Args:
-            table: the name of a view, or a pipeline or its name. A view needs no range and, without a bucket, no keys.
+            table: a view, by its name or as a `Pipeline`. It needs no range and, without a bucket, no keys.
             keys: each is a value, or a tuple with a value per key field. A total over everything has none.
-            start: a datetime with a zone, or a text such as ``"2026-03-01"`` (UTC) or ``"-6h"``. A pipeline of `Latest`
-                needs none. Without it, ``order="newest"`` and a ``limit`` give the newest rows of any age.
+            start: a datetime with a zone, or a text such as ``"2026-03-01"`` (UTC) or ``"-6h"``.
+                Without it, ``order="newest"`` and a ``limit`` give the newest rows of any age.
             end: the end of the range, which does not belong to it.
             columns: the columns of the result; by default all.
             order: whether the oldest or the newest row of a key comes first. By default, a view with an ``ORDER BY`` or the
@@ -245,9 +232,7 @@ class Fluvial:
         selected = [columns] if isinstance(columns, str) else columns
 
         def plan_on(described: QueryTable) -> Query:
-            # The keys of pipelines have no nulls, so their texts need no escapes.
-            names = texts if isinstance(described, ViewQueryTable) else [list(map(part_text, key)) for key in values]
-            return plan(described, names, span, columns=selected, order=order, limit=limit, default_order="oldest")
+            return plan(described, texts, span, columns=selected, order=order, limit=limit, default_order="oldest")
 
         def read_rows() -> pa.Table:
             session = self._ensure_session()
@@ -274,7 +259,7 @@ class Fluvial:
     async def sql(
         self, statement: str, *, zone: str | None = None, max_read: int | None = None, wait: float | None = None
     ) -> pa.Table:
-        """Return the result of a statement over tables, views, pipelines and alerts, like ``fluvial sql``.
+        """Return the result of a statement over tables, views and alerts, like ``fluvial sql``.
 
         Args:
             statement: one SELECT in DuckDB's dialect.

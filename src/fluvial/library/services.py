@@ -8,7 +8,6 @@ from fluvial.services.lifecycle import watch_rotation
 from fluvial.services.reloading import FollowRevisions, Reloader, Revision
 from fluvial.services.together import run_together, run_until_caught_up
 from fluvial.settings import Settings
-from fluvial.stream_apps.log.replays import check_generation
 from fluvial.stream_apps.plan.applied import read_applied
 from fluvial.stream_apps.plan.applied_loading import adopt_applied
 from fluvial.stream_apps.plan.graph import Catalog
@@ -26,7 +25,6 @@ async def run_services(settings: Settings, catalog: Catalog, started: Callable[[
     async def serve(revision: Revision, follow: FollowRevisions) -> None:
         await run_together(revision.settings, revision.catalog, started=started, follow=follow)
 
-    check_generation(settings, catalog)
     while True:
         reloader = Reloader(settings, catalog)
         tasks: list[asyncio.Task[str | None]] = [
@@ -34,7 +32,7 @@ async def run_services(settings: Settings, catalog: Catalog, started: Callable[[
             asyncio.create_task(watch_rotation(settings)()),
         ]
         if reloader.is_idle:
-            log.warning("no pipeline is left: waiting until the deployment changes")
+            log.warning("nothing is left to run: waiting until the deployment changes")
             started()
         else:
             tasks.append(asyncio.create_task(reloader.run(serve)))
@@ -54,7 +52,6 @@ async def catch_up(settings: Settings, catalog: Catalog) -> None:
         FluvialError: a service cannot start, or has failed.
     """
     catalog = adopt_applied(settings, catalog, read_applied(settings))
-    check_generation(settings, catalog)
     await run_until_caught_up(settings, catalog)
 
 

@@ -19,12 +19,12 @@ from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.deployment.provision.topics import ensure_topics, retention_ms, topic_spec
 from fluvial.errors import PublishError, SettingsError
 from fluvial.producers.convert.privacy import DELETIONS, check_private_fields, fields_of_topic, pseudonym_keys
-from fluvial.producers.event_topics import EventTopic, event_fields, event_topic
+from fluvial.producers.event_topics import EventTopic, event_topic
 from fluvial.producers.feeds.connector import CURSORS_TOPIC, FeedConnector, FeedCursors
 from fluvial.producers.feeds.post_table import find_post_table
 from fluvial.producers.feeds.sources import EventStreamSource, FeedSource, JetstreamSource, NdjsonSource
 from fluvial.producers.gateway.validation import EventValidator, event_validator
-from fluvial.producers.ticks import event_clock
+from fluvial.producers.kafka_clock import event_clock
 from fluvial.services.lifecycle import stop_on_signal
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -103,16 +103,15 @@ async def run_feed(
     await asyncio.to_thread(claim_pseudonym_keys, settings, {*catalog.event_topics, settings.kafka.topic(POSTS_TOPIC)})
     with stop_on_signal() as stop, open_registry(settings.registry) as registry:
         table = await asyncio.to_thread(table_validators, settings, catalog, registry, table_name) if table_name else []
-        await asyncio.to_thread(_create_topics, settings.kafka)
-        if table and settings.kafka.topic(POSTS_TOPIC) not in catalog.event_topics:  # a deployment with only views
+        await asyncio.to_thread(_create_topics, settings.kafka, catalog)
+        if table and settings.kafka.topic(POSTS_TOPIC) not in catalog.event_topics:  # only that table gets posts
             posts = None
             deletions = await asyncio.to_thread(_deletion_validators, settings, registry)
         else:
             posts, deletions = await asyncio.to_thread(feed_validators, settings, catalog, registry)
         counted = await asyncio.to_thread(partition_counts, settings.kafka, {(posts or table[-1]).topic})
         clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)
-        # Posts after a lost one would advance the watermark. The lost one would then be late when the feed reads it
-        # again.
+        # The order decides between the versions of a post, so no record may be stored after a lost one.
         async with open_publisher(settings.kafka, gapless=True) as publisher:
             cursors = FeedCursors(settings.kafka, publisher)
             feeder = FeedConnector(source, posts, deletions, publisher, cursors, table=table, clock_ms=clock_ms)
@@ -152,11 +151,12 @@ def feed_metrics(feed: str, counts: Mapping[str, int]) -> Iterator[MetricFamily]
     yield MetricFamily(metrics.FEED_BREAKS, {(feed, kind): counts[kind] for kind in ("reconnected", "gaps")})
 
 
-def _create_topics(kafka: KafkaSettings) -> None:
-    """Create the feeds' own topics if they are missing: cursors, and deletions with the retention of events."""
-    cursors = topic_spec(kafka.topic(CURSORS_TOPIC), kafka, {"cleanup.policy": "compact"})
-    deletions = topic_spec(kafka.topic(DELETIONS), kafka, {"retention.ms": str(retention_ms(kafka.retention_hours))})
-    ensure_topics(admin_client(kafka), [replace(cursors, partitions=1), deletions])
+def _create_topics(kafka: KafkaSettings, catalog: Catalog) -> None:
+    """Create the feeds' own topics if they are missing: cursors, and deletions if no table stores them."""
+    topics = [replace(topic_spec(kafka.topic(CURSORS_TOPIC), kafka, {"cleanup.policy": "compact"}), partitions=1)]
+    if (deletions := kafka.topic(DELETIONS)) not in catalog.event_topics:
+        topics.append(topic_spec(deletions, kafka, {"retention.ms": str(retention_ms(kafka.retention_hours))}))
+    ensure_topics(admin_client(kafka), topics)
 
 
 def feed_validators(
@@ -175,15 +175,11 @@ def _deletion_validators(settings: Settings, registry: Registry) -> list[EventVa
     An author's pseudonym is the same in both topics.
     """
     pseudonyms = settings.gateway.pseudonyms
-    posts, deletions = settings.kafka.topic(POSTS_TOPIC), settings.kafka.topic(DELETIONS)
+    deletions = settings.kafka.topic(DELETIONS)
     schema = load_schema("fluvial.social.PostDeletion")
     gone = EventTopic(deletions, schema, "author_id", "event_time", frozenset({"author_id", "post_id"}), declared=False)
-    names = {f.name for f in event_fields(schema)}
-    deletion_pseudonyms = ",".join(
-        p.replace(f"{posts}:", f"{deletions}:") for p in pseudonyms.split(",") if p.strip().rpartition(":")[2] in names
-    )
-    keys = pseudonym_keys(settings.gateway.pseudonym_keys) if deletion_pseudonyms else (None,)
-    return [event_validator(settings, gone, registry, deletion_pseudonyms, key) for key in keys]
+    keys = pseudonym_keys(settings.gateway.pseudonym_keys) if fields_of_topic(pseudonyms, deletions) else (None,)
+    return [event_validator(settings, gone, registry, pseudonyms, key) for key in keys]
 
 
 def table_validators(settings: Settings, catalog: Catalog, registry: Registry, name: str) -> list[EventValidator]:

@@ -10,6 +10,7 @@ from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.producers.convert.privacy import check_private_fields
 from fluvial.producers.event_topics import event_topic
 from fluvial.producers.gateway.validation import event_validator
+from fluvial.producers.kafka_clock import event_clock
 from fluvial.producers.simulated_tables.stream import NumberedEvents, SimulatedTables
 from fluvial.producers.simulated_tables.values import KEY_PREFIX
 from fluvial.producers.simulation import (
@@ -20,7 +21,6 @@ from fluvial.producers.simulation import (
     plan_simulation,
 )
 from fluvial.producers.table_text import format_name
-from fluvial.producers.ticks import event_clock
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog

@@ -22,6 +22,7 @@ from fluvial.producers.convert.privacy import (
     PSEUDONYM,
     PseudonymKey,
     PseudonymKeyError,
+    fields_of_topic,
     read_key_lines,
 )
 from fluvial.settings import KafkaSettings, Settings
@@ -51,7 +52,7 @@ def claim_pseudonym_keys(settings: Settings, topics: Collection[str]) -> None:
         ProvisioningError, TransportError: Kafka does not answer, or denies access.
     """
     private_topics = {place.strip().rpartition(":")[0] for place in settings.gateway.pseudonyms.split(",")} - {""}
-    if private_topics.isdisjoint(topics):
+    if not any(fields_of_topic(settings.gateway.pseudonyms, topic) for topic in topics):
         return
     kafka, path = settings.kafka, settings.gateway.pseudonym_keys
     recorded = _read_fingerprints(kafka)

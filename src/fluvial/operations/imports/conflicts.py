@@ -79,7 +79,7 @@ class ConflictReport(NamedTuple):
 class ConflictCheck:
     """Compares the events of an import with those that its table had before. Enter it before the first is published. Blocking.
 
-    Create it before the import writes any tick or mark, so that it can tell an empty table by its topic.
+    Create it before the import writes any record, so that it can tell an empty table by its topic.
     If the import ``replaces`` events, those that would be conflicts are its corrections.
     """
 

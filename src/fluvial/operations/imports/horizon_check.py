@@ -5,7 +5,6 @@ from contextlib import suppress
 
 import numpy as np
 
-from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.avro.sql_types import TIMESTAMPS
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.formats.columnar.records import I64, Column, Longs, Spans
@@ -37,10 +36,7 @@ def may_have_horizon(settings: Settings, table: SqlTable) -> bool:
 
 
 class HorizonCheck:
-    """A `WorkerCheck` that adds the expired events to the rejections of another. Blocking.
-
-    If a pipeline reads the table's topic too, it still gets them. They are then only counted in ``published_expired``.
-    """
+    """A `WorkerCheck` that adds the expired events to the rejections of another. Blocking."""
 
     def __init__(
         self,
@@ -52,7 +48,6 @@ class HorizonCheck:
     ) -> None:
         """``read_horizons`` returns the present horizon of each partition, or raises a `FluvialError`."""
         self._now_ms = now_ms
-        self._has_pipelines = catalog.has_pipelines_on(table.topic)
         self._table = table
         self._changing_rules = TableRules.of(catalog.schema_of(table.topic)) if table.primary_key else None
         self._other_check = other_check
@@ -60,7 +55,6 @@ class HorizonCheck:
         self._read_error: FluvialError | None = None
         self._horizons = self._try_to_read_horizons()
         self._oldest_accepted_ms = _NEVER_MS
-        self.published_expired = 0
 
     def rejections(self, keys: Spans, values: Spans, columns: Mapping[str, Column]) -> Sequence[tuple[int, str]]:
         """Return the rows that the worker would reject, with the reasons."""
@@ -72,34 +66,27 @@ class HorizonCheck:
         is_accepted = times.valid & (missed_horizons == 0)
         self._oldest_accepted_ms = int(times.values[is_accepted].min(initial=self._oldest_accepted_ms))
         expired_rows = np.flatnonzero(missed_horizons).tolist()
-        if self._has_pipelines:
-            self.published_expired += len(expired_rows)
-            return rejections
         reasons = {horizon_ms: explain_expiry(self._table.time, horizon_ms) for horizon_ms in self._horizons.tolist()}
         return rejections + [(row, reasons[missed_horizons[row]]) for row in expired_rows]
 
     def list_notes(self) -> list[str]:
         """Return what the table may refuse of the accepted events. Call it when they are published."""
         name = self._table.name
-        notes = []
-        if self.published_expired:
-            events = count_of(self.published_expired, "expired event")
-            notes.append(f"table {name} and its views refuse {events}, which only pipelines get")
         retention_ms = self._table.retention_ms
         if not retention_ms or self._oldest_accepted_ms >= self._now_ms() - retention_ms:
-            return notes
+            return []
         horizons = self._try_to_read_horizons()
         consequence = "Events behind it become dead letters of the type Expired; see `fluvial dead-letters list`"
         if self._read_error is not None:
-            notes.append(
+            return [
                 f"some events are older than the retention of table {name}, "
                 f"whose horizon cannot be read: {self._read_error.message}. {consequence}"
-            )
-        elif not np.array_equal(horizons, self._horizons) and self._oldest_accepted_ms < horizons.max():
-            notes.append(
+            ]
+        if not np.array_equal(horizons, self._horizons) and self._oldest_accepted_ms < horizons.max():
+            return [
                 f"the horizon of table {name} has moved to {iso_from_ms(int(horizons.max()))} meanwhile. {consequence}"
-            )
-        return notes
+            ]
+        return []
 
     def _try_to_read_horizons(self) -> I64:
         """Publishing must work without access to the checkpoints."""

@@ -1,7 +1,4 @@
-"""``fluvial import`` as a process: the topic's event, schema and pipelines, and the check for events that workers would reject.
-
-Late events are published like others. The workers then repair their windows.
-"""
+"""``fluvial import`` as a process: the topic's event and schema, and the check for events that workers would reject."""
 
 import asyncio
 import os
@@ -12,7 +9,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fluvial.base.formats.avro.encoder import Encoder
-from fluvial.base.formats.avro.sql_types import IGNORES_CONFLICTS
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.connection import accepts_connections
@@ -47,11 +43,9 @@ from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.record_file import RecordFile
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
-from fluvial.producers.ticks import TopicClock, broker_clock, clock_from, read_newest_timestamp
-from fluvial.services.engine import ServicesFacet
+from fluvial.producers.kafka_clock import broker_clock, clock_from, read_newest_timestamp
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.views.deployment.current_horizons import read_current_horizons
 from fluvial.stream_apps.views.messages.write_headers import build_write_headers
 
@@ -61,14 +55,13 @@ NO_SCHEMA_ID = 0
 
 @dataclass(frozen=True, slots=True)
 class ImportSummary:
-    """The result of an import, in which every event and tick is acknowledged, or of a dry run.
+    """The result of an import, in which every event is acknowledged, or of a dry run.
 
     ``pseudonyms`` are the fields that are replaced. ``series`` is only known after a dry run. ``notes`` are about lines that
     share an identity, damaged texts and expired events. ``conflicts`` are the published events that the table is known to refuse.
     """
 
     files: Sequence[FileSummary]
-    ticks: int
     seconds: float
     pseudonyms: Sequence[str]
     series: Sequence[ImportedSeries] = ()
@@ -107,7 +100,7 @@ def _choose_point_rows(into: EventTopic, request: ImportRequest) -> RowBuilder |
     sources = {*request.columns.values(), *request.melt, *(field.name for field in fields)}
     if table is None or {SENSOR_ID, VALUE} <= sources or METRIC in request.columns.values():
         return None
-    return RowBuilder(fields, table, into.key, into.event_time, into.table_identity)
+    return RowBuilder(fields, table, into.key, into.event_time, into.identity)
 
 
 def rejected_path(file: InputFile, directory: Path | None) -> Path:
@@ -135,15 +128,13 @@ async def import_files(
     plan: ImportPlan,
     sources: Sequence[SourceFile],
     *,
-    completing: Sequence[PipelineOutline] = (),
     rejected_directory: Path | None = None,
     report: Callable[[FileProgress], None] = lambda _: None,
     protect: Callable[[], str] = str,
 ) -> ImportSummary:
-    """Publish the files' events, then the ticks that complete the windows of some pipelines.
+    """Publish the files' events, sorted by event time if the files are not in order.
 
-    Events are sorted by event time if windows are completed, or if the files are not in order. ``protect`` precedes the first
-    event, and returns the id by which an undo finds the events, if any.
+    ``protect`` precedes the first event, and returns the id by which an undo finds the events, if any.
 
     Raises:
         ImportFileError: the data show that the mapping is wrong. Nothing has been published.
@@ -159,24 +150,24 @@ async def import_files(
                 hint="import the files separately, or their folder",
             )
     check_beginnings(sources, plan)
-    event_notes = EventNotes(plan, into.identities)
+    event_notes = EventNotes(plan, into.identity)
     check_private_fields(settings.gateway, catalog, into.topic)
     await asyncio.to_thread(claim_pseudonym_keys, settings, [into.topic])
     privacy = topic_privacy_rules(settings.gateway, into.topic, into.schema, settings.gateway.pseudonyms)
-    partitions = partition_counts(settings.kafka, {into.topic})[into.topic]
+    partition_counts(settings.kafka, {into.topic})  # fails if the topic is missing
     with open_registry(settings.registry) as registry:
         encoder = Encoder(into.schema, into.schema_id(registry))
     conflict_check = ConflictCheck(settings, catalog, into.topic, replaces=plan.replaces)
-    # Events after a lost one would advance the watermark. The lost one would then be late when the import is repeated.
+    # The order decides between the versions of a row, so no record may be stored after a lost one.
     async with open_publisher(settings.kafka, gapless=True) as publisher:
-        worker_check, clock = None, TopicClock()
+        worker_check = None
         if into.declared:
             clock = await broker_clock(publisher, into.topic)
             worker_check = build_worker_check(settings, catalog, into.topic, clock)
         horizon_check = await asyncio.to_thread(build_horizon_check, settings, catalog, into.topic, worker_check)
         started = settings.clients.clock()
         preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
-        in_order = await asyncio.to_thread(_check_if_ordered, into, plan, sources, completing)
+        in_order = await asyncio.to_thread(check_ordered_files, sources, plan, into.event_time)
         publisher.shared_headers = build_write_headers(await asyncio.to_thread(protect))
         publisher.shared_headers += [(REPLACE_HEADER, b"1")] if plan.replaces else _describe_parts(plan, sources)
         with _sorting(into, in_order) as order, conflict_check:
@@ -185,7 +176,6 @@ async def import_files(
                 publisher,
                 into.topic,
                 preparation,
-                into.event_time if completing else None,
                 order=order,
                 check=check,
                 observe=conflict_check.add,
@@ -198,21 +188,12 @@ async def import_files(
             shared = await asyncio.to_thread(check.finish) if check else in_order
             await importer.publish_sorted()
             conflicts, conflict_notes = await asyncio.to_thread(conflict_check.finish)
-        ticks = 0
-        if completing:
-            keys, latest = importer.latest.result()
-            engine = catalog.load_facet(ServicesFacet)
-            ticks = await importer.complete(
-                engine.plan_completion(keys, latest, into.topic, completing, partitions, clock())
-            )
     notes = [*(shared.notes if shared else ()), *event_notes.finish()]
     notes += await asyncio.to_thread(horizon_check.list_notes) if horizon_check else []
-    if plan.table is not None and not into.schema.get(IGNORES_CONFLICTS):
+    if any(table.topic == into.topic and not table.ignores_conflicts for table in catalog.tables.values()):
         conflicts = conflicts or event_notes.conflicts
     seconds = settings.clients.clock() - started
-    return ImportSummary(
-        files, ticks, seconds, privacy.pseudonyms, notes=[*notes, *conflict_notes], conflicts=conflicts
-    )
+    return ImportSummary(files, seconds, privacy.pseudonyms, notes=[*notes, *conflict_notes], conflicts=conflicts)
 
 
 def _describe_parts(plan: ImportPlan, sources: Sequence[SourceFile]) -> Headers:
@@ -233,7 +214,6 @@ async def dry_run(
     plan: ImportPlan,
     sources: Sequence[SourceFile],
     *,
-    completing: Sequence[PipelineOutline] = (),
     report: Callable[[FileProgress], None] = lambda _: None,
 ) -> ImportSummary:
     """Read all files and return what an import would do. Kafka's clock is used if it answers.
@@ -252,8 +232,8 @@ async def dry_run(
     encoder = Encoder(into.schema, NO_SCHEMA_ID)
     preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
     check_beginnings(sources, plan)
-    event_notes = EventNotes(plan, into.identities)
-    in_order = _check_if_ordered(into, plan, sources, completing)
+    event_notes = EventNotes(plan, into.identity)
+    in_order = check_ordered_files(sources, plan, into.event_time)
     series = SeriesCounter(into.key, into.event_time)
     check = DataCheck(sources, plan) if in_order is None else None
     has_series = plan.table is None or catalog.event_topics[into.topic].key is not None
@@ -264,16 +244,7 @@ async def dry_run(
     shared = check.finish() if check else in_order
     notes = [*(shared.notes if shared else ()), *event_notes.finish()]
     notes += await asyncio.to_thread(horizon_check.list_notes) if horizon_check else []
-    return ImportSummary(files, 0, settings.clients.clock() - started, privacy.pseudonyms, series.result(), notes)
-
-
-def _check_if_ordered(
-    into: EventTopic, plan: ImportPlan, sources: Sequence[SourceFile], completing: Sequence[PipelineOutline]
-) -> SharedTimes | None:
-    """Check files that can be published in their own order. Return None if they must be sorted, and checked meanwhile."""
-    if completing and any(f.name == into.event_time for f in plan.fields):
-        return None
-    return check_ordered_files(sources, plan, into.event_time)
+    return ImportSummary(files, settings.clients.clock() - started, privacy.pseudonyms, series.result(), notes)
 
 
 def _sorting(into: EventTopic, in_order: SharedTimes | None) -> AbstractContextManager[EventSorter | None]:
@@ -303,14 +274,7 @@ def build_horizon_check(
 def build_worker_check(
     settings: Settings, catalog: Catalog, topic: str, clock_ms: Callable[[], int]
 ) -> ImportCheck | None:
-    """Return the check of a topic: with the pipelines of `worker.pipelines`, or with all if none reads it.
-
-    None: it is no table, and no pipeline reads it.
-    """
-    for names in (settings.worker.pipelines, ""):
-        plans = catalog.plans(names)
-        if topic in plans:
-            return ImportCheck(
-                plans[topic], max_ahead_ms=int(settings.worker.max_ahead_seconds * 1000), clock_ms=clock_ms
-            )
-    return None
+    """Return the check of a topic, or None if it has no table."""
+    if (plan := catalog.plans().get(topic)) is None:
+        return None
+    return ImportCheck(plan, max_ahead_ms=int(settings.worker.max_ahead_seconds * 1000), clock_ms=clock_ms)

@@ -15,7 +15,6 @@ def find_replaced_table(catalog: Catalog, topic: str, sources: Sequence[SourceFi
         ImportFileError: the events in the files cannot replace those of the table.
     """
     table = next((table for table in catalog.tables.values() if table.topic == topic), None)
-    plan = catalog.plans().get(topic)
     if table is not None and table.primary_key:
         raise ImportFileError(
             f"{table.name} has a primary key, so its rows replace each other without --replace", hint="remove --replace"
@@ -29,10 +28,6 @@ def find_replaced_table(catalog: Catalog, topic: str, sources: Sequence[SourceFi
         raise ImportFileError(
             f"{table.name} is a copy of the external topic {table.source.topic}, so a new copy would lose the corrections",
             hint="INSERT its rows into a table without the option external, and correct them there",
-        )
-    if plan is not None and len(plan.steps) > len(plan.tables) + len(plan.views):
-        raise ImportFileError(
-            f"pipelines read {table.name}, and their results cannot follow --replace", hint="replace them with views"
         )
     for source in sources:
         if isinstance(source, RecordFile) and source.has_parts:

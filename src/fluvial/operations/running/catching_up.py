@@ -13,7 +13,6 @@ from fluvial.deployment.changes.services import settings_without
 from fluvial.errors import FluvialError, StaleViewError
 from fluvial.serving.freshness import wait_for_views
 from fluvial.settings import Settings
-from fluvial.stream_apps.log.replays import check_generation
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.readers import list_readers, list_waiting_readers
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
@@ -36,7 +35,6 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress, new_t
     """
     names = settings.worker.pipelines
     try:
-        check_generation(settings, catalog)
         if _wait_for_running_views(settings, catalog, new_topic):
             return
         _wait_for_services(settings, catalog, report)
@@ -77,7 +75,7 @@ def _wait_for_running_views(settings: Settings, catalog: Catalog, new_topic: str
     views = catalog.select_views(names)
     awaited_tables = {table.name for table in catalog.select_tables(names) if new_topic in (None, table.topic)}
     unread_tables = awaited_tables.difference(*(view.tables for view in views))
-    if catalog.select(names) or unread_tables or not views:  # commits only have the positions of views
+    if unread_tables or not views:  # commits only have the positions of views
         return False
     admin = KafkaAdmin.connect(settings.kafka)
     if not all(admin.describe_group(group).members for group in (settings.worker.group, settings.sink.group)):

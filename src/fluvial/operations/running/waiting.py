@@ -32,8 +32,6 @@ POLL_SECONDS = 0.5
 STOP_SECONDS, START_SECONDS = 90.0, 45.0
 # After this time without progress, a service is considered stuck. In a backlog, checkpoints can be three minutes apart.
 STUCK_SECONDS = 300.0
-# New late events can keep the number of due repairs from reaching zero.
-REPAIRS_STUCK_SECONDS = 60.0
 # While events keep arriving, a bounded run does not end by itself. It is stopped this long after the rebuild has caught up.
 LINGER_SECONDS = 15.0
 _AGAIN = "then run `fluvial apply` again"
@@ -144,7 +142,7 @@ class Services:
                     self._write_remaining_rows()
                 if not self._has_workers():
                     return
-            activity = f"{backlog.repairs:,} repairs to go" if backlog.done == backlog.total else "records"
+            activity = "records"
             if backlog.is_outdated:
                 activity = "waiting for workers that run it"
             elif backlog.pause:
@@ -170,8 +168,8 @@ class Services:
 
             with open_registry(self._settings.registry) as registry:
                 sink = build_sink(self._select_writers(topics), self._catalog, registry)
-                if self._catalog.tables:  # the rows are in Kafka already, so a fetch has nothing to collect
-                    sink.app.fetch_options = replace(sink.app.fetch_options, min_bytes=1)
+                # The rows are in Kafka already, so a fetch has nothing to collect.
+                sink.app.fetch_options = replace(sink.app.fetch_options, min_bytes=1)
                 waiting = asyncio.create_task(wait(STUCK_SECONDS))
                 try:
                     await run_apps([sink.app], waiting)
@@ -216,20 +214,15 @@ class Services:
         return bool(self._admin.describe_group(self._settings.worker.group).members)
 
     def _poll(self, progress: RebuildProgress, stall: _Stall) -> Backlog | None:
-        while (backlog := progress.poll()) is not None:
-            require_lease()  # after a successor's change, the awaited steps may never advance
-            position = backlog.done, -backlog.former_events, -backlog.repairs, backlog.changed_rows
-            seconds = stall.seconds((backlog.name, backlog.operator), *position)
-            if backlog.has_only_new_repairs and seconds > REPAIRS_STUCK_SECONDS:
-                progress.skip()
-            elif seconds > STUCK_SECONDS:
-                raise UnfinishedError(
-                    f"the workers make no progress with {backlog.name}"
-                    + (f": {backlog.pause}" if backlog.pause else ""),
-                    hint=f"check their logs; {_AGAIN}",
-                )
-            else:
-                break
+        if (backlog := progress.poll()) is None:
+            return None
+        require_lease()  # after a successor's change, the awaited steps may never advance
+        position = backlog.done, -backlog.former_events, backlog.changed_rows
+        if stall.seconds((backlog.name, backlog.operator), *position) > STUCK_SECONDS:
+            raise UnfinishedError(
+                f"the workers make no progress with {backlog.name}" + (f": {backlog.pause}" if backlog.pause else ""),
+                hint=f"check their logs; {_AGAIN}",
+            )
         return backlog
 
     async def _run_workers(self, find_backlog: Callable[[], Backlog | None], written_views: Sequence[str] = ()) -> None:

@@ -163,13 +163,6 @@ def _take_matching(cursor: Cursor) -> list[Token]:
 
 def _read_delete(cursor: Cursor, catalog: Catalog, common_tables: str, location: Location) -> Delete:
     table, name = _read_table(cursor, catalog)
-    plan = catalog.plans()[table.topic]
-    if not table.primary_key and len(plan.steps) > len(plan.tables) + len(plan.views):
-        name.location.refuse(
-            f"pipelines read {table.name}, and their results cannot follow a deletion of events",
-            "replace them with views, or remove all that is stored under an id with "
-            f"`fluvial erase --key {table.key or 'COLUMN'}=ID`",
-        )
     has_alias = cursor.accept("AS") or not cursor.is_at("USING", "WHERE", "RETURNING", ";")
     alias = cursor.take() if has_alias else name
     separator = ", " if cursor.accept("USING") else ""
@@ -216,10 +209,8 @@ def _refuse_other_name(name: str, table_names: Sequence[str], catalog: Catalog, 
         if view.name.lower() == name.lower():
             sources = " or ".join(view.tables)
             location.refuse(f"{view.name} is a view, whose rows are computed", f"write to what it reads: {sources}")
-    if name.lower() in map(str.lower, catalog.engine.lookups):
-        location.refuse(f"{name} is a lookup", "change it with `fluvial lookups`")
     if catalog.kafka.topic(name) in catalog.event_topics or name.lower() in map(str.lower, catalog.tables):
-        location.refuse(f"{name} is not declared by CREATE TABLE", "use `fluvial publish` or `fluvial import`")
+        location.refuse(f"{name} is not declared by CREATE TABLE", "use `fluvial push` or `fluvial import`")
     hint = suggest_name(name, table_names) if table_names else _DECLARATION_HINT
     location.refuse(f"there is no table {name[:100]} that can be written", hint)
 

@@ -37,7 +37,7 @@ from fluvial.producers.files.events import EncodedEvents, EventEncoder, WorkerCh
 from fluvial.producers.files.import_plan import ImportPlan
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.source_files import Chunk
-from fluvial.producers.ticks import event_clock
+from fluvial.producers.kafka_clock import event_clock
 from fluvial.serving.sql import Database, Options, StatementError
 from fluvial.serving.sql.views.tables import DeletableEventsSource
 from fluvial.settings import Settings

@@ -57,7 +57,7 @@ class RecordConverter:
         self._readers = [_PeriodReader(former, table, schemas) for former in (*former_tables, unconstrained)]
 
     def convert(self, records: RecordColumns) -> Iterator[ConvertedRecords]:
-        """Yield the rows of some records of one partition, in their order. Marks and ticks have none.
+        """Yield the rows of some records of one partition, in their order. Those without a value have none.
 
         Raises:
             RegistryUnavailableError: a schema is not known yet, and the registry does not answer.

@@ -28,7 +28,7 @@ from fluvial.operations.imports.importing import build_horizon_check, build_work
 from fluvial.producers.convert.privacy import fields_of_topic
 from fluvial.producers.event_topics import EventTopic
 from fluvial.producers.files.rejections import ReasonCounts, RejectedFile, RejectedLine
-from fluvial.producers.ticks import event_clock
+from fluvial.producers.kafka_clock import event_clock
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
@@ -249,7 +249,7 @@ def _find_table(catalog: Catalog, into: EventTopic) -> SqlTable:
     if SQL_TABLE not in into.schema:
         raise ArchiveError(
             f"{into.topic} is not declared by CREATE TABLE, so it cannot import an archive",
-            hint="pipelines read one with `fluvial replay PIPELINE --archive PLACE`",
+            hint="declare a table with the columns of its events, and import the archive into that",
         )
     table = next(table for table in catalog.tables.values() if table.topic == into.topic)
     if table.source is not None:
