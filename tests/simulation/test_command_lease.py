@@ -31,7 +31,7 @@ REBUILD_FAILPOINTS = (
     "apply.after-alterations",
     "restore.amid-rows",
     "apply.after-start",
-    "apply.after-corrected-rows",
+    "apply.before-release",
 )
 RESIZE_FAILPOINTS = ("checkpoint.amid-chunks", "lease.before-commit", "resize.after-seals", "resize.after-commit")
 

@@ -196,13 +196,9 @@ def apply_changes(
 
 
 def _load(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catalog, PlanOptions]":
-    from fluvial.base.transport.admin import KafkaAdmin
     from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
 
     settings = settings_for({"worker.archive": archive})
-    if archive and not settings_for({}).worker.archive:
-        workers = KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members
-        options = replace(options, workers_lack_archive=bool(workers) or not options.waits)
     catalog = load_proposed_catalog(settings)
     resume_collections()
     return settings, catalog, replace(options, fills_tables=bool(archive))
@@ -272,16 +268,14 @@ def _print_plan(changes: "ChangePlan") -> None:
 def show_result(changes: "ChangePlan", options: "PlanOptions", applied: "Applied") -> None:
     """Print what a plan has done."""
     for name, rows in applied.deleted_rows.items():
-        alerts = applied.withdrawn_alerts.get(name, 0)
-        counts = [f"{n:,} {what}" for n, what in ((rows, "old rows deleted"), (alerts, "alerts withdrawn")) if n]
         is_incomplete = any(loss.kind != "former" for loss in changes.deployment.rebuilds[name].losses)
         outcome = "is computed, but incomplete" if is_incomplete else "is up to date"
-        typer.echo(f"{name} {outcome}{': ' if counts else ''}{', '.join(counts)}.")
+        typer.echo(f"{name} {outcome}: {rows:,} old rows deleted." if rows else f"{name} {outcome}.")
     for note in applied.notes:
         typer.echo(f"Note: {note}.")
     if changes.is_partial:
         typer.echo("The tables and views continue.\n")
     elif changes.changes and not options.waits:
         typer.echo("Workers now compute the changes. Run `fluvial apply` again to finish them.")
-    elif changes.changes or changes.notes or changes.new_declarations:
+    elif changes.changes or changes.new_declarations:
         typer.echo("Applied.")

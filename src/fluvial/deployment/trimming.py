@@ -115,7 +115,7 @@ def _list_stored_offsets(
         if not is_own and checkpoints and all(stored.place.topic not in topics for stored in checkpoints):
             continue  # it has dropped the table, but Kafka keeps its commits
         own = [stored for stored in current if (stored.place.topic, stored.place.partition) == (topic, partition)]
-        # Beside a router, only pipelines have checkpoints in the table's own topic.
+        # Beside a router, checkpoints in the table's own topic are of an earlier release, and wait for their conversion.
         offsets = [_find_stored_offset(stored, deployment, topic_id) for stored in own]
         tasks = [stored for stored in current if stored.place.topic == task_topic]
         if task_topic != topic and (tasks or is_own):
@@ -150,7 +150,7 @@ def _find_stored_offset(stored: StoredCheckpoints, deployment: DeploymentRecord,
         if (listed.manifest.values.get("topic_id") or "") != topic_id:
             return 0
         components = listed.manifest.values["components"]
-        # A removed view or pipeline can keep its state for good.
+        # A removed view can keep its state for good.
         readers = (one for name, one in components.items() if not deployment.is_removed(name))
         offsets.append(min((int(one["next_offset"]) for one in readers), default=sys.maxsize))
     return min(offsets, default=0)

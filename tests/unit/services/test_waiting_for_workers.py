@@ -14,7 +14,7 @@ from fluvial.operations.running import waiting
 from fluvial.settings import Clients, Settings
 from fluvial.stream_apps.plan.graph import Catalog
 
-LEFT_OUT = Backlog("hours", "hours", done=0, total=40, is_outdated=True)
+LEFT_OUT = Backlog("hours", done=0, total=40, is_outdated=True)
 
 
 class VirtualTime:

@@ -45,7 +45,7 @@ NAMES = frozenset(
         "apply.after-start",  # the workers may rebuild, the old rows are still there
         "apply.amid-differences",  # an edited view has replaced its former version, but only some of its rows
         "apply.after-resolutions",  # Kafka has the resolutions of a removed rule's alerts, the table does not
-        "apply.after-corrected-rows",  # the tables have the corrected rows of a rebuild, sinks leave the others out
+        "apply.before-release",  # the new rows of a rebuild are complete, but sinks still leave them out
         "apply.amid-replaced-table",  # a table is dropped; the second time, it is created again but lacks its grants
         "lease.before-commit",  # a command has sent a record of the deployment, the transaction is open
         "resize.after-seals",  # the views wait, and the resize can still be undone

@@ -1,7 +1,7 @@
-"""The record of what `fluvial apply` has changed: which pipelines were rebuilt, in which generation, and from where.
+"""The record of what `fluvial apply` has changed: which tables and views were rebuilt, in which generation, and from where.
 
 It is one JSON value in a compacted topic of the worker group. Services read it at their start and at each revision.
-Without it, every pipeline has the generation of the settings.
+Without it, everything has the generation of the settings.
 """
 
 import json
@@ -10,7 +10,6 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from functools import partial
 from typing import Any, Literal, Self
 
-from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.base.formats.division import Division
 from fluvial.base.formats.versions import DEPLOYMENT_RECORD
 from fluvial.base.transport.control import ControlTopic
@@ -46,7 +45,7 @@ _LATER_ATTRIBUTES = frozenset(
 )
 # Only the rebuild of a view has these.
 _VIEW_ATTRIBUTES = ("tables", "frozen_rows", "has_restored_rows", "snapshot", "kept_generation", *_OUTER_ATTRIBUTES)
-# Each stored rebuild has these, whatever its kind. The first four are the inputs of a pipeline.
+# Each stored rebuild has these, whatever its kind. Tables use two of them, and a `LegacyRebuild` may use all.
 _FIRST_ATTRIBUTES: Mapping[str, Any] = {
     "topic": "",
     "first_offsets": (),
@@ -60,31 +59,13 @@ _FIRST_ATTRIBUTES: Mapping[str, Any] = {
     "combines_partitions": False,
 }
 
-# Services leave out what `fluvial apply` is altering ("paused"), and a pipeline until that has read its archive.
-# Then they read the log.
-Status = Literal["paused", "archive", "log", "done", "removed"]
+# Services leave out what `fluvial apply` is altering ("paused"). Then they read the log.
+Status = Literal["paused", "log", "done", "removed"]
 
 
 def deployment_topic(group: str) -> str:
     """Return the topic with the record of a worker group."""
     return f"{group}.deployment"
-
-
-@dataclass(frozen=True, slots=True)
-class Horizon:
-    """How far back a rebuild reaches if events were deleted. Earlier windows keep their rows. Times are epoch ms.
-
-    Attributes:
-        skipped_before: the rebuild skips events before this time. Those that are published afterwards count as usual.
-        complete_from: windows that start at this time or later have all their events.
-    """
-
-    skipped_before: int
-    complete_from: int
-
-    def excludes(self, window_start: I64, window_end: I64) -> Mask:
-        """Return which rows must not be published, because they may lack events that the table's rows include."""
-        return (window_start < self.complete_from) & (window_end > self.skipped_before)
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,17 +149,16 @@ class RecordedEdit:
 
 @dataclass(frozen=True, slots=True)
 class Rebuild:
-    """What the newest rebuilds of pipelines, views and stored tables have in common.
+    """What the newest rebuilds of views and stored tables have in common.
 
     Attributes:
         digest: of the declaration that it computes.
         raised_by: what is added to ``worker.generation``.
         status: what services do with it.
-        inputs: the left topic of a join comes first. A pipeline behind another rebuilt one only reads new copies, and has none.
-            A view has the shuffle topic only if it has seeds there.
-        archive: where the records before the log are read; the workers continue with the resulting state, the seed.
-        earlier_digests: of the declarations and rules that it replaces.
-        is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
+        inputs: the topics that it reads again. A view has the shuffle topic only if it has seeds there.
+        archive: where an earlier release has read the records before the log, for the state with which workers continue.
+        earlier_digests: of the declarations that it replaces.
+        is_held: sinks leave its rows in the result topic, until the new ones are complete.
         losses: why it is incomplete.
     """
 
@@ -207,7 +187,7 @@ class Rebuild:
     @property
     def is_waiting(self) -> bool:
         """Whether services leave it out until `fluvial apply` has prepared it."""
-        return self.status in ("paused", "archive")
+        return self.status == "paused"
 
     @property
     def is_unfinished(self) -> bool:
@@ -216,24 +196,10 @@ class Rebuild:
 
 
 @dataclass(frozen=True, slots=True)
-class PipelineRebuild(Rebuild):
-    """That of a pipeline, or of the copies in a declared rekeyed topic.
+class LegacyRebuild(Rebuild):
+    """That of a result of an earlier release which was no view. Its stored ``attributes`` are kept for its conversion."""
 
-    Attributes:
-        horizon: None if the events of all windows are there.
-        deletes_from: in the end, rows of older generations that start at this time (epoch ms) or later are deleted.
-        keeps_below: rows of lower generations are never deleted, because their events were in a log that is lost.
-        lost_log: the horizon that such a log has left. Later rebuilds do not reach further back.
-        rules: the digests of its alert rules, by name.
-        combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
-    """
-
-    horizon: Horizon | None = None
-    deletes_from: int | None = None
-    keeps_below: int = 0
-    lost_log: Horizon | None = None
-    rules: Mapping[str, str] = field(default_factory=dict)
-    combines_partitions: bool = False
+    attributes: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,7 +269,7 @@ class DeploymentRecord:
 
     Attributes:
         worker_generation: the setting of the process that has read the record.
-        rebuilds: by the name of the pipeline or rekeyed topic.
+        rebuilds: by the name of the view, or that of the table with its prefix.
         recorded_generation: the setting ``worker.generation`` to which the rebuilds refer.
         revision: grows whenever services have to follow a change.
         reloads: how many of the last revisions they can follow without a restart.
@@ -345,12 +311,8 @@ class DeploymentRecord:
         """Return whether `fluvial apply` has dealt with the records of a sink before an offset."""
         return offset <= dict(enumerate(self.skippable_offsets.get(topic, ()))).get(partition, 0)
 
-    def pipeline_rebuild(self, name: str) -> PipelineRebuild:
-        """Return that of a pipeline. Like the next two, it returns an empty one that is done if there is none."""
-        return self._select_rebuild(name, PipelineRebuild)
-
     def view_rebuild(self, name: str) -> ViewRebuild:
-        """Return that of a view."""
+        """Return that of a view. Like the next method, it returns an empty one that is done if there is none."""
         return self._select_rebuild(name, ViewRebuild)
 
     def table_rebuild(self, name: str) -> TableRebuild:
@@ -358,7 +320,7 @@ class DeploymentRecord:
         return self._select_rebuild(_TABLE_PREFIX + name.removeprefix(_TABLE_PREFIX), TableRebuild)
 
     def _select_rebuild[Kind: Rebuild](self, name: str, kind: type[Kind]) -> Kind:
-        """The stored form does not show the kind of a removed one. And a view can take the name of a pipeline."""
+        """The stored form does not show the kind of a removed one. And a view can take the name of a `LegacyRebuild`."""
         rebuild = self.rebuilds.get(name) or kind(status="done")
         if isinstance(rebuild, kind):
             return rebuild
@@ -372,13 +334,13 @@ class DeploymentRecord:
         """Return itself with only the generations of its rebuilds, for stages that do not begin at the recorded offsets."""
         return replace(self, rebuilds={name: one.as_removed() for name, one in self.rebuilds.items()})
 
-    def generation(self, pipeline: str) -> int:
-        """Return the generation of a pipeline's rows, late events and alerts, and of the copies that it reads."""
-        return self.worker_generation + self.raised_by(pipeline)
+    def generation(self, name: str) -> int:
+        """Return the generation of the state of a view or table, and of its alerts."""
+        return self.worker_generation + self.raised_by(name)
 
-    def raised_by(self, pipeline: str) -> int:
-        """Return what rebuilds have added to a pipeline's generation."""
-        rebuild = self.rebuilds.get(pipeline)
+    def raised_by(self, name: str) -> int:
+        """Return what rebuilds have added to the `generation`."""
+        rebuild = self.rebuilds.get(name)
         return rebuild.raised_by if rebuild else 0
 
     def row_generation(self, name: str) -> int:
@@ -412,21 +374,17 @@ class DeploymentRecord:
         }
         return [name for name, rebuild in tables.items() if any(loss.kind == "split" for loss in rebuild.losses)]
 
-    def is_removed(self, pipeline: str) -> bool:
-        """Return whether `fluvial apply` has removed a pipeline, view or table."""
-        return pipeline in self.rebuilds and self.rebuilds[pipeline].status == "removed"
+    def is_removed(self, name: str) -> bool:
+        """Return whether `fluvial apply` has removed a view or table."""
+        return name in self.rebuilds and self.rebuilds[name].status == "removed"
 
-    def is_held(self, pipeline: str) -> bool:
-        """Return whether a pipeline's table keeps its former rows for now."""
-        return pipeline in self.rebuilds and self.rebuilds[pipeline].is_held
+    def is_held(self, name: str) -> bool:
+        """Return whether a view's table keeps its former rows for now."""
+        return name in self.rebuilds and self.rebuilds[name].is_held
 
     def awaits_new_generation(self, name: str) -> bool:
         """Return whether a result topic may have rows that its table must not get yet."""
         return self.is_held(name) and not self.keeps_generation(name)
-
-    def horizon(self, pipeline: str) -> Horizon | None:
-        """Return how far back the rows of that generation reach; None: as far as the log."""
-        return self.pipeline_rebuild(pipeline).horizon
 
 
 def read_deployment(settings: Settings) -> DeploymentRecord:
@@ -509,11 +467,8 @@ def _build_document(deployment: DeploymentRecord) -> dict[str, Any]:
 
 def _encode_rebuild(rebuild: Rebuild) -> dict[str, Any]:
     stored = {**_FIRST_ATTRIBUTES, **asdict(rebuild)}
-    inputs = list(map(_drop_empty, stored.pop("inputs")))
-    if not isinstance(rebuild, PipelineRebuild):
-        stored["tables"] = inputs
-    elif inputs:
-        stored |= inputs[0] | {"right": inputs[1] if inputs[1:] else None}
+    stored["tables"] = list(map(_drop_empty, stored.pop("inputs")))
+    stored |= stored.pop("attributes", {})
     return _drop_empty(stored)
 
 
@@ -550,19 +505,21 @@ def decode_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
 
 
 def _decode_rebuild(name: str, stored: Mapping[str, Any]) -> Rebuild:
-    kind: type[Rebuild] = PipelineRebuild
+    values: dict[str, Any] = {key: tuple(value) if isinstance(value, list) else value for key, value in stored.items()}
+    attributes = {key: stored[key] for key, empty in _FIRST_ATTRIBUTES.items() if values.get(key, empty) != empty}
+    kind: type[Rebuild] = LegacyRebuild if attributes else Rebuild
     if name.startswith(_TABLE_PREFIX):
         kind = TableRebuild
     elif any(map(stored.get, _VIEW_ATTRIBUTES)):
         kind = ViewRebuild
-    values: dict[str, Any] = {key: tuple(value) if isinstance(value, list) else value for key, value in stored.items()}
-    values |= {key: Horizon(**stored[key]) for key in ("horizon", "lost_log") if stored[key]}
+    values["attributes"] = attributes
+    if values["status"] == "archive":  # earlier releases had this second phase before the log
+        values["status"] = "paused"
     if frozen_rows := stored.get("frozen_rows"):
         values["frozen_rows"] = FrozenRows(**frozen_rows)
     if kept_generation := stored.get("kept_generation"):
         values["kept_generation"] = KeptGeneration(**kept_generation)
-    inputs = stored.get("tables") or [one for one in (stored, stored.get("right")) if one and one["topic"]]
-    values["inputs"] = tuple(map(_decode_input, inputs))
+    values["inputs"] = tuple(map(_decode_input, stored.get("tables", ())))
     values["edits"] = tuple(RecordedEdit(**edit) for edit in stored.get("edits", ()))
     values["losses"] = tuple(AcceptedLoss(**loss) for loss in stored.get("losses", ()))
     return kind(**{one.name: values[one.name] for one in fields(kind) if one.name in values})

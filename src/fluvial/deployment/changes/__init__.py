@@ -1,7 +1,7 @@
 """Change a deployment: compare the declarations with what is deployed, and plan the rebuilds.
 
-A rebuild gives a pipeline a higher generation. Workers then drop its state and read the log again for it, while the other
-pipelines continue. `fluvial.operations.apply.run` carries a plan out.
+A rebuild gives a view or table a higher generation. Workers then replace its state, while the others continue.
+`fluvial.operations.apply.run` carries a plan out.
 """
 
 from fluvial.errors import FluvialError

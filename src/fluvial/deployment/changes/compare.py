@@ -1,41 +1,35 @@
 """Compare declarations with checkpoints and with the record of rebuilds. No server is contacted."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from fluvial.base.transport.admin import TopicShape
 from fluvial.base.transport.deployment import RebuildInput
 from fluvial.deployment.changes.deployed import Deployed
-from fluvial.deployment.changes.engine import ChangesFacet
 from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
-from fluvial.stream_apps.declare.topics import REPARTITION_SUFFIX
 from fluvial.stream_apps.plan.digests import DIGEST, SELECT_OF
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.outlines import PipelineOutline, RuleOutline
-from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.plan.views.duckdb_version import describe_duckdb_change
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, describe_view
 
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"
+_NO_VIEW = "it replaces a result of an earlier release"
 
 
-def has_state(pipeline: PipelineOutline | PlannedView, deployed: Deployed) -> bool:
-    """Return whether workers have computed a pipeline or view, or a rebuild of it has begun."""
-    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
-    if rebuild is not None:
-        return rebuild.status != "removed"
-    copying = [] if isinstance(pipeline, PlannedView) else [f"rekey:{pipeline.result_topic}{REPARTITION_SUFFIX}"]
-    return any(any(deployed.stored(name)) for name in (pipeline.name, *copying))
+def has_state(view: PlannedView, deployed: Deployed) -> bool:
+    """Return whether workers have computed a view, or a rebuild of it has begun."""
+    rebuild = deployed.deployment.rebuilds.get(view.name)
+    return any(deployed.stored(view.name)) if rebuild is None else rebuild.status != "removed"
 
 
 def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
-    """Return the same for a view."""
+    """Return why workers cannot continue the deployed state of a view."""
     digests = list_deployed_digests(view, deployed)
     view = view.as_deployed(digests)
     stored = deployed.description(view.name)
     reasons = sorted({change for digest in digests if (change := describe_duckdb_change(digest, view.digest))})
     if not all(map(view.matches, digests)):
-        reasons += ["it replaces a pipeline"] if "window" in stored else _list_differences(stored, describe_view(view))
+        reasons += [_NO_VIEW] if "window" in stored else _list_differences(stored, describe_view(view))
         reasons = reasons or [_explain_other_plan(view, stored)]
     return reasons + find_state_failures(view, deployed)
 
@@ -51,7 +45,7 @@ def _explain_other_plan(view: PlannedView, stored: Mapping[str, str]) -> str:
 
 def list_deployed_digests(view: PlannedView, deployed: Deployed) -> set[str]:
     """Return the digests of a view's states and of its last rebuild."""
-    digests = {state.fingerprint for state in deployed.current(view.name, view.name)}
+    digests = {state.fingerprint for state in deployed.current(view.name)}
     rebuild = deployed.deployment.rebuilds.get(view.name)
     if rebuild is not None and rebuild.status != "removed":
         digests.add(rebuild.digest)
@@ -60,7 +54,7 @@ def list_deployed_digests(view: PlannedView, deployed: Deployed) -> set[str]:
 
 def find_state_failures(view: PlannedView, deployed: Deployed) -> list[str]:
     """Return why workers cannot continue a view, whatever its declaration is."""
-    failures = list(find_rebuild_failures(view, deployed)) or missed_records(view.name, deployed)
+    failures = list(_find_rebuild_failures(view, deployed)) or missed_records(view.name, deployed)
     return failures or [*_find_lost_states(view, deployed), *_find_lost_shuffle(view.name, deployed)]
 
 
@@ -73,7 +67,7 @@ def _find_lost_shuffle(view: str, deployed: Deployed) -> Iterator[str]:
     if start.shape != TopicShape(log.topic_id, len(log.end_offsets)):
         yield f"topic {start.topic} was deleted, or has got more partitions"
         return
-    stored_partitions = {state.partition for state in deployed.current(view, view) if state.topic == start.topic}
+    stored_partitions = {state.partition for state in deployed.current(view) if state.topic == start.topic}
     for partition, offset in enumerate(start.offsets):
         is_in_log = log.first_offsets[partition] <= offset <= log.end_offsets[partition]
         if not is_in_log and partition not in stored_partitions:
@@ -86,7 +80,7 @@ def _find_lost_states(view: PlannedView, deployed: Deployed) -> Iterator[str]:
     rebuild = deployed.deployment.rebuilds.get(view.name)
     if not has_state(view, deployed) or (rebuild is not None and rebuild.is_unfinished):
         return
-    stored = {(state.topic, state.partition) for state in deployed.current(view.name, view.name)}
+    stored = {(state.topic, state.partition) for state in deployed.current(view.name)}
     inputs = {table.topic: table for table in rebuild.inputs} if rebuild else {}
     topics = view.table_topics if view.name in deployed.shuffle_starts else view.topics
     seeded_topics = [topic for topic in view.topics.values() if topic in inputs and inputs[topic].seed]
@@ -101,7 +95,7 @@ def _find_lost_states(view: PlannedView, deployed: Deployed) -> Iterator[str]:
 
 
 def missed_records(owner: str, deployed: Deployed) -> list[str]:
-    """Return which topics have lost records that the checkpoints of a view or pipeline need.
+    """Return which topics have lost records that the checkpoints of a view need.
 
     A running worker may be further, but it would stop at the next rebalance or restart.
     """
@@ -114,7 +108,7 @@ def missed_records(owner: str, deployed: Deployed) -> list[str]:
 
 
 def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> list[str]:
-    """Return the differences between two descriptions of a pipeline that are known to differ."""
+    """Return the differences between two descriptions that are known to differ."""
     return _list_differences(stored, declared) or [_UNDESCRIBED]
 
 
@@ -149,55 +143,30 @@ def lost_checkpoints(topic: str, deployed: Deployed) -> tuple[str, bool] | None:
     return None
 
 
-def removed_pipelines(catalog: Catalog, deployed: Deployed, committed_views: Iterable[str] = ()) -> list[str]:
-    """Return the pipelines and views that have a state, or at least commits, but are no longer declared."""
+def list_removed_views(catalog: Catalog, deployed: Deployed, committed_views: Iterable[str] = ()) -> list[str]:
+    """Return the views that have a state, or at least commits, but are no longer declared."""
     rebuilds = deployed.deployment.rebuilds
     names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
     names.update(deployed.states_by_owner, committed_views)
     names |= {name for name in rebuilds if "." not in name}
     names = {name for name in names if name not in catalog.results and not name.startswith(TABLE_PREFIX)}
-    names -= catalog.select_units("").keys()
     return sorted(name for name in names if name not in rebuilds or rebuilds[name].status != "removed")
 
 
-def list_stored_rules(plans: Mapping[str, TopicPlan], deployed: Deployed) -> set[str]:
-    """Return the alert rules that have a state in the checkpoints of some topics."""
-    return {
-        name.removeprefix("alert:")
-        for place, manifest in deployed.manifests.items()
-        for name in manifest.values["components"]
-        if name.startswith("alert:") and place.topic in plans
-    }
-
-
-def rule_notes(plans: Mapping[str, TopicPlan], declared: Collection[RuleOutline], deployed: Deployed) -> list[str]:
-    """Return the changes of alert rules that need no rebuild."""
-    notes = [
-        f"Alert rule {name!r} is removed. Its alerts stay in the table, and those that fire are resolved."
-        for name in sorted(list_stored_rules(plans, deployed) - {rule.name for rule in declared})
-    ]
-    return notes + (ChangesFacet.load().describe_new_rules(plans, deployed) if declared else [])
-
-
-def find_rebuild_failures(pipeline: PipelineOutline | PlannedView, deployed: Deployed) -> Iterator[str]:
+def _find_rebuild_failures(view: PlannedView, deployed: Deployed) -> Iterator[str]:
     """Yield a reason if the last rebuild is not recorded, or if records that it still needs have been deleted."""
-    raised_by = deployed.deployment.raised_by(pipeline.name)
-    if any(state.raised_by > raised_by for state in deployed.stored(pipeline.name)):
+    raised_by = deployed.deployment.raised_by(view.name)
+    if any(state.raised_by > raised_by for state in deployed.stored(view.name)):
         yield "the record of its last rebuild is lost"
-    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
+    rebuild = deployed.deployment.rebuilds.get(view.name)
     if rebuild is None or rebuild.status != "log":
         return
     for part in rebuild.inputs:
-        yield from _deleted_before_reading(pipeline, part, rebuild.archive, deployed)
+        yield from _deleted_before_reading(view, part, rebuild.archive, deployed)
 
 
-def _deleted_before_reading(
-    pipeline: PipelineOutline | PlannedView, part: RebuildInput, archive: str, deployed: Deployed
-) -> Iterator[str]:
-    operator = pipeline.name
-    if not isinstance(pipeline, PlannedView) and part.topic != pipeline.source:
-        operator = f"rekey:{(*pipeline.copy_topics, pipeline.source)[0]}"
-    states = deployed.current(operator, pipeline.name)
+def _deleted_before_reading(view: PlannedView, part: RebuildInput, archive: str, deployed: Deployed) -> Iterator[str]:
+    states = deployed.current(view.name)
     reached = {state.partition: state.next_offset for state in states if state.topic == part.topic}
     for partition, first in enumerate(deployed.log(part.topic).first_offsets[: len(part.first_offsets)]):
         # The seed has the offset at which the workers continue after an archive.

@@ -11,7 +11,7 @@ from fluvial.base.transport.messages import write_records
 from fluvial.deployment.changes import ChangeError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.upgrade.owners import add_owners
@@ -37,7 +37,7 @@ class Deployed:
 
     Attributes:
         deployment: the record of rebuilds.
-        logs: the existing topics that pipelines read, by name.
+        logs: the existing topics that workers read, by name.
         manifests: the newest checkpoint of each partition, in the highest generation that workers have used.
         shuffle_starts: by view, if the shuffle topic was asked for.
     """
@@ -61,11 +61,6 @@ class Deployed:
         """Return the checkpoints of a topic by partition."""
         return {place.partition: manifest for place, manifest in self.manifests.items() if place.topic == topic}
 
-    def newest_ms(self, topic: str) -> int | None:
-        """Return the greatest event time (epoch ms) that workers have reached in a topic, if any."""
-        times = [manifest.values.get(NEWEST_MS) for manifest in self.checkpoints_of(topic).values()]
-        return max((time for time in times if time is not None), default=None)
-
     def stored(self, operator: str) -> Iterator[StoredOperator]:
         """Yield an operator's state in all checkpoints, also one that a rebuild has replaced."""
         for place, manifest in self.manifests.items():
@@ -74,7 +69,7 @@ class Deployed:
 
     @cached_property
     def states_by_owner(self) -> dict[str, list[StoredOperator]]:
-        """The states that workers would continue, by view, pipeline or rekeyed topic, whether declared or not."""
+        """The states that workers would continue, by view or table, whether declared or not."""
         states: dict[str, list[StoredOperator]] = {}
         for place, manifest in self.manifests.items():
             for component in add_owners(manifest.values["components"]).values():
@@ -84,14 +79,14 @@ class Deployed:
                     states.setdefault(component["owner"], []).append(state)
         return states
 
-    def current(self, operator: str, owner: str) -> list[StoredOperator]:
-        """Return the states of an operator that workers would continue. ``owner`` is its pipeline or rekeyed topic."""
-        return [state for state in self.stored(operator) if state.raised_by == self.deployment.raised_by(owner)]
+    def current(self, name: str) -> list[StoredOperator]:
+        """Return the states of a view or table that workers would continue."""
+        return [state for state in self.stored(name) if state.raised_by == self.deployment.raised_by(name)]
 
-    def description(self, pipeline: str) -> Mapping[str, str]:
-        """Return the declaration of a pipeline as the workers describe it; empty if no checkpoint does."""
+    def description(self, name: str) -> Mapping[str, str]:
+        """Return the declaration of a view or table as the workers describe it; empty if no checkpoint does."""
         manifests = sorted(self.manifests.values(), key=lambda manifest: -manifest.values.get("revision", 0))
-        descriptions = (manifest.values.get("declared", {}).get(pipeline) for manifest in manifests)
+        descriptions = (manifest.values.get("declared", {}).get(name) for manifest in manifests)
         return next(filter(None, descriptions), {})
 
 

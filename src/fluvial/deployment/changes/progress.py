@@ -1,6 +1,5 @@
 """Follow the workers' checkpoints until they have caught up with a rebuild."""
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, zip_longest
@@ -19,7 +18,6 @@ from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.outlines import UnitOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.views.routing.positions import count_unrouted
@@ -28,43 +26,31 @@ from fluvial.stream_apps.worker.usage import count_changed_rows
 # While a backlog stands still, the commits of the workers are searched for a bad range at this interval.
 PAUSE_CHECK_SECONDS = 5.0
 
-AwaitedStep = UnitOutline | TableStep | PlannedView
+AwaitedStep = TableStep | PlannedView
 
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """What is left of the first operator of a rebuild that has not caught up.
+    """What is left of the first step of a rebuild that has not caught up.
 
     Attributes:
-        name: its pipeline or rekeyed topic.
-        operator: its name in checkpoints.
+        name: that of the view or table.
         done: the records that it has processed.
         total: all records that it needs to process.
-        repairs: how many corrections of late events are due.
-        former_events: how many late events from before it caught up are not repaired yet. Newer ones make up for them.
         is_outdated: whether a worker that knows of the rebuild has left it out.
         pause: why workers have paused the view, if they have.
         changed_rows: the work of a view in its unfinished partitions. Most of it may follow the last record of a backlog.
     """
 
     name: str
-    operator: str
     done: int
     total: int
-    repairs: int = 0
-    former_events: int = 0
     is_outdated: bool = False
     pause: str = ""
     changed_rows: int = 0
 
-    @property
-    def has_only_new_repairs(self) -> bool:
-        """Whether the operator has caught up, and has repaired as many late events as it had by then."""
-        return self.done == self.total and not self.former_events
-
 
 class _AwaitedOperator(NamedTuple):
-    step_name: str
     name: str
     topic: str
 
@@ -90,8 +76,6 @@ class RebuildProgress:
         places = [StateId(topic, p, settings.worker.generation) for topic in topics for p in range(counts[topic])]
         self._follower = CheckpointFollower(settings.kafka, checkpoints, counts[checkpoints], places)
         self._stretches: Mapping[int, tuple[int, int]] | None = None
-        # The number of late events when the operator had caught up.
-        self._late_events: int | None = None
         # The partitions in which the operator has caught up and has published all of its rows.
         self._complete: set[int] = set()
         self._pause_watch = PauseWatch(settings.kafka)
@@ -113,7 +97,7 @@ class RebuildProgress:
     def _require_no_pause(self, backlog: Backlog) -> None:
         last = self._last_backlog
         self._last_backlog = backlog
-        has_advanced = last is None or (last.operator, last.done) != (backlog.operator, backlog.done)
+        has_advanced = last is None or (last.name, last.done) != (backlog.name, backlog.done)
         if not has_advanced and self._settings.clients.clock() < self._next_pause_check:
             return
         self._next_pause_check = self._settings.clients.clock() + PAUSE_CHECK_SECONDS
@@ -135,16 +119,16 @@ class RebuildProgress:
             if not self._logs:  # only now is the output of the earlier rounds complete
                 self._logs = read_logs(self._settings, sorted({awaited.topic for awaited in self._rounds[0]}))
             backlog = self._backlog(deployed, *self._rounds[0][0])
-            if backlog.done < backlog.total or backlog.repairs:
+            if backlog.done < backlog.total:
                 return backlog
-            self.skip()
+            self._skip()
         return None
 
     def merge_rounds(self) -> None:
         """Before the first poll: only await the records that the topics have now, not the output that follows from them."""
         self._rounds = [list(dict.fromkeys(chain(*self._rounds)))] if self._rounds else []
 
-    def skip(self) -> None:
+    def _skip(self) -> None:
         """Stop waiting for the operator of the last backlog."""
         del self._rounds[0][0]
         if not self._rounds[0]:
@@ -154,7 +138,6 @@ class RebuildProgress:
 
     def _forget_operator(self) -> None:
         self._stretches = None
-        self._late_events = None
         self._complete = set()
 
     def _poll_routers(self, deployed: Deployed) -> Backlog | None:
@@ -185,7 +168,7 @@ class RebuildProgress:
         progress = GroupProgress(self._settings.kafka)
         return count_unrouted(progress, self._settings, table, dict(enumerate(ends)), generations)
 
-    def _backlog(self, deployed: Deployed, name: str, operator: str, topic: str) -> Backlog:
+    def _backlog(self, deployed: Deployed, name: str, topic: str) -> Backlog:
         if self._stretches is None:
             log = self._logs[topic]
             rebuild = self._deployment.rebuilds.get(name, Rebuild())
@@ -202,7 +185,7 @@ class RebuildProgress:
                 }
         reached = {
             state.partition: state.next_offset
-            for state in deployed.current(operator, name)
+            for state in deployed.current(name)
             if state.topic == topic and not state.is_left_out
         }
         checkpoints = deployed.checkpoints_of(topic)
@@ -210,16 +193,10 @@ class RebuildProgress:
         for partition, (first, end) in self._stretches.items():
             offset = reached.get(partition, first)
             # Old rows are deleted next, so the rows that a backlog holds back must have replaced theirs.
-            if offset >= end and has_published(checkpoints[partition].ledger.get(operator, {}), max(end, 1)):
+            if offset >= end and has_published(checkpoints[partition].ledger.get(name, {}), max(end, 1)):
                 self._complete.add(partition)
             done += (end if partition in self._complete else min(max(offset, first), end - 1)) - first
         total = sum(end - first for first, end in self._stretches.values())
-        ledger = Counter[str]()
-        for partition in reached.keys() & checkpoints.keys():
-            ledger.update(checkpoints[partition].ledger.get(name, {}))
-        settled = ledger["repaired"] + ledger["unrepairable"]
-        if done == total and self._late_events is None:
-            self._late_events = settled + ledger["repair_pending"]
         manifests = {
             place: one
             for place, one in deployed.manifests.items()
@@ -228,11 +205,8 @@ class RebuildProgress:
         unfinished_partitions = (self._stretches.keys() - self._complete) & reached.keys() & checkpoints.keys()
         return Backlog(
             name,
-            operator,
             done,
             total,
-            ledger["repair_due"],
-            max((self._late_events or 0) - settled, 0),
             any(
                 manifest.values.get("revision") == self._deployment.revision and partition not in reached
                 for partition, manifest in checkpoints.items()
@@ -243,31 +217,20 @@ class RebuildProgress:
 
 
 def list_awaited_steps(catalog: Catalog, names: str) -> list[AwaitedStep]:
-    """Return the steps that a worker runs for the names of `Catalog.select`, in the order that `RebuildProgress` needs."""
-    pipelines = catalog.select_units(names).values()
-    return [*pipelines, *map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
+    """Return the steps that a worker runs for some names (comma separated; empty: all), tables first."""
+    return [*map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
 
 
 def _list_rounds(steps: Sequence[AwaitedStep]) -> list[list[_AwaitedOperator]]:
     """Group the operators that can be awaited together. Under traffic, each round takes at least one checkpoint.
 
-    A pipeline may read the output of the one before. The route of a view includes those of the views that it reads.
+    The route of a view includes those of the views that it reads.
     """
-    rounds = []
-    routes = []
-    for step in steps:
-        operators = [_AwaitedOperator(step.name, *operator) for operator in _operators(step)]
-        if isinstance(step, TableStep | PlannedView):
-            routes.append(operators)
-        else:
-            rounds += [[operator] for operator in operators]
-    return rounds + [list(filter(None, operators)) for operators in zip_longest(*routes)]
-
-
-def _operators(step: AwaitedStep) -> list[tuple[str, str]]:
-    """Return the names of a step's operators, each with the topic that it reads."""
-    if isinstance(step, TableStep):
-        return [(step.name, step.table.task_topic)]
-    if isinstance(step, PlannedView):
-        return [(step.name, topic) for topic in step.route]
-    return step.list_operators()
+    routes = (
+        [
+            _AwaitedOperator(step.name, topic)
+            for topic in ([step.table.task_topic] if isinstance(step, TableStep) else step.route)
+        ]
+        for step in steps
+    )
+    return [list(filter(None, operators)) for operators in zip_longest(*routes)]

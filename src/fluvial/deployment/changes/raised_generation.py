@@ -1,17 +1,12 @@
-"""Record a raised ``worker.generation`` as a rebuild of all pipelines, so that old windows keep their rows."""
+"""Record a raised ``worker.generation`` as a rebuild, or refuse it if only `fluvial apply` can do that safely."""
 
-import logging
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 
-from fluvial.base.cassandra import connected
-from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import count_partitions
 from fluvial.base.transport.deployment import (
     APPLY_HINT,
     DeploymentRecord,
-    PipelineRebuild,
     Rebuild,
     RebuildInput,
     deployment_topic,
@@ -19,35 +14,28 @@ from fluvial.base.transport.deployment import (
     store_deployment,
 )
 from fluvial.base.transport.fencing import CURRENT_LEASE
-from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.compare import has_state
 from fluvial.deployment.changes.deployed import Deployed, read_deployed
-from fluvial.deployment.changes.engine import ChangesFacet
 from fluvial.deployment.changes.rebuilds import plan_view_rebuild
-from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.new_views import require_whole_logs
 from fluvial.deployment.changes.views.removals import refuse_to_discard_rows
 from fluvial.deployment.provision.lease import hold_command_lease
-from fluvial.errors import FluvialError, LeaseHeldError
+from fluvial.errors import LeaseHeldError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
-log = logging.getLogger(__name__)
-
 # How often a worker that waits for the lease looks whether it still needs it.
 LEASE_WAIT_SECONDS = 10.0
 
 
-def record_raised_generation(
-    settings: Settings, catalog: Catalog, registry: Registry, deployment: DeploymentRecord
-) -> DeploymentRecord:
+def record_raised_generation(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> DeploymentRecord:
     """Return the record for a worker whose generation is above the recorded one. The first such worker writes it. Blocking.
 
     Raises:
-        ChangeError: computing the rows again would undo replays, which only `fluvial apply` repeats, or leave old rows of a view.
+        ChangeError: computing everything again would discard stored rows, or leave old rows of a view.
         FluvialError: Kafka does not answer, or does not accept the record.
     """
     try:
@@ -57,7 +45,7 @@ def record_raised_generation(
     refuse_to_discard_rows(settings, deployed, ())
     rebuilds = dict(deployment.rebuilds)
     if deployed.is_generation_raised:
-        # A pipeline that this worker does not run has no state in the new generation: `fluvial apply` can add it again.
+        # A view that this worker does not run has no state in the new generation: `fluvial apply` can add it again.
         rebuilds = {name: rebuild.as_removed() for name, rebuild in rebuilds.items()}
         # The logs of tables are whole, so workers store them again.
         rebuilds |= {
@@ -65,11 +53,10 @@ def record_raised_generation(
             for name, rebuild in deployment.rebuilds.items()
             if name.startswith(TABLE_PREFIX) and rebuild.status != "removed"
         }
-        with ThreadPoolExecutor(1) as pool:  # planning runs event loops, and the caller may be inside one
-            rebuilds |= pool.submit(_plan_reprocessing, settings, catalog, registry, deployed).result()
+        rebuilds |= {view.name: _plan_view(view, deployed) for view in catalog.select_views(settings.worker.pipelines)}
     has_topic = count_partitions(settings.kafka, settings.kafka.topic(deployment_topic(settings.worker.group))) > 0
     raised = replace(deployment, rebuilds=rebuilds, recorded_generation=deployment.worker_generation)
-    if not has_topic and not any(map(raised.horizon, rebuilds)):
+    if not has_topic:
         return deployment
     # Another worker may be quicker. Or `fluvial apply` records the generation, and then waits for this worker.
     while (recorded := read_deployment(settings)) == deployment:
@@ -82,33 +69,6 @@ def record_raised_generation(
 def _hold_lease(settings: Settings) -> AbstractContextManager[object]:
     """A worker inside a command has its lease."""
     return nullcontext() if CURRENT_LEASE.get() else hold_command_lease(settings, "fluvial worker", LEASE_WAIT_SECONDS)
-
-
-def _plan_reprocessing(
-    settings: Settings, catalog: Catalog, registry: Registry, deployed: Deployed
-) -> dict[str, Rebuild]:
-    engine = catalog.load_facet(ChangesFacet)
-    try:
-        with connected(settings.cassandra, "read") as session:
-            rows = KeyspaceReader(session, settings.cassandra.keyspace)
-            rebuilds = engine.plan_reprocessing(settings, catalog, registry, deployed, rows)
-    except ChangeError:
-        raise
-    except FluvialError as e:  # workers start without Cassandra too
-        log.warning("replays may be undone, and only broker timestamps tell which windows lack events: %s", e.message)
-        rebuilds = engine.plan_reprocessing(settings, catalog, registry, deployed, None)
-    rebuilds |= {view.name: _plan_view(view, deployed) for view in catalog.select_views(settings.worker.pipelines)}
-    for name, rebuild in rebuilds.items():
-        if isinstance(rebuild, PipelineRebuild) and rebuild.horizon is not None:
-            boundary = iso_from_ms(rebuild.horizon.complete_from)
-            log.warning("%s keeps its rows of windows before %s: some of their events are gone", name, boundary)
-    if deployed.manifests:
-        log.warning(
-            "worker.generation is raised: all pipelines are computed again, and their rows lack events until the workers "
-            "have caught up and have repaired them. `fluvial apply` then deletes the rows that no longer follow. Run before "
-            "the workers, it also lets the tables keep their rows until the new ones are complete"
-        )
-    return rebuilds
 
 
 def _plan_view(view: PlannedView, deployed: Deployed) -> Rebuild:

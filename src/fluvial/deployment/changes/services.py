@@ -9,7 +9,6 @@ from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, deployment_topic
 from fluvial.base.transport.reading import open_log_reader
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.engine import ChangesFacet
 from fluvial.deployment.changes.views.edits.required_columns import list_missing_columns
 from fluvial.errors import FluvialError, UnknownFormatError
 from fluvial.settings import Settings
@@ -28,18 +27,16 @@ log = logging.getLogger(__name__)
 
 
 def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> dict[str, str]:
-    """Return the configured tables, views and pipelines that a service must not run now, each with the reason.
+    """Return the configured tables and views that a service must not run now, each with the reason.
 
     Raises:
-        ChangeError: a pipeline is neither the deployed one nor an earlier one.
         CheckpointError: a view is deployed with another version of DuckDB.
     """
     has_changes = deployment.rebuilds or deployment.required_columns
     if deployment.worker_generation > deployment.recorded_generation or not has_changes:
         return {}  # everything is computed anew, or checkpoints decide
-    pipelines = catalog.load_facet(ChangesFacet).find_left_out(settings, catalog, deployment)
     selection = settings.worker.pipelines
-    of_sql: list[TableStep | PlannedView] = [
+    steps: list[TableStep | PlannedView] = [
         *map(TableStep, catalog.select_tables(selection)),
         *catalog.select_views(selection),
     ]
@@ -50,10 +47,10 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
     }
     mismatches = {
         one.name: reason
-        for one in of_sql
+        for one in steps
         if one.name in deployment.rebuilds and (reason := _mismatch(one, deployment.rebuilds[one.name]))
     }
-    return pipelines | tables_without_columns | mismatches
+    return tables_without_columns | mismatches
 
 
 def left_out_by_workers(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> dict[str, str]:
@@ -76,21 +73,19 @@ def require_runnable(reasons: Mapping[str, str]) -> None:
 
 
 def settings_without(settings: Settings, catalog: Catalog, owners: Collection[str]) -> Settings | None:
-    """Return settings without some owners of steps, and what these feed; None if nothing remains.
+    """Return settings without some views and tables, and without the views of these tables; None if nothing remains.
 
     A table stays when its views go, so that they can be computed from it later.
     """
     selection = settings.worker.pipelines
-    steps = catalog.select_units(selection)
     tables = [table.name for table in catalog.select_tables(selection) if TableStep(table).name not in owners]
-    excluded = {*owners, *(step.name for step in steps.values() if not set(owners).isdisjoint(step.upstream))}
-    excluded |= {view.name for view in catalog.select_views(selection) if view.tables.keys() - set(tables)}
-    names = [one.name for one in catalog.select_results(selection) if one.name not in excluded] + tables
+    views = [view for view in catalog.select_views(selection) if view.tables.keys() <= set(tables)]
+    names = [view.name for view in views if view.name not in owners] + tables
     return settings_with_only(settings, names) if names else None
 
 
 def settings_with_only(settings: Settings, names: Collection[str]) -> Settings:
-    """Return settings that select some tables, views or pipelines: at least one."""
+    """Return settings that select some tables or views: at least one."""
     worker = settings.worker.model_copy(update={"pipelines": ",".join(names)})
     return settings.model_copy(update={"worker": worker})
 
@@ -126,14 +121,14 @@ async def watch_deployment(settings: Settings) -> AsyncGenerator[tuple[Deploymen
 
 
 def describe_unavailable(rebuild: Rebuild) -> str:
-    """Return why no declaration of a rebuilt table, view or pipeline can run now; "" if one can."""
+    """Return why no declaration of a rebuilt table or view can run now; "" if one can."""
     if rebuild.status == "removed":
         return "it was removed from the deployment"
     return "`fluvial apply` is preparing its rebuild" if rebuild.is_waiting else ""
 
 
 def _mismatch(declared: PlannedView | TableStep, rebuild: Rebuild) -> str:
-    """The applied text has another plan after an upgrade of DuckDB, or if it is Python that declares a table."""
+    """The applied text has another plan after an upgrade of DuckDB."""
     if reason := describe_unavailable(rebuild):
         return reason
     if declared.digest == rebuild.digest or (

@@ -1,4 +1,4 @@
-"""Alter the table and the subject of a pipeline whose declaration has changed."""
+"""Alter the table and the subject of a view whose declaration has changed."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,6 +10,7 @@ from fluvial.base.cassandra import DRIVER_ERRORS
 from fluvial.base.cassandra.names import protect_name
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.formats.row_versions import last_version
+from fluvial.base.results.layout import ViewLayout
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.provision.table_grants import read_pending_grants, record_grants, restore_grants
 from fluvial.deployment.provision.tables import (
@@ -31,7 +32,7 @@ class TableChange:
     Attributes:
         is_missing: there is no such table.
         added: the CQL type of each new column.
-        dropped: the columns that the pipeline no longer has.
+        dropped: the columns that the view no longer has.
         replaced_because: if not empty, Cassandra cannot alter the table, so it must be dropped and created again.
     """
 
@@ -82,10 +83,14 @@ def alter_table(settings: Settings, session: CqlSession, spec: TableSpec, genera
     A table that has to be replaced keeps its grants.
 
     Raises:
-        ProvisioningError: Cassandra rejects a statement.
+        ProvisioningError: the table is not a view's, or Cassandra rejects a statement.
     """
     keyspace = settings.cassandra.keyspace
     stored = stored_table(session, keyspace, spec.name)
+    if stored is not None and ViewLayout.from_comment(stored.note) is None:
+        raise ProvisioningError(
+            f"Cassandra table {keyspace}.{spec.name} is not the table of a view", hint="drop it, or rename the view"
+        )
     change = compare_table(session, keyspace, stored, spec, generation)
     table = protect_name(spec.name)
     statements = [f"DROP TABLE {table}"] if change.replaced_because else []
@@ -94,7 +99,7 @@ def alter_table(settings: Settings, session: CqlSession, spec: TableSpec, genera
     statements += [f"ALTER TABLE {table} ADD {protect_name(name)} {kind}" for name, kind in change.added.items()]
     # Readers select the columns that the comment lists, so all of these must exist at any moment.
     if stored is not None and not change.replaced_because and spec.note not in stored.note:
-        comment = protect_value(spec.own_comment if spec.owns_comment else f"{stored.note} {spec.note}".strip())
+        comment = protect_value(spec.own_comment)
         statements.append(f"ALTER TABLE {table} WITH comment = {comment}")
     # With the default, the current time, a column that is added again later would hide all its new cells.
     before_generation = last_version(generation - 1)

@@ -18,7 +18,7 @@ from fluvial.base.cassandra import DRIVER_ERRORS
 from fluvial.base.cassandra.names import SINK_PROGRESS_TABLE, protect_name
 from fluvial.base.formats.division import ROUTER_INFIX, TASK_INFIX
 from fluvial.base.formats.quoting import quote_name
-from fluvial.base.query.tables import CATALOGUE, FORMER_CATALOGUE
+from fluvial.base.query.tables import CATALOGUE
 from fluvial.base.transport.command_lease import name_transactional_id
 from fluvial.base.transport.deployment import deployment_topic
 from fluvial.base.transport.erased import ERASED_TOPIC
@@ -29,7 +29,7 @@ from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topi
 from fluvial.errors import ProvisioningError
 from fluvial.producers.convert.privacy import DELETIONS, fields_of_topic
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.declare.topics import Topic, starts_topic
+from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.plan.copy_names import copier_id, letter_topic, position_topic
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
@@ -41,9 +41,9 @@ Operation = Literal["Read", "Write", "Create", "Delete", "Describe", "DescribeCo
 
 TIMEOUT_SECONDS = 30.0
 # Consumers that read fixed partitions use these names. They join no group, but librdkafka looks up its coordinator.
-READER_GROUPS = {"topics": "fluvial-reader", "pipeline": "fluvial-look", "audit": "oracle"}
+READER_GROUPS = {"topics": "fluvial-reader", "monitoring": "fluvial-look", "audit": "oracle"}
 DEAD_LETTERS_TRANSACTION = "fluvial-dead-letters"
-READINGS, POSTS = "iot.readings", "social.posts"
+POSTS = "social.posts"
 FEED_TOPICS = ("fluvial.feeds.cursors", "social.deletions")
 _KINDS = {"topic": ResourceType.TOPIC, "group": ResourceType.GROUP, "transactional-id": ResourceType.TRANSACTIONAL_ID}
 _OPERATIONS = {
@@ -88,7 +88,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     """Return the permissions of all services.
 
     Raises:
-        PipelineError: the settings name an unknown pipeline.
+        PipelineError: the settings name an unknown view or table.
     """
     first_rights = _list_first_rights(settings, catalog)
     further_acls = (
@@ -135,7 +135,7 @@ def _list_lease_acls(settings: Settings) -> dict[str, tuple[Acl, ...]]:
     reading = (_topics([topic], "Read"), _groups([settings.kafka.id(READER_GROUPS["topics"])], "Describe"))
     fencing = Acl("transactional-id", (name_transactional_id(settings),), ("Write", "Describe"))
     holding = (*reading, _topics([topic], "Create", "Write"), fencing)
-    holders = ["init", "replay", "erase", *(["worker"] if settings.worker.generation else [])]
+    holders = ["init", "erase", *(["worker"] if settings.worker.generation else [])]
     return dict.fromkeys(holders, holding) | dict.fromkeys(("api", "status"), reading)
 
 
@@ -170,8 +170,7 @@ def _list_division_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple
 
 def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights, ...]:
     """Return the permissions for division 0."""
-    pipelines = catalog.select(settings.worker.pipelines)
-    pipelines_and_views = catalog.select_results(settings.worker.pipelines)
+    views = catalog.select_views(settings.worker.pipelines)
     # No server is asked, so any view may still have a shuffle topic of its own.
     plans = catalog.original.plans(settings.worker.pipelines) | catalog.plans(settings.worker.pipelines)
     names = {t.name: t.role for t in catalog.topics_of_all_versions}
@@ -183,31 +182,14 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
     checkpoint_readers = kafka.id(f"{checkpoints}-reader")
     erased, handled = kafka.topic(ERASED_TOPIC), kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
     events = [t for t, role in names.items() if role == "events"]
-    results = [one.result_topic for one in pipelines_and_views]
-    # Workers save these rows in the storage, and an erasure deletes the frozen ones.
-    view_results = [view.result_topic for view in catalog.select_views(settings.worker.pipelines)]
-    result_tables = [one.name for one in pipelines_and_views]
+    # Workers also read these, to save their rows in the storage. An erasure deletes the frozen rows in them.
+    results = [view.result_topic for view in views]
+    result_tables = [view.name for view in views]
     alerts = [t for t, role in names.items() if role == "alerts"]
-    raw = [kafka.topic(READINGS)] if settings.sink.raw_readings else []
-    written = [*results, *alerts, *raw]
-    rekeyed = {topic for plan in plans.values() for topic in plan.rekeyed_topics}
-    worker_output = [*rekeyed, *results, *alerts, *(p.late_topic for p in plans.values())]
-    worker_output += [p.dead_letter_topic for p in plans.values()]
-    # Their alerts are corrected from the tables, by records in their sources.
-    watched = [p for p in pipelines if catalog.engine.corrects_alerts(plans[p.source], p)]
-    row_copies = sorted({p.source for p in pipelines if p.reads_rows})
-    history = [*(p.table.name for p in watched), "alerts", CATALOGUE, FORMER_CATALOGUE] if watched else []
-    worker_output += [p.source for p in watched]
-    # Ticks close the windows of silent keys.
-    worker_output += [p.source for p in pipelines if catalog.engine.closes_silent_keys(plans[p.source], p)]
-    lookups = [t for t, role in names.items() if role == "lookup"]
-    joined = [kafka.topic(lookup.topic) for p in pipelines for lookup in p.join]
-    # Workers and replays mark new versions there.
-    marked = [p.source for p in pipelines if p.join]
-    worker_output += marked
+    written = [*results, *alerts]
+    worker_output = [*written, *(plan.dead_letter_topic for plan in plans.values())]
     # Views are refreshed at marks in all that they read, and repartition through a shuffle topic.
     worker_output += [topic for topic, plan in plans.items() if plan.views]
-    starts = [kafka.topic(starts_topic(worker))] if marked else []
     specs = topic_specs(catalog, kafka, worker)
     provisioned = [*names, *(spec.name for spec in specs)]
     # Those of changing tables are left to the operator: workers cannot wait for a consumer group that they may not see.
@@ -228,7 +210,7 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
     table_topics = [table.topic for table in catalog.tables.values()]
     # Then it deletes the files that workers have replaced.
     view_erasure = (
-        (_topics([*table_topics, *view_results, checkpoints, *segments], "Write"), *observed) if catalog.tables else ()
+        (_topics([*table_topics, *results, checkpoints, *segments], "Write"), *observed) if catalog.tables else ()
     )
     # To tell new views from existing ones, and to find the partitions that a lost topic had.
     state_readers = (
@@ -236,7 +218,6 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
         _groups([worker, checkpoint_readers, readers["topics"]], "Describe"),
     )
     tables = [*result_tables, CATALOGUE, *(["alerts"] if alerts else [])]
-    tables += ["sensor_readings"] if raw else []
     return (
         ServiceRights(
             "init",
@@ -251,7 +232,7 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
         ServiceRights(
             "gateway",
             (
-                _topics([*events, *lookups], "Write"),
+                _topics(events, "Write"),
                 _topics((f"{t}.dead-letter" for t in events), "Write"),
                 # To learn which events have expired.
                 *([_groups([worker], "Describe")] if catalog.tables else []),
@@ -260,8 +241,8 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
         ServiceRights(
             "import",
             (
-                _topics([*events, *lookups], "Read", "Write"),
-                _topics([checkpoints, deployment, *([erased] if lookups else [])], "Read"),
+                _topics(events, "Read", "Write"),
+                _topics([checkpoints, deployment], "Read"),
                 _groups([checkpoint_readers, readers["topics"]], "Describe"),
             ),
         ),
@@ -276,20 +257,18 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
         ServiceRights(
             "worker",
             (
-                _topics([*plans, *joined, *view_results], "Read"),
+                _topics([*plans, *results], "Read"),
                 _topics(worker_output, "Write"),
                 *(copier_progress if any(view.has_clock for view in catalog.views) and copied else ()),
                 *([_topics(retained_topics, "DescribeConfigs")] if retained_topics else []),
                 *(trimming if letter_topics else ()),
-                _topics([checkpoints, *segments, deployment, *starts], "Read", "Write"),
+                _topics([checkpoints, *segments, deployment], "Read", "Write"),
                 _groups([worker], "Read"),
-                _groups([checkpoint_readers, readers["topics"], *([sink] if watched else [])], "Describe"),
+                _groups([checkpoint_readers, readers["topics"]], "Describe"),
                 _topics([erased], "Read"),
             ),
-            # A worker with a generation checks that no replay has a higher one.
-            tuple(CqlGrant("SELECT", table) for table in ("replays", SINK_PROGRESS_TABLE, *history)),
+            (CqlGrant("SELECT", SINK_PROGRESS_TABLE),),
         ),
-        ServiceRights("ticker", (_topics((t for t, p in plans.items() if p.needs_ticks), "Write"),)),
         ServiceRights("copier", tuple(acl for topic in copied for acl in _copier_acls(topic, kafka))),
         ServiceRights(
             "sink",
@@ -317,21 +296,9 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
         ),
         ServiceRights("archive", (_topics([*names, erased], "Read"), _groups([readers["topics"]], "Describe"))),
         ServiceRights(
-            "replay",
-            (
-                _topics(
-                    [*events, *rekeyed, erased, deployment, *(t for t, role in names.items() if role == "late")], "Read"
-                ),
-                _topics([*results, *row_copies, *marked, *(p.source for p in watched)], "Read", "Write"),
-                _topics(joined, "Read"),
-                _groups([sink, readers["topics"]], "Describe"),
-            ),
-            tuple(CqlGrant(p) for p in ("SELECT", "MODIFY", "CREATE", "DROP")),
-        ),
-        ServiceRights(
             "dead-letters",
             (
-                _topics(names.keys() - lookups, "Read", "Write", "DescribeConfigs"),
+                _topics(names, "Read", "Write", "DescribeConfigs"),
                 _topics([handled], "Read", "Write", "DescribeConfigs"),
                 # For `discard --bad-range`.
                 _topics([erased], "Read", "Write"),
@@ -344,7 +311,7 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
             "erase",
             (
                 _topics([*names, kafka.topic(DELETIONS)], "Read", "DescribeConfigs"),
-                _topics([erased, *lookups], "Read", "Write"),
+                _topics([erased], "Read", "Write"),
                 *view_erasure,
                 _topics(sources, "Describe"),
                 _topics([deployment], "Read"),

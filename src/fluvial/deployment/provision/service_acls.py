@@ -160,7 +160,7 @@ def _select_acls(principal: str, acls: Sequence[AclBinding]) -> list[AclBinding]
 
 
 def _list_new_accesses(settings: Settings, divided: Catalog) -> Iterator[_Access]:
-    for topic in divided.plans_with((), settings.worker.pipelines):
+    for topic in divided.plans(settings.worker.pipelines):
         yield _Access(AclOperation.READ, ResourceType.TOPIC, topic)
         yield _Access(AclOperation.WRITE, ResourceType.TOPIC, topic)
     for table in divided.select_tables(settings.worker.pipelines):

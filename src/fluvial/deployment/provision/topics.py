@@ -1,6 +1,5 @@
 """Create declared topics, and compare existing ones with their declaration."""
 
-import math
 import time
 from collections.abc import Iterable, Mapping, Sequence, Set
 from concurrent.futures import Future
@@ -29,7 +28,6 @@ from fluvial.deployment.provision.replication import (
 from fluvial.errors import ProvisioningError, SettingsError
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.declare.topics import starts_topic
 from fluvial.stream_apps.plan.copy_names import position_topic
 from fluvial.stream_apps.plan.graph import Catalog, Role
 
@@ -98,11 +96,7 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
     Raises:
         SettingsError: an entry of ``kafka.topic_partitions`` has no effect.
     """
-    # A late event changes a row as long as Kafka has its window. Then a rollup needs all rows of its own, longer window.
-    rollups = {p.source: p.window.length_ms for p in catalog.engine.pipelines if p.is_repartitioned and p.reads_rows}
-    added_hours = {topic: math.ceil(length / HOUR_MS) for topic, length in rollups.items() if length > HOUR_MS}
-    streams = [topic for topic in catalog.topics if topic.role != "lookup"]
-    specs = [topic_spec(t.name, kafka, _config(t.role, kafka, added_hours.get(t.name, 0))) for t in streams]
+    specs = [topic_spec(topic.name, kafka, _config(topic.role, kafka)) for topic in catalog.topics]
     # A refresh has a fixed cost for each view and partition, so only further workers gain from further partitions.
     narrow_topics = {name for name in _list_sql_topics(catalog) if kafka.find_chosen_partitions(name) is None}
     specs = [
@@ -125,7 +119,7 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
     checkpoint_spec = specs[-1]
     # A misspelled name must not create a topic with the default, because the number is hard to change later.
     known_topics = (*catalog.topics, *catalog.with_division(Division()).topics_of_all_versions)
-    names = [topic.name for topic in known_topics if topic.role != "lookup"]
+    names = [topic.name for topic in known_topics]
     if unused := kafka.unused_overrides([*names, checkpoint_spec.name, kafka.topic(DELETIONS)]):
         raise SettingsError(
             f"kafka.topic_partitions: {unused[0]} applies to no topic",
@@ -139,11 +133,10 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
         topic_spec(kafka.topic(name), kafka, {"cleanup.policy": "compact"})
         for name in (deployment_topic(worker_group), HANDLED_DEAD_LETTERS_TOPIC, ERASED_TOPIC)
     )
-    lookups = _lookup_specs(catalog, kafka, worker_group)
     # Each transaction of a copier adds a position, and only the last one counts.
     position = {"cleanup.policy": "compact", "segment.bytes": str(16 << 20), "delete.retention.ms": str(HOUR_MS)}
     positions = (topic_spec(position_topic(topic.name), kafka, position) for topic in catalog.external_topics())
-    return (*specs, *(replace(spec, partitions=1) for spec in (*compacted, *lookups, *positions)))
+    return (*specs, *(replace(spec, partitions=1) for spec in (*compacted, *positions)))
 
 
 def _fit_division(spec: TopicSpec, catalog: Catalog) -> TopicSpec:
@@ -172,26 +165,11 @@ def required_retentions(catalog: Catalog, kafka: KafkaSettings, worker_group: st
     """Return what some topics must keep whatever the settings say, by topic."""
     retentions = dict.fromkeys([*sorted(catalog.table_topics), *catalog.routed_tables], KEEP_RECORDS)
     retentions |= {table.topic: KEEP_RECORDS_AND_TIMES for table in catalog.tables.values() if table.arrival_time}
-    for plan in catalog.plans_with(()).values():
+    for plan in catalog.plans().values():
         retentions |= dict.fromkeys(sorted(plan.kept_dead_letter_topics), KEEP_DEAD_LETTERS)
     if catalog.tables:
         retentions[kafka.topic(f"{worker_group}.checkpoints.segments")] = KEEP_TOMBSTONES
     return retentions
-
-
-def _lookup_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> list[TopicSpec]:
-    versions = {
-        # Each version has a record key of its own, so compaction only removes those that are erased.
-        "cleanup.policy": "compact",
-        "max.compaction.lag.ms": str(24 * HOUR_MS),
-        "max.message.bytes": str(EVENT_BYTES),
-        "message.timestamp.type": "LogAppendTime",
-    }
-    specs = [topic_spec(topic.name, kafka, versions) for topic in catalog.topics if topic.role == "lookup"]
-    if any(pipeline.join for pipeline in catalog.engine.pipelines):
-        starts = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
-        specs.append(topic_spec(kafka.topic(starts_topic(worker_group)), kafka, starts))
-    return specs
 
 
 def ensure_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: float = 30.0) -> list[Finding]:
@@ -266,16 +244,16 @@ def retention_ms(hours: int) -> int:
 
 def choose_retention_hours(kafka: KafkaSettings, role: Role) -> int:
     """Return for how long a kind of topic keeps its records; negative if that is unlimited."""
-    is_side_topic = role in ("alerts", "late", "dead-letter") and kafka.retention_hours >= 0
+    is_side_topic = role in ("alerts", "dead-letter") and kafka.retention_hours >= 0
     return max(kafka.retention_hours, SIDE_TOPIC_HOURS) if is_side_topic else kafka.retention_hours
 
 
-def _config(role: Role, kafka: KafkaSettings, added_hours: int) -> dict[str, str]:
-    hours = choose_retention_hours(kafka, role) + (added_hours if kafka.retention_hours >= 0 else 0)
+def _config(role: Role, kafka: KafkaSettings) -> dict[str, str]:
+    hours = choose_retention_hours(kafka, role)
     config = {
         "cleanup.policy": "delete",
         "retention.ms": str(retention_ms(hours)),
-        "max.message.bytes": str(EVENT_BYTES if role not in ("late", "dead-letter") else WRAPPED_BYTES),
+        "max.message.bytes": str(WRAPPED_BYTES if role == "dead-letter" else EVENT_BYTES),
     }
     if role == "events":
         config["message.timestamp.type"] = "LogAppendTime"

@@ -89,10 +89,7 @@ def read_erasure_number(settings: Settings, store: CheckpointStore) -> int:
 
 
 def load_checkpoints(settings: Settings, store: CheckpointStore, deployment: DeploymentRecord) -> list[SavedCheckpoint]:
-    """Return the checkpoints from which workers continue tables and views.
-
-    The state of pipelines is large, and shares no files.
-    """
+    """Return the checkpoints from which workers continue tables and views."""
     places = [
         place
         for place, manifest in select_newest(read_all_checkpoints(settings)).items()

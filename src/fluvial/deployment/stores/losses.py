@@ -1,6 +1,6 @@
-"""Compare the progress records of pipelines and views with Kafka and with their tables.
+"""Compare the progress records of views with Kafka and with their tables.
 
-A record that shows a loss is not replaced. So the loss is found again by every service and command, until the pipeline has a
+A record that shows a loss is not replaced. So the loss is found again by every service and command, until the view has a
 higher generation, or what was lost is back.
 """
 
@@ -55,10 +55,10 @@ LossKind = Literal["topic recreated", "log truncated", "partitions added", "tabl
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Something that has happened to a store of a pipeline.
+    """Something that has happened to a store of a view.
 
     Attributes:
-        pipeline: its name.
+        view: its name.
         kind: what has happened.
         reason: the same for people.
         generation: that of the progress records. In a higher one, the loss is over.
@@ -66,7 +66,7 @@ class Loss:
         topic: the topic to which it has happened; empty for a table.
     """
 
-    pipeline: str
+    view: str
     kind: LossKind
     reason: str
     generation: int
@@ -84,7 +84,7 @@ class StoreLostError(FluvialError):
 
 
 def find_losses(settings: Settings, catalog: Catalog, trusted_names: Collection[str] = ()) -> list[Loss]:
-    """Return the losses of the configured pipelines. Blocking; changes nothing. Missing topics and tables are no losses.
+    """Return the losses of the configured views. Blocking; changes nothing. Missing topics and tables are no losses.
 
     See `StoreCheck.find_losses` for ``trusted_names``.
 
@@ -102,11 +102,11 @@ def find_topic_losses(settings: Settings, catalog: Catalog, deployment: Deployme
 
 
 def describe_losses(losses: Sequence[Loss]) -> list[str]:
-    """Return a sentence for each cause, with the pipelines that it affects."""
-    pipelines: dict[str, list[str]] = {}
+    """Return a sentence for each cause, with the views that it affects."""
+    views: dict[str, list[str]] = {}
     for loss in losses:
-        pipelines.setdefault(loss.reason, []).append(loss.pipeline)
-    return [f"{reason} (affects {', '.join(names)})" for reason, names in pipelines.items()]
+        views.setdefault(loss.reason, []).append(loss.view)
+    return [f"{reason} (affects {', '.join(names)})" for reason, names in views.items()]
 
 
 def describe_lost_table(keyspace: str, name: str, generation: int) -> Loss:
@@ -146,7 +146,7 @@ def _is_doubtful(progress: SinkProgress | None, result_topic: str, current: Mapp
 
 
 class StoreCheck:
-    """Finds the losses of the configured pipelines. Its methods block, and must not run concurrently.
+    """Finds the losses of the configured views. Its methods block, and must not run concurrently.
 
     They raise `CassandraError` or `TransportError` if a server does not answer, or denies access.
     """
@@ -185,15 +185,15 @@ class StoreCheck:
     def find_source_losses(self) -> list[Loss]:
         """Return the losses of source and checkpoint topics."""
         with cassandra_errors():
-            stored = self._read_progress(self._pipelines)
+            stored = self._read_progress(self._views)
             if not stored:
                 return []
-            current = mark_topics(self._admin, {topic for p in self._pipelines for topic in self._inputs(p)})
+            current = mark_topics(self._admin, {topic for view in self._views for topic in self._inputs(view)})
             return self._source_losses(stored, current)
 
     def list_names(self) -> list[str]:
-        """Return the names of the pipelines and views."""
-        return [pipeline.name for pipeline in self._pipelines]
+        """Return the names of the views."""
+        return [view.name for view in self._views]
 
     def take_over(self, former: "StoreCheck") -> list[str]:
         """Continue the check of an earlier revision. Return the names that are new since then, or have another rebuild."""
@@ -207,7 +207,7 @@ class StoreCheck:
         return [name for name in self.list_names() if name not in unchanged_names]
 
     def find_losses(self, names: Collection[str] | None = None, trusted_names: Collection[str] = ()) -> list[Loss]:
-        """Return the losses of some pipelines (None: of all), and prepare the progress records that `store_progress` writes.
+        """Return the losses of some views (None: of all), and prepare the progress records that `store_progress` writes.
 
         The rows of ``trusted_names`` are only sampled if their progress records are missing, or show a loss.
         """
@@ -216,21 +216,23 @@ class StoreCheck:
         if not self.is_provisioned:
             return []
         with cassandra_errors():
-            pipelines = [p for p in self._pipelines if names is None or p.name in names]
-            stored = self._read_progress(pipelines)
-            topics = {p.name: (*self._inputs(p), p.result_topic) for p in pipelines}
+            views = [view for view in self._views if names is None or view.name in names]
+            stored = self._read_progress(views)
+            topics = {view.name: (*self._inputs(view), view.result_topic) for view in views}
             current = mark_topics(self._admin, {topic for own in topics.values() for topic in own})
             losses = self._source_losses(stored, current)
-            result_topics = [p.result_topic for p in pipelines if p.result_topic in current]
+            result_topics = [view.result_topic for view in views if view.result_topic in current]
             places = partitions_of({topic: len(current[topic].ends) for topic in result_topics})
             self._committed_offsets = self._committed.read(places, TIMEOUT_SECONDS)
             self._first_offsets = self._admin.first_offsets(places)
-            lost_names = {loss.pipeline for loss in losses}
-            intact = [p for p in pipelines if p.name not in lost_names and current.keys() >= set(topics[p.name])]
+            lost_names = {loss.view for loss in losses}
             intact = [
-                p
-                for p in intact
-                if p.name not in trusted_names or _is_doubtful(stored.get(p.name), p.result_topic, current)
+                view for view in views if view.name not in lost_names and current.keys() >= set(topics[view.name])
+            ]
+            intact = [
+                view
+                for view in intact
+                if view.name not in trusted_names or _is_doubtful(stored.get(view.name), view.result_topic, current)
             ]
             check = partial(self._try_checking, stored, current)
             with ThreadPoolExecutor(THREADS, "fluvial-stores") as pool:
@@ -239,42 +241,42 @@ class StoreCheck:
             return self._drop_rebuilt(losses) if any(loss.stops_services for loss in losses) else losses
 
     def _try_checking(
-        self, stored: Mapping[str, SinkProgress], current: Mapping[str, TopicEnds], pipeline: ResultTable
+        self, stored: Mapping[str, SinkProgress], current: Mapping[str, TopicEnds], view: ResultTable
     ) -> list[Loss]:
-        with isolated(pipeline.name), cassandra_errors():
-            return self._check_pipeline(stored, current, pipeline)
-        self.failed_names.add(pipeline.name)
+        with isolated(view.name), cassandra_errors():
+            return self._check_view(stored, current, view)
+        self.failed_names.add(view.name)
         return []
 
-    def _check_pipeline(
-        self, stored: Mapping[str, SinkProgress], current: Mapping[str, TopicEnds], pipeline: ResultTable
+    def _check_view(
+        self, stored: Mapping[str, SinkProgress], current: Mapping[str, TopicEnds], view: ResultTable
     ) -> list[Loss]:
-        """Return the losses of its results, and prepare its progress records. Other threads may check other pipelines."""
-        generation = self._deployment.row_generation(pipeline.name)
-        progress = stored.get(pipeline.name) or SinkProgress(generation, {})
-        written, losses = self._check_results(pipeline, progress, current[pipeline.result_topic])
-        new_topics = {topic: current[topic] for topic in (*self._inputs(pipeline), pipeline.result_topic)}
+        """Return the losses of its results, and prepare its progress records. Other threads may check other views."""
+        generation = self._deployment.row_generation(view.name)
+        progress = stored.get(view.name) or SinkProgress(generation, {})
+        written, losses = self._check_results(view, progress, current[view.result_topic])
+        new_topics = {topic: current[topic] for topic in (*self._inputs(view), view.result_topic)}
         new_topics |= {loss.topic: progress.topics[loss.topic] for loss in losses if loss.topic}
         if progress.generation == generation:
-            self._progress[pipeline.name] = SinkProgress(generation, new_topics, written)
+            self._progress[view.name] = SinkProgress(generation, new_topics, written)
         return losses
 
     def _drop_rebuilt(self, losses: Sequence[Loss]) -> list[Loss]:
         """A sink that has slept through the start of a rebuild sees the topics that `fluvial apply` has created again."""
         recorded = read_deployment(self._settings)
-        return [one for one in losses if recorded.raised_by(one.pipeline) <= self._deployment.raised_by(one.pipeline)]
+        return [one for one in losses if recorded.raised_by(one.view) <= self._deployment.raised_by(one.view)]
 
     def store_progress(self) -> None:
         """Write the progress records of the last `find_losses`."""
         with cassandra_errors():
-            for pipeline, progress in self._progress.items():
-                write_sink_progress(self._session, self._keyspace, pipeline, progress)
-                self._last_written.pop(pipeline, None)
+            for view, progress in self._progress.items():
+                write_sink_progress(self._session, self._keyspace, view, progress)
+                self._last_written.pop(view, None)
                 if progress.written is not None and not progress.written.is_lost:
-                    self._last_written[pipeline] = progress.written
+                    self._last_written[view] = progress.written
 
     @cached_property
-    def _pipelines(self) -> tuple[ResultTable, ...]:
+    def _views(self) -> tuple[ResultTable, ...]:
         catalog = read_deployed_catalog(self._settings, self._catalog, self._deployment)
         return catalog.select_results(self._settings.worker.pipelines)
 
@@ -298,32 +300,32 @@ class StoreCheck:
         finally:
             self._idle_readers.append(reader)
 
-    def _read_progress(self, pipelines: Sequence[ResultTable]) -> dict[str, SinkProgress]:
-        """Return the progress records by pipeline, except those that a higher generation has outdated."""
-        names = [pipeline.name for pipeline in pipelines] if self.is_provisioned else []
+    def _read_progress(self, views: Sequence[ResultTable]) -> dict[str, SinkProgress]:
+        """Return the progress records by view, except those that a higher generation has outdated."""
+        names = [view.name for view in views] if self.is_provisioned else []
         stored = read_all_sink_progress(self._session, self._keyspace, names) if names else {}
         return {name: m for name, m in stored.items() if m.generation >= self._deployment.row_generation(name)}
 
-    def _inputs(self, pipeline: ResultTable) -> list[str]:
-        return [*pipeline.source_topics, self._checkpoint_topic]
+    def _inputs(self, view: ResultTable) -> list[str]:
+        return [*view.source_topics, self._checkpoint_topic]
 
     def _source_losses(self, stored: Mapping[str, SinkProgress], current: Mapping[str, TopicEnds]) -> list[Loss]:
         losses: list[Loss] = []
         changes: dict[tuple[str, TopicEnds, TopicEnds], tuple[LossKind, str] | None] = {}
-        for pipeline in (p for p in self._pipelines if p.name in stored):
-            progress, sources = stored[pipeline.name], pipeline.source_topics
-            for topic in (t for t in self._inputs(pipeline) if t in progress.topics and t in current):
+        for view in (view for view in self._views if view.name in stored):
+            progress, sources = stored[view.name], view.source_topics
+            for topic in (t for t in self._inputs(view) if t in progress.topics and t in current):
                 noted = progress.topics[topic]
                 present = current[topic]
-                if topic in pipeline.routed_topics:
+                if topic in view.routed_topics:
                     present = replace(present, ends=present.ends[: len(noted.ends)])
                 if (topic, noted, present) not in changes:
                     changes[topic, noted, present] = self._find_change(topic, noted, present)
                 change = changes[topic, noted, present]
                 # Without checkpoints, a complete log gives the same rows again. That of a resize lacks all earlier records.
-                is_moved = bool(pipeline.routed_topics and self._deployment.division.version_base)
+                is_moved = bool(view.routed_topics and self._deployment.division.version_base)
                 if change and (topic in sources or is_moved or self._has_deleted_records(sources, current)):
-                    losses.append(Loss(pipeline.name, *change, progress.generation, stops_services=True, topic=topic))
+                    losses.append(Loss(view.name, *change, progress.generation, stops_services=True, topic=topic))
         return losses
 
     def _find_change(self, topic: str, noted: TopicEnds, current: TopicEnds) -> tuple[LossKind, str] | None:
@@ -342,31 +344,29 @@ class StoreCheck:
         return any(any(first_offsets(self._admin, t, len(current[t].ends))) for t in topics if t in current)
 
     def _check_results(
-        self, pipeline: ResultTable, progress: SinkProgress, current: TopicEnds
+        self, view: ResultTable, progress: SinkProgress, current: TopicEnds
     ) -> tuple[WrittenOffsets | None, list[Loss]]:
-        """Return the next offsets to record for a pipeline's written rows, and the losses of its result topic and table."""
-        topic, losses = pipeline.result_topic, []
+        """Return the next offsets to record for a view's written rows, and the losses of its result topic and table."""
+        topic, losses = view.result_topic, []
         if topic in progress.topics and progress.topics[topic].id != current.id:
             reason = f"topic {topic} was lost or created again, perhaps with rows that were not written yet"
             losses.append(
-                Loss(pipeline.name, "topic recreated", reason, progress.generation, stops_services=False, topic=topic)
+                Loss(view.name, "topic recreated", reason, progress.generation, stops_services=False, topic=topic)
             )
-        if not has_table(self._session, self._keyspace, pipeline.name):
+        if not has_table(self._session, self._keyspace, view.name):
             return progress.written, losses
         with self._borrow_reader() as reader:
-            written = self._check_table(pipeline, progress, current, reader)
+            written = self._check_table(view, progress, current, reader)
         if written is not None and written.is_lost:
-            losses.append(describe_lost_table(self._keyspace, pipeline.name, progress.generation))
+            losses.append(describe_lost_table(self._keyspace, view.name, progress.generation))
         return written, losses
 
     def _check_table(
-        self, pipeline: ResultTable, progress: SinkProgress, current: TopicEnds, reader: RecordReader
+        self, view: ResultTable, progress: SinkProgress, current: TopicEnds, reader: RecordReader
     ) -> WrittenOffsets | None:
         """Return the first offsets whose rows are missing, or else the newest ones."""
-        topic, partitions = pipeline.result_topic, len(current.ends)
-        earlier = [
-            m for m in (progress.written, self._last_written.get(pipeline.name)) if m and m.topic_id == current.id
-        ]
+        topic, partitions = view.result_topic, len(current.ends)
+        earlier = [m for m in (progress.written, self._last_written.get(view.name)) if m and m.topic_id == current.id]
         offsets = tuple(self._committed_offsets.get((topic, p), 0) for p in range(partitions))
         before = dict(enumerate(earlier[-1].offsets)) if earlier else {}
         advance, partition = max((offset - before.get(p, 0), p) for p, offset in enumerate(offsets))
@@ -382,7 +382,7 @@ class StoreCheck:
             self._session,
             reader,
             self._decoders[topic],
-            pipeline,
+            view,
             progress.generation,
             tolerated_share,
         )
@@ -391,7 +391,7 @@ class StoreCheck:
             share = sampler.missing_share(noted.partition, self._first_offsets[topic, noted.partition], end)
             # A loss is only over when all rows are seen to be back.
             is_lost = share != 0 if noted.is_lost else share is not None and share > LOST_SHARE
-            if is_lost or (share is None and not progress.topics and self._is_in_new_keyspace(pipeline)):
+            if is_lost or (share is None and not progress.topics and self._is_in_new_keyspace(view)):
                 return replace(noted, is_lost=True)
         return replace(candidates[-1], is_lost=False)
 
@@ -402,7 +402,7 @@ class StoreCheck:
         """
         rebuild = self._deployment.view_rebuild(result.name)
         is_being_replaced = rebuild.status != "done" and rebuild.frozen_rows is None
-        if result.has_final_rows or is_being_replaced or read_sink_progress(self._session, self._keyspace, result.name):
+        if is_being_replaced or read_sink_progress(self._session, self._keyspace, result.name):
             return False
         table = f"{protect_name(self._keyspace)}.{protect_name(result.name)}"
         return self._session.execute(f"SELECT {ROW_ID} FROM {table} LIMIT 1").one() is None  # noqa: S608 (quoted)

@@ -57,7 +57,7 @@ class RowSampler:
 
         spec = self.result.spec
         stored = stored_layouts(self.session, self.settings.cassandra.keyspace, only=spec.name).get(spec.name)
-        if (stored and stored.comment) != (spec.note if spec.owns_comment else None):
+        if (stored and stored.comment) != spec.note:
             return None  # the table is that of another declaration
         begins = {first, max(first, committed - SAMPLE_RECORDS)} if first < committed else set()
         samples = [(partition, begin, min(begin + SAMPLE_RECORDS, committed)) for begin in sorted(begins)]
@@ -74,11 +74,11 @@ class RowSampler:
             return share
         # They may have been deleted on purpose.
         later = self._read(partition, begin, end + SEARCHED_RECORDS)
-        if not self.result.has_final_rows and len(later) >= SEARCHED_RECORDS:
+        if len(later) >= SEARCHED_RECORDS:
             return None  # the deletion may be at any later offset
         deleted = self._deleted_keys(later)
         share = self._look_up([row for row in rows if repr(row.primary_key) not in deleted])
-        if not share and not self.result.has_final_rows:  # views delete rows all the time
+        if not share:  # views delete rows all the time
             return share
         # Rare, and slower.
         erased_offsets, erased_windows = read_erased_rows(self.settings.kafka, [topic])
@@ -98,12 +98,7 @@ class RowSampler:
         is_expected = events.ok & ~is_deletion(records) & (events.longs("generation").values >= self.generation)
         if (expires_ms := self.result.read_expiries(events.columns)) is not None:
             is_expected &= expires_ms > self.settings.clients.wall_clock() * 1000 + HOUR_MS
-        if not self.result.has_final_rows:
-            return self._rows(events, np.flatnonzero(is_expected))
-        # A later row of an open window would hide the loss of its early ones.
-        is_final = is_expected & (events.longs("final").values != 0)
-        rows = self._rows(events, np.flatnonzero(is_final if is_final.any() else is_expected))
-        return list({row.primary_key: row for row in rows}.values())
+        return self._rows(events, np.flatnonzero(is_expected))
 
     def _deleted_keys(self, records: RecordColumns) -> set[str]:
         """Return the deleted keys as texts, because a NaN in a key does not equal itself."""
@@ -118,7 +113,8 @@ class RowSampler:
 
     @property
     def _key_columns(self) -> tuple[str, ...]:
-        return (*self.result.table.partition_columns, *self.result.table.clustering_columns())
+        spec = self.result.spec
+        return (*spec.partition_key, *(name for name, _ in spec.clustering))
 
     def _look_up(self, rows: Sequence[_Row]) -> float | None:
         """Return the share of the rows that are missing or outdated; None if there are none."""

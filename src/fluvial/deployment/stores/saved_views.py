@@ -28,7 +28,7 @@ class SavedViews:
 
     def add_losses(self, losses: Sequence[Loss]) -> list[Loss]:
         """Return what `find_losses` has found, and the lost tables that the marks of sinks do not show."""
-        lost_names = {loss.pipeline for loss in losses if loss.kind == "table lost"}
+        lost_names = {loss.view for loss in losses if loss.kind == "table lost"}
         views = [view for view in self.views if view.name not in lost_names]
         if not views:
             return list(losses)

@@ -13,6 +13,9 @@ from fluvial.base.cassandra import prepare_cached
 from fluvial.base.cassandra.names import SINK_PROGRESS_TABLE, protect_name
 from fluvial.base.formats.versions import SINK_PROGRESS
 
+# The stored name of the column with the view.
+_NAME_COLUMN = "pipeline"
+
 
 @dataclass(frozen=True, slots=True)
 class TopicEnds:
@@ -48,7 +51,7 @@ class WrittenOffsets:
 
 @dataclass(frozen=True, slots=True)
 class SinkProgress:
-    """The progress of one generation of a pipeline: its topics by name, and its written rows, if there are any."""
+    """The progress of one generation of a view: its topics by name, and its written rows, if there are any."""
 
     generation: int
     topics: Mapping[str, TopicEnds]
@@ -57,7 +60,7 @@ class SinkProgress:
 
 @dataclass(frozen=True, slots=True)
 class _Note:
-    """A row of the table that is no progress of a pipeline. Sinks leave it alone.
+    """A row of the table that is no progress of a view. Sinks leave it alone.
 
     All releases parse each row as a `SinkProgress`, so a note is stored as one: its numbers take the place of written offsets.
     """
@@ -99,21 +102,21 @@ def has_table(session: Any, keyspace: str, table: str) -> bool:
     return described is not None and table in described.tables
 
 
-def read_sink_progress(session: Any, keyspace: str, pipeline: str) -> SinkProgress | None:
-    """Return the progress records of a pipeline's highest generation. Blocking."""
-    row = session.execute(_prepare_select(session, keyspace), (pipeline,)).one()
+def read_sink_progress(session: Any, keyspace: str, view: str) -> SinkProgress | None:
+    """Return the progress records of a view's highest generation. Blocking."""
+    row = session.execute(_prepare_select(session, keyspace), (view,)).one()
     return None if row is None else _parse_progress(row)
 
 
-def read_all_sink_progress(session: Any, keyspace: str, pipelines: Sequence[str]) -> dict[str, SinkProgress]:
-    """Return the `read_sink_progress` of those pipelines that have any. The queries run at the same time. Blocking."""
+def read_all_sink_progress(session: Any, keyspace: str, views: Sequence[str]) -> dict[str, SinkProgress]:
+    """Return the `read_sink_progress` of those views that have any. The queries run at the same time. Blocking."""
     statement = _prepare_select(session, keyspace)
-    answers = {pipeline: session.execute_async(statement, (pipeline,)) for pipeline in pipelines}
-    return {pipeline: _parse_progress(row) for pipeline, answer in answers.items() for row in answer.result()}
+    answers = {view: session.execute_async(statement, (view,)) for view in views}
+    return {view: _parse_progress(row) for view, answer in answers.items() for row in answer.result()}
 
 
 def _prepare_select(session: Any, keyspace: str) -> Any:
-    query = f"SELECT generation, topics, written FROM {_table(keyspace)} WHERE pipeline = ? LIMIT 1"  # noqa: S608
+    query = f"SELECT generation, topics, written FROM {_table(keyspace)} WHERE {_NAME_COLUMN} = ? LIMIT 1"  # noqa: S608
     return prepare_cached(session, query)
 
 
@@ -123,20 +126,20 @@ def _parse_progress(row: Any) -> SinkProgress:
     return SinkProgress(row.generation, topics, written and _parse_part(WrittenOffsets, written))
 
 
-def write_sink_progress(session: Any, keyspace: str, pipeline: str, progress: SinkProgress) -> None:
-    """Replace the progress records of a pipeline's generation. Blocking."""
-    query = f"INSERT INTO {_table(keyspace)} (pipeline, generation, topics, written) VALUES (?, ?, ?, ?)"  # noqa: S608
+def write_sink_progress(session: Any, keyspace: str, view: str, progress: SinkProgress) -> None:
+    """Replace the progress records of a view's generation. Blocking."""
+    query = f"INSERT INTO {_table(keyspace)} ({_NAME_COLUMN}, generation, topics, written) VALUES (?, ?, ?, ?)"  # noqa: S608
     fields = asdict(progress)
-    values = pipeline, progress.generation, json.dumps(fields["topics"]), json.dumps(fields["written"])
+    values = view, progress.generation, json.dumps(fields["topics"]), json.dumps(fields["written"])
     session.execute(prepare_cached(session, query), values)
 
 
-def has_sink_progress(session: Any, keyspace: str, pipeline: str, generation: int) -> bool:
-    """Return whether the keyspace has known a pipeline since a generation or longer. Blocking."""
+def has_sink_progress(session: Any, keyspace: str, view: str, generation: int) -> bool:
+    """Return whether the keyspace has known a view since a generation or longer. Blocking."""
     if not has_sink_progress_table(session, keyspace):
         return False
-    query = f"SELECT generation FROM {_table(keyspace)} WHERE pipeline = ? AND generation <= ? LIMIT 1"  # noqa: S608
-    return session.execute(prepare_cached(session, query), (pipeline, generation)).one() is not None
+    query = f"SELECT generation FROM {_table(keyspace)} WHERE {_NAME_COLUMN} = ? AND generation <= ? LIMIT 1"  # noqa: S608
+    return session.execute(prepare_cached(session, query), (view, generation)).one() is not None
 
 
 def begin_refill(session: Any, keyspace: str, view: str, generation: int) -> None:

@@ -70,7 +70,7 @@ class StoreWatch:
             for cause in describe_losses([loss for loss in losses if loss not in self._losses]):
                 log.error("%s; %s", cause, APPLY_HINT)
             checked_names = set(self._check.list_names() if names is None else names) - self._check.failed_names
-            other_losses = [loss for loss in self._losses if loss.pipeline not in checked_names]
+            other_losses = [loss for loss in self._losses if loss.view not in checked_names]
             self._losses = losses + other_losses
 
     def replace_check(self, check: StoreCheck) -> None:
@@ -82,7 +82,7 @@ class StoreWatch:
             former = self._check
             former.close()
             self._check = check
-        self._try_checking(lambda: [*check.take_over(former), *(loss.pipeline for loss in self._losses)])
+        self._try_checking(lambda: [*check.take_over(former), *(loss.view for loss in self._losses)])
 
     def repeat_in(self, app: BatchApp, tasks: BackgroundTasks) -> None:
         """Check regularly while an app runs."""
@@ -97,7 +97,7 @@ class StoreWatch:
 
     def collect(self) -> Iterator[MetricFamily]:
         """Return the metrics."""
-        yield MetricFamily(metrics.SINK_LOSSES, {(): len({loss.pipeline for loss in self._losses})})
+        yield MetricFamily(metrics.SINK_LOSSES, {(): len({loss.view for loss in self._losses})})
 
     def close(self) -> None:
         """Wait for a running check, and close the connections to Kafka."""

@@ -165,13 +165,13 @@ class ContinuedViews:
     async def publish_rows(self) -> None:
         """Publish all rows of the views, and the dead letters since the snapshot."""
         with open_registry(self._settings.registry) as registry:
-            writers = topic_encoders(self._plans, set(), self._catalog, registry)
+            writers = topic_encoders(self._plans, self._catalog, registry)
         async with open_publisher(self._settings.kafka) as publisher:
             for view in self._views:
                 if not self._plan.deployment.view_rebuild(view.name).holds_rows:  # see `HeldRows` for the others
                     await self._publish_view(view, writers, publisher)
             for topic, plan in self._plans.items():
-                letters = encode_output(StageOutput(dead=self._source.rows.letters[topic]), plan, writers, {})
+                letters = encode_output(StageOutput(dead=self._source.rows.letters[topic]), plan, writers)
                 await asyncio.gather(*await publish_output(letters, publisher))
         self._report(ProgressUpdate.finished(self._source.title, "the rows of its views are published"))
 

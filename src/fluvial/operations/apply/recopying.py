@@ -88,10 +88,7 @@ class Recopying:
         """
 
         def begin(position: CopyPosition) -> CopyPosition:
-            history = replace(
-                position.history, is_being_replaced=True, former_earliest_ms=self._planned.former_earliest_ms
-            )
-            return replace(position, history=history)
+            return replace(position, history=replace(position.history, is_being_replaced=True))
 
         asyncio.run(_update_position(self._settings, self._topic.name, begin))
         deadline = self._settings.clients.clock() + STOP_SECONDS
@@ -136,7 +133,6 @@ class Recopying:
                     hint=f"stop copiers of an earlier version; then run `fluvial apply --rebuild {name}`",
                 )
             history = former.history.retiring_all_but(declared).restarted(declared, self._first_offsets)
-            history = replace(history, former_earliest_ms=self._planned.former_earliest_ms)
             return CopyPosition(
                 self._source, self._planned.source.topic_id, topic_id, self._offsets, history, encodings=self._encodings
             )

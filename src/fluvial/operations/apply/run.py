@@ -105,7 +105,7 @@ def converge(settings: Settings, catalog: Catalog, options: PlanOptions, operati
 def carry_out(run: Run, operation: Operation) -> None:
     """Execute the steps of an applicable plan. One without changes is no operation, unless it finishes one."""
     plan = run.plan
-    if plan.changes or plan.notes or run.journal.operation:
+    if plan.changes or run.journal.operation:
         run.journal.begin(replace(operation, steps=plan.describe_steps()))
     with run.resources:
         execute(plan.steps, run, run.journal)

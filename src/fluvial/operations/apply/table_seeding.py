@@ -405,8 +405,8 @@ class TableSeeding:
         if not (new_letters := list(filter(is_new, letters))):
             return
         plan = replace(self._plan, steps=(self._step,))
-        encoders = topic_encoders({self._topic: plan}, set(), self._catalog, self._inputs.registry)
-        encoded = encode_output(StageOutput(dead=new_letters), plan, encoders, {})
+        encoders = topic_encoders({self._topic: plan}, self._catalog, self._inputs.registry)
+        encoded = encode_output(StageOutput(dead=new_letters), plan, encoders)
         async with open_publisher(self._settings.kafka) as publisher:
             for delivery in await publish_output(encoded, publisher):
                 await delivery

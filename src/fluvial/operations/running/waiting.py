@@ -125,7 +125,7 @@ class Services:
         while (backlog := self._poll(progress, stall)) is not None:
             if self._has_workers():
                 absent_until = self._settings.clients.clock() + START_SECONDS
-                if backlog.is_outdated and outdated.seconds(backlog.operator, backlog.done) >= patience_seconds:
+                if backlog.is_outdated and outdated.seconds(backlog.name, backlog.done) >= patience_seconds:
                     raise UnfinishedError(
                         f"workers leave {backlog.name} out",
                         hint=f"their logs say why. If they lack its Python files, restart them with these; {_AGAIN}",
@@ -217,8 +217,8 @@ class Services:
         if (backlog := progress.poll()) is None:
             return None
         require_lease()  # after a successor's change, the awaited steps may never advance
-        position = backlog.done, -backlog.former_events, backlog.changed_rows
-        if stall.seconds((backlog.name, backlog.operator), *position) > STUCK_SECONDS:
+        position = backlog.done, backlog.changed_rows
+        if stall.seconds(backlog.name, *position) > STUCK_SECONDS:
             raise UnfinishedError(
                 f"the workers make no progress with {backlog.name}" + (f": {backlog.pause}" if backlog.pause else ""),
                 hint=f"check their logs; {_AGAIN}",

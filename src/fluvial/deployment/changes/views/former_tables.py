@@ -375,7 +375,7 @@ class FormerTable:
         return {number: snapshot["components"][name] for number, snapshot in snapshots.items()}
 
     def find_read_offset(self, number: int) -> int:
-        """Return how far any view or pipeline has read a partition. The dead letters before that are published."""
+        """Return how far any view or table has read a partition. The dead letters before that are published."""
         manifests = self._checkpoints.list_manifests(self._plan.topic)
         states = (
             listed.manifest.values["components"] for stored, listed in manifests if stored.place.partition == number

@@ -83,4 +83,4 @@ def _describe_faults(view: PlannedView, deployed: PlannedView) -> str | None:
 
 def _find_version(view: PlannedView, deployed: Deployed) -> PlannedView:
     """Return the version of a view that its checkpoints have; the newest if there are none."""
-    return view.as_deployed({state.fingerprint for state in deployed.current(view.name, view.name)})
+    return view.as_deployed({state.fingerprint for state in deployed.current(view.name)})

@@ -38,7 +38,7 @@ class Settler:
     """Runs all partitions of some tables and views outside a worker. Blocking; methods raise the errors of views.
 
     Attributes:
-        stages: they have no pipelines. Their decoders must know the schemas with which ``writers`` encodes shuffled records.
+        stages: their decoders must know the schemas with which ``writers`` encodes shuffled records.
         publish: gets the rows, alerts and dead letters of each batch.
         newest_record_ms: the latest broker time of any record so far.
     """
@@ -106,7 +106,7 @@ class Settler:
         self.append(topic, partition, [mark], horizon_ms + 1)
 
     def _pass_on(self, stage: PartitionStage, output: StageOutput) -> None:
-        for encoded in encode_output(StageOutput(plain=output.plain), stage.plan, self._writers, {}):
+        for encoded in encode_output(StageOutput(plain=output.plain), stage.plan, self._writers):
             assert isinstance(encoded, EncodedRecords)
             for record in encoded.records:
                 self._shuffled[encoded.topic, record.partition or 0].append(record)

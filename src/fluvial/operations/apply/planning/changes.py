@@ -49,12 +49,11 @@ class PlanOptions:
     """The choices of the user.
 
     Attributes:
-        incomplete: also recompute the windows and views that lack deleted events.
-        rebuild: pipelines, views and tables to rebuild, and external topics to copy again, although they have not changed.
+        incomplete: also compute the views that lack deleted events.
+        rebuild: views and tables to rebuild, and external topics to copy again, although they have not changed.
         forgets_gaps: the user has chosen ``rebuild``, and so may declare the gaps of these tables repaired.
-        drop_removed: drop the tables of removed pipelines and views, and the rows of removed tables.
+        drop_removed: drop the tables of removed views, and the rows of removed tables.
         waits: `fluvial apply` stays until the end, so tables can keep their rows until the new ones are complete.
-        workers_lack_archive: others will do the work, and their settings do not name the archive.
         keep_copies: changes of external topics only apply to records that are not copied yet.
         fills_tables: rebuild the stored tables that lack something of the archive, even if no view needs it.
         restored: the tables that `fluvial storage restore` rebuilds from other rows, by name.
@@ -67,7 +66,6 @@ class PlanOptions:
     rebuild: tuple[str, ...] = ()
     drop_removed: bool = False
     waits: bool = True
-    workers_lack_archive: bool = False
     keep_copies: bool = False
     forgets_gaps: bool = False
     fills_tables: bool = False
@@ -84,7 +82,7 @@ class PlanOptions:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What happens to a pipeline, a view, a table, a declared rekeyed topic, or the copy of an external topic.
+    """What happens to a view, a table, or the copy of an external topic.
 
     Attributes:
         name: its name.
@@ -92,7 +90,6 @@ class Change:
         generation: of its rows afterwards.
         reasons: what differs.
         effects: what `fluvial apply` does.
-        recomputed_from: the first window start (RFC 3339) that is computed; None: all windows.
         losses: what cannot be restored afterwards.
         needs: what the user must do first. `fluvial apply` refuses the whole plan until then.
     """
@@ -102,7 +99,6 @@ class Change:
     generation: int
     reasons: tuple[str, ...] = ()
     effects: tuple[str, ...] = ()
-    recomputed_from: str | None = None
     losses: tuple[str, ...] = ()
     needs: tuple[str, ...] = ()
 
@@ -169,7 +165,7 @@ class Alterations:
 
     Attributes:
         lost_topics: those whose checkpoints do not fit their logs, or are no longer needed.
-        dropped_tables: of removed pipelines and views.
+        dropped_tables: of removed views.
         dropped_topics: those of these views, and the task topics of dropped stored tables.
         released_topics: those of the dropped tables and views that stay, and whose records Kafka may then expire.
         copies: what happens to the changed external topics.
@@ -207,8 +203,8 @@ class ChangePlan:
 
     Attributes:
         changes: each after those that it depends on.
-        unchanged: the pipelines and views that continue.
-        notes: changes that only need a restart of the services.
+        unchanged: the views that continue.
+        notes: what the user should know about the unchanged views.
         incomplete_tables: what each stored table lacks afterwards, if anything.
         left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
         deployment: the record with the rebuilds, in the current revision. It lacks their offsets until the seeds are made.

@@ -4,15 +4,13 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING
 from uuid import UUID
 
 from fluvial.base.formats.avro.decode_kernel import FRAME
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.header_ids import schema_id_of
-from fluvial.base.formats.division import Division
-from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, KafkaRequestError
 from fluvial.base.transport.erased import read_erased
@@ -20,7 +18,6 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError, HarmlessLoss
 from fluvial.deployment.changes.compare import describe_changes
 from fluvial.deployment.changes.deployed import Deployed
-from fluvial.deployment.changes.reach import Cut, ReachFinder
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.provision.key_fingerprints import require_pseudonym_keys
 from fluvial.operations.apply.planning.copy_surveys import (
@@ -45,7 +42,6 @@ from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.copy_names import letter_topic
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.lineage import event_topics_of
 
 if TYPE_CHECKING:
     from fluvial.producers.external.conversion import Converter
@@ -62,13 +58,11 @@ class NewCopy:
 
     Attributes:
         source: the offsets of the source that it has, at the time of the plan.
-        cut: what is known of the events that it lacks; None if there are none.
-        former_earliest_ms: see `CopyHistory`.
+        lacks_until_ms: no event that it lacks is later; None if it lacks none.
     """
 
     source: Log
-    cut: Cut | None
-    former_earliest_ms: int | None
+    lacks_until_ms: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,13 +206,7 @@ class CopyPlanner:
             missing.clear()  # the same events at other times, as after an unrecorded change of the time zone
         limits = [(max(missing) + 1) * SECOND_MS - 1 + in_source.shift_ms] if missing else []
         limits += self._limits_of_unseen_events(source, in_source) if not is_whole else ()
-        if limits:
-            until_ms = max(limits)
-            new_copy = NewCopy(source, Cut(until_ms, until_ms, until_ms + DAY_MS), None)
-        else:
-            times = [min(counts) * SECOND_MS for counts in (in_copy.counts, in_source.counts) if counts]
-            times += [] if self._history.former_earliest_ms is None else [self._history.former_earliest_ms]
-            new_copy = NewCopy(source, None, min(times, default=None))
+        new_copy = NewCopy(source, max(limits, default=None))
         records = sum(source.end_offsets) - sum(source.first_offsets)
         effect = f"delete the topic and its dead letters, and copy {records:,} records of {self._external.topic} again"
         return CopyChange(self._topic, (effect,), tuple(self._losses(new_copy, missing.total(), in_source)), new_copy)
@@ -274,15 +262,18 @@ class CopyPlanner:
             )
         return survey
 
-    def _find_cut_of_copy(self) -> Cut | None:
-        """Return what is known of the events that retention has deleted from the copy."""
-        sources = self._sources
-        former = self._history.declarations[-1]
-        plans = sources.catalog.with_division(Division()).plans()  # no stage reads the own topic of a routed table
-        plan = replace(plans[self._topic.name], event_time=former.event_time)
-        decoder = Decoder(dict(former.schema), sources.registry)
-        finder = ReachFinder(self._settings, plan, decoder, sources.deployed, sources.catalog.table_topics)
-        return asyncio.run(finder.find_reach("", partial(sources.rows.newest_deleted, plan.pipelines))).cut
+    def _bound_deleted_events(self) -> int:
+        """Return a time after which the copy has all its events, although Kafka has deleted its first records.
+
+        Kafka does not say what it has deleted. But no event is much later than its broker timestamp, so the first remaining
+        record of a partition limits the times of all deleted ones.
+        """
+        places = [(self._topic.name, partition) for partition, first in enumerate(self._copy.first_offsets) if first]
+        records = KafkaAdmin.connect(self._settings.kafka).first_since(dict.fromkeys(places, 0))
+        ahead_ms = int(self._settings.worker.max_ahead_seconds * SECOND_MS)
+        return max(
+            records[place][1] + ahead_ms if place in records else self._settings.clients.now_ms() for place in places
+        )
 
     # --- the source
 
@@ -322,8 +313,8 @@ class CopyPlanner:
 
     def _limits_of_unseen_events(self, source: Log, in_source: SourceSurvey) -> Iterator[int]:
         """Yield times until which the source may lack events that the copy does not have either."""
-        if any(self._copy.first_offsets) and (cut := self._find_cut_of_copy()) is not None:
-            yield cut.deleted_until + in_source.shift_ms
+        if any(self._copy.first_offsets):
+            yield self._bound_deleted_events() + in_source.shift_ms
         selects_others = any(
             former.options.get(name) != self._declared.options.get(name)
             for former in self._history.declarations
@@ -359,13 +350,13 @@ class CopyPlanner:
 
     def _losses(self, new_copy: NewCopy, missing: int, in_source: SourceSurvey) -> Iterator[str]:
         source = self._external.topic
-        if new_copy.cut is not None:
+        if new_copy.lacks_until_ms is not None:
             what = (
                 f"{missing:,} events that {source} no longer has"
                 if missing
                 else f"events that {source} may no longer have"
             )
-            yield f"{what}, until {iso_from_ms(new_copy.cut.deleted_until)}. {_KEEP_HINT}"
+            yield f"{what}, until {iso_from_ms(new_copy.lacks_until_ms)}. {_KEEP_HINT}"
         if self._is_same(new_copy.source):
             firsts = dict(enumerate(new_copy.source.first_offsets))
             if unread := offsets_between(self._position.offsets, firsts):
@@ -378,9 +369,6 @@ class CopyPlanner:
             yield f"the use of its archive in {self._settings.worker.archive}, which has the former events: move that away"
         catalog = self._sources.catalog
         selected = {one.name for one in catalog.select_results(self._settings.worker.pipelines)}
-        readers = {
-            p.name for p in catalog.engine.pipelines if self._topic.name in event_topics_of(p, catalog.engine.pipelines)
-        }
-        readers |= {view.name for view in catalog.views if self._topic.name in view.topics.values()}
+        readers = {view.name for view in catalog.views if self._topic.name in view.topics.values()}
         if others := sorted(readers - selected):
             yield f"the log of {', '.join(others)}, whose workers stop until `fluvial apply` has run for their group"

@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import Rebuild
 from fluvial.deployment.changes.views.removals import count_stored_rows
 from fluvial.operations.apply.planning.changes import Change
@@ -32,22 +31,17 @@ class ChangeDescriber:
 
     def describe_unfinished(self, name: str, rebuild: Rebuild) -> Change:
         """Return the change that finishes an earlier rebuild."""
-        pending = {
-            "paused": "alter its Cassandra table, and compute its rows",
-            "archive": f"continue to read the archive in {rebuild.archive}" if rebuild.archive else "compute its rows",
-            "log": "wait until the workers have computed its rows",
-        }
-        of_others = "let the workers continue it" if name.startswith(TABLE_PREFIX) else "copy its records again"
+        pending = "alter its Cassandra table, and compute its rows"
+        if not rebuild.is_waiting:
+            pending = "wait until the workers have computed its rows"
         writing = ("write these rows: until then, its Cassandra table gets none of them",) if rebuild.is_held else ()
-        effects = (pending[rebuild.status], *writing, "delete the rows that no longer follow from the declaration")
-        horizon = self._deployment.horizon(name)
+        effects = (pending, *writing, "delete the rows that no longer follow from the declaration")
         return Change(
             name,
             "finish",
             self._deployment.generation(name),
             ("its rebuild has begun",),
-            effects if name in self._findings.pipeline_names or name in self._views else (of_others,),
-            iso_from_ms(horizon.complete_from) if horizon else None,
+            effects if name in self._views else ("let the workers continue it",),
         )
 
     def describe_removal(self, name: str, dropped: Sequence[str]) -> Change:
@@ -64,7 +58,8 @@ class ChangeDescriber:
                 effects=("stop computing it", "drop its Cassandra table", *deletions),
                 losses=(f"all its rows{count}",),
             )
-        return replace(change, effects=("stop computing it", "keep its Cassandra table; --drop-removed drops it"))
+        keeping = ("keep its Cassandra table; --drop-removed drops it",) if self._rows.is_view(name) else ()
+        return replace(change, effects=("stop computing it", *keeping))
 
     def describe_left_readers(self, view: str) -> Iterator[str]:
         """Yield an effect for each reader that is not rebuilt with a view."""

@@ -1,4 +1,4 @@
-"""The plan of `fluvial plan` and `fluvial apply`: what happens to each pipeline, and why."""
+"""The plan of `fluvial plan` and `fluvial apply`: what happens to each table and view, and why."""
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
@@ -11,7 +11,7 @@ from fluvial.base.formats.division import is_task_topic, remove_division_number
 from fluvial.base.transport.deployment import Rebuild, Status, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.registry import open_registry
-from fluvial.deployment.changes.compare import missed_records, removed_pipelines, rule_notes
+from fluvial.deployment.changes.compare import list_removed_views, missed_records
 from fluvial.deployment.changes.services import require_runnable
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.plan_versions import list_fault_notes
@@ -24,7 +24,6 @@ from fluvial.deployment.changes.views.removals import (
     refuse_to_discard_rows,
 )
 from fluvial.deployment.changes.views.table_changes import TableSeeds
-from fluvial.operations.apply.engine import ApplyFacet
 from fluvial.operations.apply.loading.snapshots import load_own_snapshot
 from fluvial.operations.apply.planning.changes import Alterations, ChangePlan, KeptRows, PlanOptions, SeedPlan
 from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_losses
@@ -63,7 +62,7 @@ def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | No
 
     Raises:
         ChangeError: workers use a higher generation than the settings.
-        PipelineError: the options name an unknown pipeline.
+        PipelineError: the options name an unknown view or table.
         FluvialError: a server or the archive does not answer.
     """
     options = options or PlanOptions()
@@ -82,9 +81,7 @@ def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -
 
         def make_plan(options: PlanOptions) -> ChangePlan:
             return _plan_with_readers(
-                lambda readers: _ChangePlanner(
-                    catalog.load_facet(ApplyFacet).new_findings(settings, catalog, options, registry, rows)
-                ).plan(readers),
+                lambda readers: _ChangePlanner(Findings(settings, catalog, options, registry, rows)).plan(readers),
                 {view.name for view in catalog.views if any(part.name in options.rebuild for part in view.parts[:-1])},
             )
 
@@ -154,7 +151,7 @@ class _ChangePlanner:
         changes = [
             *plan_topic_settings(findings.sources),
             *findings.plan_copies(),
-            *findings.sink_gaps.plan(self._options),
+            *findings.sink_gaps.plan(),
             *find_altered_tables(findings.sources, self._options),
         ]
         findings.find_lost_stores()
@@ -165,28 +162,15 @@ class _ChangePlanner:
         tables = findings.compare_stored_tables(damage)
         self._keep_unchanged_states(tables, damage)
         if (catalog := self._choose_versions(tables)) is not self._catalog:
-            new_findings = catalog.load_facet(ApplyFacet).new_findings(
-                self._settings, catalog, self._options, findings.sources.registry, self._rows
-            )
+            new_findings = Findings(self._settings, catalog, self._options, findings.sources.registry, self._rows)
             return _ChangePlanner(new_findings).plan(readers)
         changes += filter(None, (table.plan_retention() for table in tables.values()))
         retentions = {name: table.step.table.retention_ms for name, table in tables.items()}
         reasons = findings.extend_reasons()
         rebuilds = dict(self._deployment.rebuilds)
-        pauses = (
-            reasons
-            or any(table.reasons for table in tables.values())
-            or any(map(findings.uses_archive, findings.added))
-        )
+        pauses = reasons or any(table.reasons for table in tables.values())
         continuations = {name: planner.continuation for name, planner in self._views.items() if planner.continuation}
         status: Status = "paused" if pauses or continuations else "log"
-        units = findings.plan_units(reasons, status)
-        for name in findings.units:
-            if name in units:
-                rebuilds[name], change = units[name]
-                changes.append(change)
-            elif name in rebuilds and rebuilds[name].is_unfinished:
-                changes.append(self._describer.describe_unfinished(name, rebuilds[name]))
         irreplaceable, discarded = self._divide_undeclared_states([table.step.name for table in tables.values()])
         replaced_topics = {state.topic for name in (*reasons, *discarded) for state in self._deployed.stored(name)}
         for table in tables.values():
@@ -221,7 +205,7 @@ class _ChangePlanner:
                 changes.append(self._describer.describe_unfinished(name, rebuilds[name]))
             elif name in findings.lost_tables:
                 changes.append(findings.lost_tables[name].describe_refill())
-        removed = removed_pipelines(self._catalog, self._deployed, self._list_committed_views())
+        removed = list_removed_views(self._catalog, self._deployed, self._list_committed_views())
         dropped = self._tables_to_drop(removed)
         for name in dict.fromkeys([*removed, *dropped, *discarded]):
             before = self._deployment.rebuilds.get(name, Rebuild())
@@ -242,7 +226,6 @@ class _ChangePlanner:
             if name not in discarded
         }
         unchanged_views = [view for view in self._catalog.newest.views if view.name not in changed]
-        view_notes = list_fault_notes(unchanged_views, self._deployed)
         seeds = SeedPlan(
             tables=tuple(filter(None, (self._plan_seeds(table, continued_topics) for table in tables.values()))),
             continued_topics=tuple(sorted(continued_topics)),
@@ -263,8 +246,8 @@ class _ChangePlanner:
         )
         return ChangePlan(
             changes=tuple(changes),
-            unchanged=tuple(name for name in (*findings.pipeline_names, *self._views) if name not in changed),
-            notes=(*rule_notes(findings.plans, self._catalog.engine.alerts, self._deployed), *view_notes),
+            unchanged=tuple(name for name in self._views if name not in changed),
+            notes=tuple(list_fault_notes(unchanged_views, self._deployed)),
             incomplete_tables={name: lacks for name, table in tables.items() if (lacks := table.describe_lacks())},
             left_out_tables=left_out_tables,
             deployment=replace(
@@ -353,7 +336,7 @@ class _ChangePlanner:
             bool(missed_records(view.name, self._deployed))
             or any(table.inputs.skipped_records for table in tables)
             or not derived_topics.isdisjoint(self._findings.lost_topics)
-            or any(loss.pipeline == view.name for loss in self._findings.sink_gaps.list_losses())
+            or any(loss.view == view.name for loss in self._findings.sink_gaps.list_losses())
             or planner.awaits_snapshot
         )
 
@@ -369,7 +352,7 @@ class _ChangePlanner:
                 versions[name] = planner.choose_version(own_tables, scanned, self._histories)
                 digests[name] = {versions[name].digest}
             else:
-                digests[name] = {state.fingerprint for state in self._deployed.current(name, name)}
+                digests[name] = {state.fingerprint for state in self._deployed.current(name)}
         return self._catalog.with_versions({name: view.digest for name, view in versions.items()})
 
     def _divide_undeclared_states(self, selected_tables: Sequence[str]) -> tuple[dict[str, set[str]], list[str]]:
@@ -378,7 +361,7 @@ class _ChangePlanner:
         irreplaceable = find_irreplaceable_states(self._settings, self._deployed, declared)
         undeclared = {*irreplaceable, *list_undeclared_tables(self._catalog, self._deployed)}
         discarded = sorted(undeclared) if self._options.drop_removed else []
-        refuse_to_discard_rows(self._settings, self._deployed, {*self._findings.names, *selected_tables, *discarded})
+        refuse_to_discard_rows(self._settings, self._deployed, {*self._views, *selected_tables, *discarded})
         return ({} if discarded else irreplaceable), discarded
 
     def _list_committed_views(self) -> set[str]:
@@ -400,7 +383,7 @@ class _ChangePlanner:
         earlier = [name for name, rebuild in self._deployment.rebuilds.items() if rebuild.status == "removed"]
         names = sorted({*removed, *earlier} - {one.name for one in self._catalog.select_results()})
         names = [name for name in names if not name.startswith(TABLE_PREFIX)]
-        return [name for name in names if self._rows.has_table(name)] if self._options.drop_removed else []
+        return [name for name in names if self._rows.is_view(name)] if self._options.drop_removed else []
 
     def _list_task_topics(self, steps: Sequence[str]) -> list[str]:
         """Return the task topics that only some dropped tables have used. No erasure would reach their records any more."""
@@ -424,4 +407,4 @@ class _ChangePlanner:
         """Its dead letters stay until they expire, like the notes of which ones were handled."""
         result_topic = self._settings.kafka.topic(f"fluvial.{name}")
         own_shuffle = self._catalog.division.name_shuffle_topic(result_topic + SHUFFLE_SUFFIX)
-        return [result_topic, own_shuffle] if self._rows.is_view(name) else []
+        return [result_topic, own_shuffle]

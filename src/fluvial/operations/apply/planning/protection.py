@@ -25,8 +25,7 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan, optio
     Raises:
         OutdatedStorageError, UnknownFormatError: the change itself would be unsafe.
     """
-    pipelines = {pipeline.name for pipeline in catalog.engine.pipelines}
-    changes = [change for change in plan.changes if change.is_edit and change.name not in pipelines]
+    changes = [change for change in plan.changes if change.is_edit]
     has_tables = catalog.tables or any(change.name.startswith(TABLE_PREFIX) for change in changes)
     if not changes or not has_tables:
         return Protection()

@@ -1,15 +1,13 @@
 """Finds the reasons for rebuilds, by comparing the declarations with what is deployed."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
 from functools import cached_property
 
-from fluvial.base.transport.deployment import Rebuild, Status
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.compare import lost_checkpoints
 from fluvial.deployment.changes.deployed import read_deployed
-from fluvial.deployment.changes.reach import Cut
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
 from fluvial.deployment.provision.deployment import check_new_sources
@@ -30,11 +28,10 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
-from fluvial.stream_apps.worker.rebuilds import operator_owners
 
 
 class Findings:
-    """What is deployed, and the ``reasons`` that its methods have found so far, by the name of a step or view."""
+    """What is deployed, and the ``reasons`` that its methods have found so far, by view."""
 
     def __init__(
         self, settings: Settings, catalog: Catalog, options: PlanOptions, registry: Registry, rows: KeyspaceReader
@@ -43,16 +40,13 @@ class Findings:
         self.catalog = catalog
         self.options = options
         self.rows = rows
-        self.pipeline_names = [pipeline.name for pipeline in catalog.select(settings.worker.pipelines)]
         self.plans = catalog.plans(settings.worker.pipelines)
         views = catalog.select_views(settings.worker.pipelines)
         self._running_plans = read_deployed_catalog(settings, catalog).plans(settings.worker.pipelines)
         table_topics = [table.topic for table in catalog.select_tables(settings.worker.pipelines)]
         self.deployed = read_deployed(settings, list(dict.fromkeys([*self.plans, *self._running_plans, *table_topics])))
         self.deployment = self.deployed.deployment
-        self.units = catalog.select_units(settings.worker.pipelines)
         self._reasons: dict[str, list[str]] = defaultdict(list)
-        self.added: set[str] = set()
         self.lost_topics: list[str] = []
         # Event topics whose events are gone, and those that have got more partitions.
         self.emptied: set[str] = set()
@@ -77,8 +71,6 @@ class Findings:
             view.name: ViewPlanner(view, self.sources, options, self.lost_tables.get(view.name)) for view in views
         }
         self.added_views = {name for name, planner in self.views.items() if planner.is_added}
-        # All that can be rebuilt.
-        self.names = {*self.units, *self.views}
 
     @cached_property
     def checkpoints(self) -> "FormerCheckpoints":
@@ -92,7 +84,7 @@ class Findings:
     def add_readers(self, readers: Collection[str]) -> None:
         """Rebuild some views, as far as the workers run them."""
         for name in sorted(readers):
-            if not any(state.is_left_out for state in self.deployed.current(name, name)):
+            if not any(state.is_left_out for state in self.deployed.current(name)):
                 self._add_reason(name, "it shares the work of a view that --rebuild names")
 
     def compare_stored_tables(self, damage: Damage) -> "dict[str, TablePlanner]":
@@ -145,11 +137,10 @@ class Findings:
             changes.append(Change(name, "copy", 0, tuple(reasons), copy.effects, losses=copy.losses, needs=needs))
             if copy.new_copy is not None:
                 self.new_copies[name] = copy.new_copy
-                self._note_new_copy(name, copy.new_copy.cut)
                 self.lost_topics.append(name)
                 views = [planner.view for planner in self.views.values()]
                 for view in (view for view in views if any(table.topic == name for table in view.tables.values())):
-                    self._add_reason(view.name, describe_new_copy(name))
+                    self._add_reason(view.name, f"{name} is copied again")
         return changes
 
     def _list_repaired_topics(self) -> set[str]:
@@ -164,13 +155,13 @@ class Findings:
         return any(part.end_offsets and not part.first_offsets for part in parts)
 
     def _named_topics(self) -> dict[str, str]:
-        """Return the full names of the external topics among those to rebuild. A pipeline of the same name comes first."""
-        names = {name: self.settings.kafka.topic(name) for name in self.options.rebuild if name not in self.names}
+        """Return the full names of the external topics among those to rebuild. A view of the same name comes first."""
+        names = {name: self.settings.kafka.topic(name) for name in self.options.rebuild if name not in self.views}
         return {name: topic for name, topic in names.items() if topic in self._external}
 
     def _examine_lost_tables(self) -> "Iterator[tuple[str, LostTable]]":
         for view in self.saved_views.views:
-            losses = [loss for loss in self._store_losses if loss.pipeline == view.name]
+            losses = [loss for loss in self._store_losses if loss.view == view.name]
             if any(loss.is_of_table for loss in losses):
                 yield view.name, LostTable(self.settings, self.saved_views.storage, view, losses)
 
@@ -189,14 +180,14 @@ class Findings:
                 self._note_lost_topic(topic, "Kafka was set back", self.emptied)
         origins = {table.topic for table in self.catalog.routed_tables.values()}
         for loss in self._store_losses:
-            self.lost_generations[loss.pipeline] = max(loss.generation, self.lost_generations.get(loss.pipeline, 0))
-            if loss.is_of_table and loss.pipeline in self.lost_tables:
+            self.lost_generations[loss.view] = max(loss.generation, self.lost_generations.get(loss.view, 0))
+            if loss.is_of_table and loss.view in self.lost_tables:
                 continue  # it may need no rebuild
             if loss.kind != "partitions added" and loss.topic in origins:
                 self.emptied.add(loss.topic)
             # Other views may have begun in the shared topic after the loss.
             if loss.topic not in self._running_plans or loss.topic == self.catalog.shuffle_topic:
-                self._add_reason(loss.pipeline, loss.reason)
+                self._add_reason(loss.view, loss.reason)
             elif loss.topic not in self.lost_topics:
                 self.lost_topics.append(loss.topic)
                 self._note_lost_topic(
@@ -204,7 +195,6 @@ class Findings:
                 )
         for name, reason in self.sink_gaps.list_alert_reasons().items():
             self._add_reason(name, reason)
-        self._find_lost_pipelines()
 
     def _find_set_back_topics(self) -> list[str]:
         if self.settings.storage.url and self.catalog.tables:
@@ -216,58 +206,33 @@ class Findings:
         plan = self._running_plans.get(topic)
         if plan is None:
             return
-        for name in dict.fromkeys([topic, *operator_owners(plan).values()]):
-            if name in self.names:
+        for name in (view.name for view in plan.views):
+            if name in self.views:
                 self._add_reason(name, reason)
         if plan.upstream is None:
             event_topics.add(topic)
 
     def find_changed_declarations(self) -> None:
-        """Add the reasons that follow from edits and options, and note the new pipelines."""
+        """Add the reasons that follow from edits and options."""
         named = [name.removeprefix(TABLE_PREFIX) for name in self.options.rebuild if name not in self._named_topics()]
-        self.catalog.select(",".join(named))  # fails for unknown names
-        self._find_changed_units()
+        self.catalog.check_names(",".join(named))
         for name, planner in self.views.items():
             for reason in planner.find_reasons():
                 self._add_reason(name, reason)
 
     def _restart_interrupted_rebuilds(self) -> None:
-        if self._reasons or self.added or self.added_views or self.copies:
+        if self._reasons or self.added_views or self.copies:
             for name, rebuild in self.deployment.rebuilds.items():
                 # New seeds replace those of an earlier run.
                 is_preparing = rebuild.is_waiting or (rebuild.archive and rebuild.is_unfinished)
-                if is_preparing and name in self.names and name not in self._reasons:
+                if is_preparing and name in self.views and name not in self._reasons:
                     self._add_reason(name, "its last rebuild was interrupted")
 
     def _add_reason(self, name: str, reason: str) -> None:
         if reason not in self._reasons[name]:
             self._reasons[name].append(reason)
 
-    # --- pipelines: their engine overrides the rest
-
     def extend_reasons(self) -> dict[str, list[str]]:
-        """Return the reasons of all that is rebuilt, including the units that others depend on, or that depend on others."""
+        """Return the reasons of all views that are rebuilt, including those whose last rebuild was interrupted."""
         self._restart_interrupted_rebuilds()
         return {name: own for name, own in self._reasons.items() if name in self.views}
-
-    def uses_archive(self, name: str) -> bool:
-        """Return whether a rebuild of a unit would read the archive."""
-        return False
-
-    def plan_units(self, reasons: Mapping[str, Sequence[str]], status: Status) -> dict[str, tuple[Rebuild, Change]]:
-        """Return the rebuild and the change of each unit that is new or has ``reasons``."""
-        return {}
-
-    def _note_new_copy(self, topic: str, cut: Cut | None) -> None:
-        """Add reasons for the units that read a topic which is copied again."""
-
-    def _find_lost_pipelines(self) -> None:
-        """Add the reasons that follow from the tables of pipelines."""
-
-    def _find_changed_units(self) -> None:
-        """Add the reasons that follow from edits of pipelines, and note the new ones."""
-
-
-def describe_new_copy(topic: str) -> str:
-    """Return the reason of all that reads a topic which is copied again."""
-    return f"{topic} is copied again"

@@ -266,18 +266,17 @@ class Restore:
                 yield f"Cassandra lacks the tables of {settings.cassandra.keyspace}. They will be created."
 
     def _find_missing_results(self) -> Iterator[str]:
-        """Single tables and topics of views and pipelines, which `fluvial apply` creates and fills."""
+        """Single tables and topics of views, which `fluvial apply` creates and fills."""
         settings = self._settings
         catalog = read_deployed_catalog(settings, self._catalog, self._survey.deployment)
-        results = catalog.select_results(settings.worker.pipelines)
-        views = [view for view in catalog.views if view.name in {result.name for result in results}]
-        topics = {result.result_topic for result in results}
+        views = catalog.select_views(settings.worker.pipelines)
+        topics = {view.result_topic for view in views}
         topics.update(topic for view in views for topic in view.topics.values())
         if missing_topics := sorted(topics - existing_topics(settings.kafka)):
             yield f"Kafka lacks {', '.join(missing_topics)}."
         with cassandra_errors(), connected(settings.cassandra, "read") as session:
             tables = TableDefinitions(session, settings.cassandra.keyspace)
-        if missing_tables := [result.name for result in results if tables.find(result.name) is None]:
+        if missing_tables := [view.name for view in views if tables.find(view.name) is None]:
             yield f"Cassandra lacks the tables of {', '.join(missing_tables)}."
 
     def _require_no_records(self, topic: str) -> None:

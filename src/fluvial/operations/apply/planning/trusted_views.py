@@ -22,7 +22,7 @@ def list_trusted_views(views: Sequence[PlannedView], deployed: Deployed) -> set[
 
 
 def _is_deployed(view: PlannedView, deployed: Deployed) -> bool:
-    return any(view.can_continue(state.fingerprint) for state in deployed.current(view.name, view.name))
+    return any(view.can_continue(state.fingerprint) for state in deployed.current(view.name))
 
 
 def _may_have_frozen_rows(view: PlannedView, deployed: Deployed) -> bool:

@@ -45,13 +45,7 @@ def delete_other_divisions(settings: Settings, catalog: Catalog) -> None:
     with Housekeeping(log, "the topics of the former tasks stay").attempt():
         delete_division_topics(settings, catalog, set(outdated.values()))
     delete_router_groups(settings, catalog, set(outdated.values()))
-    # Their workers leave the moved components out of the next checkpoints.
-    of_pipelines = {
-        place.topic
-        for place, manifest in manifests.items()
-        if len(select_sql_components(manifest.values)) < len(manifest.values["components"])
-    }
-    delete_checkpoints(settings, sorted({place.topic for place in outdated} - of_pipelines))
+    delete_checkpoints(settings, sorted({place.topic for place in outdated}))
 
 
 def delete_division_topics(settings: Settings, catalog: Catalog, numbers: Collection[int]) -> None:
@@ -61,7 +55,7 @@ def delete_division_topics(settings: Settings, catalog: Catalog, numbers: Collec
     versions = [
         one.with_division(Division(number, 1)) for one in (catalog.newest, catalog.original) for number in numbers
     ]
-    internal_topics = {topic for one in versions for topic in one.plans_with((), names)} - catalog.event_topics.keys()
+    internal_topics = {topic for one in versions for topic in one.plans(names)} - catalog.event_topics.keys()
     counts = admin.find_partition_counts(internal_topics)
     # All worker groups share it.
     first_shuffle = catalog.with_division(Division()).shuffle_topic

@@ -84,7 +84,7 @@ class FormerTasks:
     def load(self) -> Stages:
         """Return the stages of the newest checkpoints. Blocking."""
         states = read_states(self._settings, self._factory.partitions)
-        # Only pipelines may have read further than the tables and views.
+        # A checkpoint may have read further than its tables and views, for a step that is gone.
         return restore_stages(self._factory, {place: {**state, "read_offset": 0} for place, state in states.items()})
 
     async def require_no_erasure(self) -> None:
@@ -189,7 +189,7 @@ class FormerTasks:
         return Settled(settler.stages, origin_offsets, self._output)
 
     def _collect(self, stage: PartitionStage, output: StageOutput) -> None:
-        self._output += encode_output(output, stage.plan, self._writers, self._factory.partitions)
+        self._output += encode_output(output, stage.plan, self._writers)
 
     async def _find_seals(self, stages: Stages, ends: _Offsets) -> tuple[dict[PartitionId, int], int]:
         """Return the offset of the first seal in each partition, and the latest time among those of tables."""

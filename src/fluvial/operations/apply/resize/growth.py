@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.record_batches import TICK_HEADER
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.deployment import PipelineRebuild, TableRebuild
+from fluvial.base.transport.deployment import TableRebuild
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.base.transport.ranges import OffsetRanges, read_range
 from fluvial.deployment.changes.deployed import Deployed
@@ -52,7 +52,7 @@ def _list_misplaced_times(settings: Settings, deployed: Deployed, topic: str) ->
     offsets |= {partition: manifest.next_offset for partition, manifest in deployed.checkpoints_of(topic).items()}
     begins = {number: max(end - SAMPLED_RECORDS, log.first_offsets[number]) for number, end in offsets.items()}
     # The records before a rebuild that has moved rows may be for yet another number.
-    rebuilds = (one for one in deployed.deployment.rebuilds.values() if isinstance(one, PipelineRebuild | TableRebuild))
+    rebuilds = (one for one in deployed.deployment.rebuilds.values() if isinstance(one, TableRebuild))
     moves = (one for rebuild in rebuilds if rebuild.combines_partitions for one in rebuild.inputs)
     for move in (one for one in moves if one.topic == topic):
         begins |= {number: max(begins[number], end) for number, end in enumerate(move.end_offsets[:count])}

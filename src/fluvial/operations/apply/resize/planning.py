@@ -34,7 +34,7 @@ class ResizePlanner:
         self._settings = settings
         self._options = options
         self._catalog = read_deployed_catalog(settings, catalog)
-        self._topics = list(self._catalog.plans_with((), settings.worker.pipelines))
+        self._topics = list(self._catalog.plans(settings.worker.pipelines))
         self._deployed = read_deployed(settings, self._topics)
 
     def plan_first_step(self) -> ChangePlan | None:
@@ -57,7 +57,7 @@ class ResizePlanner:
         former_tasks = max(count_former_partitions(deployed, topic) for topic in self._topics)
         tasks = self._settings.worker.parallelism or choose_default_tasks(max(self._list_counts()), former_tasks)
         change = _describe_resize(tuple(reason for reason, _ in losses.values()), tasks)
-        moving = (MoveState(tasks), SwitchTasks(), CatchUp(frozenset(losses)))
+        moving = (MoveState(tasks), SwitchTasks(), CatchUp())
         return ChangePlan((change,), deployment=deployment, steps=(*moving, CleanUp(), TakeSnapshot(), PlanAgain()))
 
     def extend(self, plan: ChangePlan) -> ChangePlan:
@@ -138,14 +138,14 @@ class ResizePlanner:
             if self._deployed.description(table.name) not in ({}, table.describe()):
                 yield table.name
         for view in self._catalog.select_views(names):
-            states = self._deployed.current(view.name, view.name)
+            states = self._deployed.current(view.name)
             if not states or not all(view.can_continue(state.fingerprint) for state in states):
                 yield view.name
 
 
 def list_absent_steps(settings: Settings, catalog: Catalog, deployed: Deployed) -> list[str]:
     """Return the tables and views that have a state, but that the settings do not select. A resize would lose it."""
-    plans = catalog.plans_with((), settings.worker.pipelines)
+    plans = catalog.plans(settings.worker.pipelines)
     selected_names = {name for plan in plans.values() for name in plan.erasing_steps}
     stored_names = {name for one in deployed.manifests.values() for name in select_sql_components(one.values)}
     absent_names = (stored_names - selected_names) & deployed.states_by_owner.keys()

@@ -68,14 +68,14 @@ class Move:
         self._store.segments.concurrent_batches = 1  # workers on the same machine need the other cores
         self._retained_stages: list[Stages] = []
         self.seal = max(settings.clients.now_ms(), deployment.seal + 1)
-        plans = catalog.plans_with((), settings.worker.pipelines)
+        plans = catalog.plans(settings.worker.pipelines)
         deployed = read_deployed(settings, plans)
         self._counts = {topic: count_former_partitions(deployed, topic) for topic in plans}
         self.grown_topics = {
             topic for topic, _ in self._admin.find_partition_counts(plans).items() - self._counts.items()
         }
         factory = build_factory(settings, catalog, registry, plans, self._counts, deployment)
-        self.former = FormerTasks(settings, factory, topic_encoders(plans, set(), catalog, registry), registry)
+        self.former = FormerTasks(settings, factory, topic_encoders(plans, catalog, registry), registry)
 
     def create_topics(self, deployment: DeploymentRecord, registry: Registry, tasks: int) -> None:
         """Create the topics of the next free division."""
@@ -172,7 +172,7 @@ def _build_new_factory(
     settings: Settings, divided: Catalog, deployment: DeploymentRecord, registry: Registry
 ) -> StageFactory:
     """Views keep their generations, because their rows stay. Tables get new ones, because their offsets begin again."""
-    plans = divided.plans_with((), settings.worker.pipelines)
+    plans = divided.plans(settings.worker.pipelines)
     tables = (step.name for plan in plans.values() for step in plan.tables)
     raised = {name: TableRebuild("", deployment.raised_by(name) + 1, "done") for name in tables}
     return StageFactory(

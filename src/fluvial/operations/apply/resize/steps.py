@@ -16,7 +16,7 @@ from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.diagnostics.progress import ProgressUpdate
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.registry import open_registry
-from fluvial.deployment.changes.progress import AwaitedStep, RebuildProgress
+from fluvial.deployment.changes.progress import RebuildProgress, list_awaited_steps
 from fluvial.deployment.changes.views.plan_versions import settle_versions
 from fluvial.deployment.snapshots.schema_ids import record_schemas
 from fluvial.errors import FluvialError, LeaseLostError
@@ -26,10 +26,8 @@ from fluvial.operations.apply.planning.protection import protect_resized_views
 from fluvial.operations.apply.resize.switching import LostSeedError, install_seeds, with_split_keys
 from fluvial.operations.apply.steps.context import Run
 from fluvial.stream_apps.checkpoints.opening import lease_files
-from fluvial.stream_apps.plan.drafts import Workload
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.plans import plan_workload
-from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
+from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 log = logging.getLogger(__name__)
 
@@ -129,28 +127,21 @@ def _wait_for_services(run: Run) -> None:
     run.report(ProgressUpdate.finished("resize", "the workers continue"))
 
 
-@dataclass(frozen=True)
 class CatchUp(Step[Run]):
     """Waits for the views, which have stood still since some topics got partitions."""
-
-    grown_topics: frozenset[str]
 
     def run(self, run: Run) -> None:
         names = run.settings.worker.pipelines
         catalog = settle_versions(run.settings, run.catalog.with_division(run.deployment.division), run.deployment)
         if run.deployment.list_split_tables():  # they wait for the next plan
             return
-        # No worker runs until the next plan has rebuilt the pipelines of these topics.
-        if self.grown_topics.isdisjoint(plan_workload(Workload(catalog.engine, catalog.select(names)))):
-            run.preloader.close()
-            run.services.wait_for_workers(_follow_all_steps(run, catalog), "resize")
-            run.services.wait_for_sinks([view.result_topic for view in catalog.select_views(names)])
+        run.preloader.close()
+        run.services.wait_for_workers(_follow_all_steps(run, catalog), "resize")
+        run.services.wait_for_sinks([view.result_topic for view in catalog.select_views(names)])
 
 
 def _follow_all_steps(run: Run, catalog: Catalog) -> RebuildProgress:
-    names = run.settings.worker.pipelines
-    catalog = catalog.with_division(run.deployment.division)
-    steps: list[AwaitedStep] = [*map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
+    steps = list_awaited_steps(catalog.with_division(run.deployment.division), run.settings.worker.pipelines)
     return RebuildProgress(run.settings, run.deployment, steps)
 
 

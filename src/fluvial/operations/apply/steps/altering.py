@@ -55,7 +55,7 @@ class ValidateRows(Step[Run]):
 
 @dataclass(frozen=True)
 class DiscardFormerState(Step[Run]):
-    """Deletes checkpoints, topics and saved rows. The ``rewritten_topics`` have copies that are all made again."""
+    """Deletes checkpoints, topics and saved rows. The ``rewritten_topics`` are shuffle topics that are filled again."""
 
     rewritten_topics: Sequence[str]
     alterations: Alterations
@@ -158,14 +158,10 @@ class AlterTables(Step[Run]):
                 change_schema(session, f"DROP TABLE IF EXISTS {protect_name(name)}")
 
 
-@dataclass(frozen=True)
 class RecordAlterations(Step[Run]):
-    """Lets no later run discard the topics of some units again, because reading an archive writes to these."""
-
-    unit_names: Sequence[str]
+    """Stores what the earlier steps have noted in the rebuilds, such as that frozen rows are published."""
 
     def run(self, run: Run) -> None:
-        run.set_status(self.unit_names, "archive")
         run.record()
         run.report(ProgressUpdate.finished("tables", "as declared"))
         failpoints.hit("apply.after-alterations")

@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from functools import cached_property
 from typing import Literal
 
 from fluvial.base.cassandra import cassandra_errors, connected
@@ -14,7 +13,6 @@ from fluvial.base.transport.deployment import DeploymentRecord, Status, store_de
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.journal import Journal
-from fluvial.operations.apply.engine import ApplyFacet, UnitRebuilds
 from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import ChangePlan
 from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
@@ -25,35 +23,28 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from fluvial.stream_apps.plan.applied import AppliedDeclarations, encode_applied
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.outlines import PipelineOutline, UnitOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TableStep
 
 
 @dataclass(frozen=True, slots=True)
 class Rebuilt:
-    """Some of what is being rebuilt. The ``pipelines`` are among the ``units``."""
+    """Some of what is being rebuilt."""
 
-    units: list[UnitOutline]
-    pipelines: list[PipelineOutline]
     tables: list[TableStep]
     views: list[PlannedView]
 
     @property
     def names(self) -> list[str]:
         """Their keys in the deployment record."""
-        return [one.name for kind in (self.units, self.tables, self.views) for one in kind]
+        return [one.name for kind in (self.tables, self.views) for one in kind]
 
 
 def select_rebuilt(settings: Settings, catalog: Catalog, deployment: DeploymentRecord, *statuses: Status) -> Rebuilt:
     """Return what the settings select, and has one of some statuses."""
     selection = settings.worker.pipelines
     names = {name for name, rebuild in deployment.rebuilds.items() if rebuild.status in statuses}
-    units = [unit for name, unit in catalog.select_units(selection).items() if name in names]
-    pipelines = {pipeline.name: pipeline for pipeline in catalog.engine.pipelines}
     return Rebuilt(
-        units,
-        [pipelines[unit.name] for unit in units if unit.name in pipelines],
         [table for table in map(TableStep, catalog.select_tables(selection)) if table.name in names],
         [view for view in catalog.select_views(selection) if view.name in names],
     )
@@ -98,11 +89,6 @@ class Run:
         self.views_without_old_rows: set[str] = set()
         self.resources = ExitStack()
 
-    @cached_property
-    def unit_rebuilds(self) -> UnitRebuilds:
-        """What only pipelines need."""
-        return self.catalog.load_facet(ApplyFacet).new_rebuilds(self)
-
     def set_status(self, names: Iterable[str], status: Status) -> None:
         """Change the instructions for some rebuilds."""
         rebuilds = self.deployment.rebuilds
@@ -133,11 +119,8 @@ class Run:
         """Return when Cassandra has the present rows and alerts of the rebuilds that are not held."""
         deployment = self.deployment
         rebuilt = select_rebuilt(self.settings, self.catalog, deployment, "log")
-        results: list[PipelineOutline | PlannedView] = [*rebuilt.pipelines, *rebuilt.views]
-        topics = [result.result_topic for result in results if not deployment.is_held(result.name)]
-        units = [unit for unit in rebuilt.units if not deployment.is_held(unit.name)]
-        has_rules = any(deployment.pipeline_rebuild(unit.name).rules for unit in units)
-        if has_rules or any(view.declared.alert for view in rebuilt.views):
+        topics = [view.result_topic for view in rebuilt.views if not deployment.is_held(view.name)]
+        if any(view.declared.alert for view in rebuilt.views):
             topics.append(self.settings.kafka.topic(ALERTS_TOPIC))
         self.services.wait_for_sinks(topics)
 

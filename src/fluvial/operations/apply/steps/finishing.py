@@ -22,7 +22,6 @@ from fluvial.operations.apply.views.optional_rows import discard_optional_rows, 
 from fluvial.operations.apply.views.own_shuffles import delete_own_shuffles
 from fluvial.operations.apply.views.saved_rows import save_tables
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing, remove_unused_files
-from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
@@ -37,9 +36,8 @@ class WaitForWorkers(Step[Run]):
     def run(self, run: Run) -> None:
         rebuilt = self.rebuilt
         run.preloader.close()
-        progress = RebuildProgress(run.settings, run.deployment, [*rebuilt.units, *rebuilt.tables, *rebuilt.views])
+        progress = RebuildProgress(run.settings, run.deployment, [*rebuilt.tables, *rebuilt.views])
         run.services.wait_for_workers(progress, written_views=self.written_views)
-        run.unit_rebuilds.repeat_first_replays()
 
 
 @dataclass(frozen=True)
@@ -85,25 +83,21 @@ def _end_former_views(run: Run) -> None:
 
 @dataclass(frozen=True)
 class ReleaseRows(Step[Run]):
-    """Lets the sinks write the held rows. The corrected ones go first, so that their earlier versions never show."""
+    """Lets the sinks write the held rows."""
 
     names: Sequence[str]
-    pipelines: Sequence[PipelineOutline]
 
     def run(self, run: Run) -> None:
         released = {name: replace(run.deployment.rebuilds[name], is_held=False) for name in self.names}
         run.deployment = run.deployment.with_rebuilds(released)
-        if self.pipelines:
-            run.unit_rebuilds.write_corrected_rows(self.pipelines)
-        else:
-            run.can_reload = True  # whatever needed a restart has had it when the rebuild began
-        failpoints.hit("apply.after-corrected-rows")
+        run.can_reload = True  # whatever needed a restart has had it when the rebuild began
+        failpoints.hit("apply.before-release")
         run.announce()
 
 
 @dataclass(frozen=True)
 class ReplaceOldRows(Step[Run]):
-    """Deletes the rows that were not written again, of some views and of the rebuilt pipelines. Active alerts go on."""
+    """Deletes the rows of some views that were not written again. Active alerts go on."""
 
     views: Sequence[PlannedView]
 
@@ -114,17 +108,18 @@ class ReplaceOldRows(Step[Run]):
         for name, plan in plans.items():
             asyncio.run(mark_replacement(kafka, plan, name, run.deployment.generation(name)))
         run.wait_for_sinks()
-        run.unit_rebuilds.finish()
         replaced_views = (view for view in self.views if not run.deployment.keeps_generation(view.name))
         for view in (view for view in replaced_views if view.name not in run.views_without_old_rows):
             report = partial(_report_deleted, run, view.name)
             with run.open_rows("read") as rows:
                 deletion = delete_old_view_rows(kafka, view, run.deployment, rows, run.open_encoder(view), report)
                 run.applied.deleted_rows[view.name] = asyncio.run(deletion)
-        for name, plan in plans.items():
+        for view in alert_views:
             with run.open_rows("read") as rows:
-                alerts = read_active_alerts(rows, name)
-            asyncio.run(hand_over_alerts(kafka, plan, name, run.deployment.generation(name), alerts))
+                alerts = read_active_alerts(rows, view.declared.rule_name)
+            asyncio.run(
+                hand_over_alerts(kafka, plans[view.name], view.name, run.deployment.generation(view.name), alerts)
+            )
         if alert_views:
             run.services.wait_for_workers(RebuildProgress(run.settings, run.deployment, alert_views))
         run.wait_for_sinks()
@@ -179,16 +174,12 @@ class ResolveRemovedAlerts(Step[Run]):
     """Resolves the alerts of removed rules. It looks again, because rules may have fired between the plan and their end."""
 
     actions: Collection[str]
-    has_notes: bool
 
     def run(self, run: Run) -> None:
         if "resolve" not in self.actions and not has_alerts_topic(run.settings):
             return
-        if self.has_notes or "remove" in self.actions:
+        if "remove" in self.actions:
             run.services.wait_until_gone(run.restarting_members)
-        if "resolve" in self.actions and self.has_notes and run.catalog.engine.pipelines:
-            # Workers drop the state of a rule. If it were declared again before that, it would not fire again.
-            run.services.correct_alerts()
         with run.open_rows("write") as rows:
             RemovedAlerts(run.settings, run.catalog, run.deployment, rows).resolve()
 

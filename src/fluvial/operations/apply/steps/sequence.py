@@ -10,7 +10,6 @@ from fluvial.operations.apply.steps import altering, finishing, read_blocks, sta
 from fluvial.operations.apply.steps.context import Rebuilt, Run, adopt_plans, select_rebuilt
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
@@ -40,7 +39,6 @@ class _Sequence:
         """Yield the steps after which the services can do the rest of the work."""
         plan = self._plan
         paused = self._select("paused")
-        waiting = self._select("paused", "archive")
         yield from self._store_rows()
         if self._alterations.blocked_views:
             yield read_blocks.NoteSwitches(self._alterations.blocked_views)
@@ -53,14 +51,11 @@ class _Sequence:
             yield altering.CreateWhatIsMissing((), (), self._undone_tables, ())
         if self._catalog.tables or self._removes_tables:  # an interrupted command may have begun that
             yield starting.SettleDeadLetters()
-        rebuilds = [self._deployment.rebuilds[name] for name in waiting.names]
-        if archived_topics := sorted({one.topic for rebuild in rebuilds if rebuild.archive for one in rebuild.inputs}):
-            yield starting.ReadArchives(archived_topics)
         if plan.seeds.continuations:
             yield starting.PublishContinuedRows()
-        has_news = plan.notes or any(change.is_edit or change.action == "skip" for change in plan.changes)
-        if pauses or waiting.names or has_news or plan.new_declarations or self._deployment.is_altering:
-            yield starting.InstructServices(waiting.names)
+        has_news = any(change.is_edit or change.action == "skip" for change in plan.changes)
+        if pauses or has_news or plan.new_declarations or self._deployment.is_altering:
+            yield starting.InstructServices(paused.names)
         if inexact_refills := [refill for refill in plan.rows.refills if not refill.is_exact]:
             yield starting.ConfirmRefills(inexact_refills)
         if self._settings.storage.url and (plan.seeds.tables or plan.rows.refills):
@@ -79,7 +74,7 @@ class _Sequence:
     def finish(self) -> Steps:
         """Yield the steps that ``--no-wait`` leaves to the next run."""
         plan = self._plan
-        rebuilt = self._select("paused", "archive", "log")
+        rebuilt = self._select("paused", "log")
         if rebuilt.names:
             yield from self._replace_rows(rebuilt)
         views = self._catalog.select_views(self._settings.worker.pipelines)
@@ -92,8 +87,8 @@ class _Sequence:
             yield finishing.RecordCompletion(rebuilt)
         if other_views := [view for view in views if view.name not in plan.rows.saved_views]:
             yield finishing.CheckSavedRows(other_views)
-        if plan.changes or plan.notes:
-            yield finishing.ResolveRemovedAlerts({change.action for change in plan.changes}, bool(plan.notes))
+        if plan.changes:
+            yield finishing.ResolveRemovedAlerts({change.action for change in plan.changes})
         yield finishing.CleanUp()
         if self._drops_files():
             yield finishing.DeleteUnusedFiles()
@@ -123,11 +118,8 @@ class _Sequence:
 
     def _alter(self, paused: Rebuilt) -> Steps:
         plan = self._plan
-        results: list[PipelineOutline | PlannedView] = [*paused.pipelines, *paused.views]
-        names = [result.name for result in results]
-        rewritten_topics = [unit.name for unit in paused.units if unit.name not in self._catalog.results]
-        rewritten_topics += [topic for pipeline in paused.pipelines for topic in pipeline.copy_topics]
-        rewritten_topics += [
+        names = [view.name for view in paused.views]
+        rewritten_topics = [
             view.shuffle_topic for view in paused.views if view.original.shuffle_topic in view.topics.values()
         ]
         suspensions, deletions, fillings = self._list_copy_steps()
@@ -136,8 +128,7 @@ class _Sequence:
         yield from map(altering.ValidateRows, self._alterations.tables_to_validate)
         yield altering.DiscardFormerState(rewritten_topics, self._alterations)
         yield from deletions
-        # This precedes the alterations, because CQL files may alter the tables too.
-        replaced_topics = [*rewritten_topics, *(result.result_topic for result in results)]
+        replaced_topics = [*rewritten_topics, *(view.result_topic for view in paused.views)]
         yield altering.CreateWhatIsMissing(replaced_topics, names, self._undone_tables, plan.unchanged)
         for view in (view for view in paused.views if view.name in plan.rows.restored):
             yield altering.PublishFrozenRows(view, plan.rows.restored[view.name])
@@ -145,7 +136,7 @@ class _Sequence:
         if (altered_names := [name for name in names if name not in held_names]) or self._alterations.dropped_tables:
             yield altering.AlterTables(altered_names, self._alterations.dropped_tables)
         yield from fillings
-        yield altering.RecordAlterations([unit.name for unit in paused.units])
+        yield altering.RecordAlterations()
 
     def _list_copy_steps(self) -> list[list[Step[Run]]]:
         if not self._new_copies:
@@ -155,8 +146,8 @@ class _Sequence:
         return [[kind(*copy) for copy in self._new_copies] for kind in (SuspendCopiers, DeleteCopy, FillCopy)]
 
     def _replace_rows(self, rebuilt: Rebuilt) -> Steps:
-        # Pipelines read their own rows, so they need their sink at the same time. After a loss, all tables need marks.
-        needs_all_tables = self._catalog.engine.pipelines or rebuilt.tables or self._plan.rows.refills
+        # After a loss, all tables need marks.
+        needs_all_tables = rebuilt.tables or self._plan.rows.refills
         yield finishing.WaitForWorkers(rebuilt, [] if needs_all_tables else [view.name for view in rebuilt.views])
         if view_names := [view.name for view in rebuilt.views]:
             yield read_blocks.BlockReaders(view_names)
@@ -166,8 +157,7 @@ class _Sequence:
             yield finishing.EndFormerViews()
             yield altering.AlterTables(held_views)
         if held_names := list(filter(self._deployment.is_held, rebuilt.names)):
-            pipelines = [pipeline for pipeline in self._catalog.engine.pipelines if pipeline.name in held_names]
-            yield finishing.ReleaseRows(held_names, pipelines)
+            yield finishing.ReleaseRows(held_names)
         yield finishing.ReplaceOldRows(rebuilt.views)
 
     def _list_held(self, views: Sequence[PlannedView]) -> list[str]:

@@ -95,16 +95,6 @@ class SettleDeadLetters(Step[Run]):
         settle_late_letters(run.settings, run.catalog)
 
 
-@dataclass(frozen=True)
-class ReadArchives(Step[Run]):
-    """Processes the records of some topics that Kafka has deleted, for pipelines."""
-
-    topics: Sequence[str]
-
-    def run(self, run: Run) -> None:
-        run.unit_rebuilds.read_archives(self.topics)
-
-
 class PublishContinuedRows(Step[Run]):
     """Publishes the rows of the views that continue a stored state, in their new generation."""
 

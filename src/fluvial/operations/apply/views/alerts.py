@@ -7,10 +7,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.base.formats.row_versions import MAX_OFFSET
+from fluvial.base.query.table_scan import plain_table
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
-from fluvial.serving.alerts.stored import TABLE
+from fluvial.serving.alerts.stored import list_alert_ranges, read_batches_of_rule
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.alerts import WITHDRAWN
 from fluvial.stream_apps.plan.plans import TopicPlan
@@ -24,10 +25,12 @@ from fluvial.stream_apps.views.storage.hashing import hash_rows
 ALERTS_PER_MARK = 100
 
 
-def read_active_alerts(rows: KeyspaceReader, view: str) -> list[Alert]:
-    """Return the stored alerts of a view that have not ended, newest first. Blocking."""
-    is_active = (pc.field("rule") == view) & pc.field("resolved_at").is_null() & (pc.field("state") != WITHDRAWN)
-    parts = (part.filter(is_active).select(Alert._fields) for part in rows.scan(TABLE))
+def read_active_alerts(rows: KeyspaceReader, rule: str) -> list[Alert]:
+    """Return the stored alerts of a rule that have not ended, newest first. Blocking."""
+    is_active = pc.field("resolved_at").is_null() & (pc.field("state") != WITHDRAWN)
+    spans = list_alert_ranges(rows.session, rows.keyspace).get(rule, ())
+    batches = read_batches_of_rule(rows.session, rows.keyspace, rule, spans)
+    parts = (plain_table(batch).filter(is_active).select(Alert._fields) for batch in batches)
     alerts = (Alert(**fields) for part in parts for fields in part.to_pylist())
     return sorted(alerts, key=lambda alert: -alert.window_start)
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from fluvial.base.formats.avro.decoder import Decoder
-from fluvial.base.transport.dead_letters import CONFLICT, named_pipelines
+from fluvial.base.transport.dead_letters import CONFLICT, list_named_readers
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.messages import Offsets
 from fluvial.base.transport.registry import Registry, open_registry
@@ -47,7 +47,7 @@ class TableLetters:
         """See `DeadLetterLog.letters`."""
         step_name = TABLE_PREFIX + self._table.name
         for letter in self._log.letters(self._queues, upto, seen):
-            if letter.stage in ("decode", "validate") or step_name in named_pipelines(letter.error_message):
+            if letter.stage in ("decode", "validate") or step_name in list_named_readers(letter.error_message):
                 yield letter
 
     def settle(
@@ -154,7 +154,7 @@ def _select_valid(
     records = records_of(letters, [letter.record.timestamp for letter in letters])
     events = Decoder(catalog.schema_of(table.topic), registry).decode(records)
     max_ahead_ms = int(settings.worker.max_ahead_seconds * 1000)
-    _, errors = validate_records(records, events, plan, max_ahead_ms=max_ahead_ms, upstream_partitions=0)
+    _, errors = validate_records(records, events, plan, max_ahead_ms=max_ahead_ms)
     refused_rows = {error.row for error in errors}
     if table.retention_ms:
         horizon_ms = max(horizon_ms, settings.clients.now_ms() - table.retention_ms)

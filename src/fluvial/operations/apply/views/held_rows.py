@@ -201,8 +201,8 @@ class HeldRows:
         """Publish the dead letters that a worker would have published for these rows."""
         plan = self._run.catalog.plans()[self._topic]
         with open_registry(self._settings.registry) as registry:
-            writers = topic_encoders({self._topic: plan}, set(), self._run.catalog, registry)
-        letters = encode_output(StageOutput(changes=[*self._oversized]), plan, writers, {})
+            writers = topic_encoders({self._topic: plan}, self._run.catalog, registry)
+        letters = encode_output(StageOutput(changes=[*self._oversized]), plan, writers)
         await asyncio.gather(*await publish_output(letters, publisher))
 
     def _report(self, activity: str) -> None:

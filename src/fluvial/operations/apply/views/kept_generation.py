@@ -23,7 +23,7 @@ def plan_kept_generation(
         None if all rows must be published in a new generation.
     """
     deployment = deployed.deployment
-    states = deployed.current(view, view)
+    states = deployed.current(view)
     has_workers = bool(KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members)
     # A worker that has left the group might still publish what follows from unread records.
     can_end_in_order = not restarts_workers if has_workers else _have_read_all(states, deployed)

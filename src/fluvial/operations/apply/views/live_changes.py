@@ -6,16 +6,15 @@ from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 
 
 def can_reload(plan: ChangePlan, catalog: Catalog) -> bool:
-    """Return whether a plan leaves pipelines, copies, stored rows and the topics of all these as they are."""
+    """Return whether a plan leaves copies, stored rows and the topics of all these as they are."""
     sql_names = {*catalog.tables, *(view.name for view in catalog.views)}
     changed_names = {change.name for change in plan.changes if change.action not in ("remove", "configure", "resolve")}
-    may_change_rules = bool(plan.notes and catalog.engine.pipelines)
     read_topics = set(catalog.plans())
     # A loss of the shuffle topic rebuilds its views. Otherwise, its checkpoints only go because its last view has left.
     if not any(SHUFFLE in view.topics for view in catalog.views if view.name in changed_names):
         read_topics.discard(catalog.shuffle_topic)
     has_lost_topics = not read_topics.isdisjoint(plan.alterations.lost_topics)
-    return changed_names <= sql_names and not (plan.alterations.copies or may_change_rules or has_lost_topics)
+    return changed_names <= sql_names and not (plan.alterations.copies or has_lost_topics)
 
 
 def list_live_former_views(plan: ChangePlan, catalog: Catalog) -> tuple[str, ...]:

@@ -1,8 +1,7 @@
 """What `fluvial apply` does to views and their tables.
 
-A pipeline keeps the windows whose events are gone. Any row of a view may depend on any record, so a view is replaced as a whole.
-It begins with the stored tables. If these lack something, that
-needs the user's consent, also for a new view, and the rebuild records it.
+Any row of a view may depend on any record, so a view is replaced as a whole. It begins with the stored tables. If these lack
+something, that needs the user's consent, also for a new view, and the rebuild records it.
 """
 
 from collections import defaultdict
@@ -109,6 +108,7 @@ class ViewPlanner:
         self._generation = sources.deployed.deployment.generation(view.name)
         spec = sources.catalog.results[view.name].spec
         self._table = sources.rows.compare_table(spec, self._generation)
+        self._has_foreign_table = sources.rows.has_table(view.name) and not sources.rows.is_view(view.name)
         self._edit = ViewEdit.find(view, sources.rows)
         self._lost_table = lost_table
         #: Set by `choose_continuation`, or else why it has none.
@@ -147,7 +147,8 @@ class ViewPlanner:
         name = self.view.name
         reasons = view_changes(self.view, self._deployed)
         # The table of a held view is altered when that has caught up.
-        if self._table.alters and not reasons and not self._deployed.deployment.is_held(name):
+        is_altered = self._table.alters and not self._deployed.deployment.is_held(name)
+        if (is_altered or self._has_foreign_table) and not reasons:
             reasons.append("its Cassandra table differs")
         # Whoever repeats an interrupted command wants it finished.
         is_continuing = self._last.snapshot == PRESENT_STATE and self._last.status == "log"
@@ -288,6 +289,20 @@ class ViewPlanner:
         shared_names: Collection[str],
     ) -> tuple[Rebuild, Change]:
         """Return its rebuild, and the description of that. It shares the running views with some names."""
+        rebuild, change = self._plan_rebuild(reasons, damage, tables, histories, shared_names)
+        if self._has_foreign_table:  # no option overrides this, because no snapshot has these rows
+            need = f"another name: the Cassandra table {self.view.name} is not that of a view. If you do not need it, drop it"
+            change = replace(change, effects=(), losses=(), needs=(need,))
+        return rebuild, change
+
+    def _plan_rebuild(
+        self,
+        reasons: Sequence[str],
+        damage: Damage,
+        tables: "Sequence[TablePlanner]",
+        histories: ViewHistories,
+        shared_names: Collection[str],
+    ) -> tuple[Rebuild, Change]:
         name = self.view.name
         generation = self._choose_generation(damage)
         raised_by = generation - self._sources.settings.worker.generation
@@ -533,8 +548,6 @@ class ViewPlanner:
         name = self.view.name
         used = [damage.generations.get(name, 0), self._generation_of_rows or 0]
         used += [self._lost_table.refill.generation] if self._lost_table else []
-        # A pipeline of this name may have left rows in the result topic.
-        used += [replay.generation for replay in self._sources.rows.replays(name)]
         if not self._deployed.is_generation_raised:
             used.append(self._generation)
             used += [

@@ -186,8 +186,8 @@ class TablePlanner:
         if self._keeps_rows:
             for lack in self._inputs.find_lacks(view).describe(view.fields_of(self._table.name)):
                 yield AcceptedLoss("deleted", self._topic, lack)
-        elif self._new_copy is not None and self._new_copy.cut is not None:
-            until = iso_from_ms(self._new_copy.cut.deleted_until)
+        elif self._new_copy is not None and self._new_copy.lacks_until_ms is not None:
+            until = iso_from_ms(self._new_copy.lacks_until_ms)
             yield AcceptedLoss(
                 "lost", self._topic, f"records of {self._topic} that Kafka has deleted, with times until {until}"
             )
@@ -212,13 +212,13 @@ class TablePlanner:
         has_first_state = has_first_state or (self._is_routed and (is_recorded or self._last.differs_from_log))
         if not (has_first_state or self.redistributes or has_edited_records or any(self._former.log.first_offsets)):
             return None
-        cut = self._new_copy.cut if self._new_copy else None
+        lacks_until_ms = self._new_copy.lacks_until_ms if self._new_copy else None
         return TableSeeds(
             replace(self._inputs.recipe, keeps_rows=self._keeps_rows),
             tuple(views),
             is_recorded=is_recorded,
             alters_rows=self._counts.changes_rows or self._has_lost_files,
-            kept_until_ms=cut.deleted_until if cut and not self._last.keeps_below else None,
+            kept_until_ms=None if self._last.keeps_below else lacks_until_ms,
             replayed=self._replayed,
         )
 
@@ -423,7 +423,9 @@ class TablePlanner:
 
     @property
     def _has_more_than_copy(self) -> bool:
-        return self._new_copy is not None and bool(self._new_copy.cut or self._last.keeps_below) and self.has_rows
+        if self._new_copy is None or not self.has_rows:
+            return False
+        return self._new_copy.lacks_until_ms is not None or bool(self._last.keeps_below)
 
     def _choose_inputs(self, recipe: TableRecipe) -> TableInputs:
         last = self._last
